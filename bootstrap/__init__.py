@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 
     __version__: str
 
-_NAMES = {
+_EXPORTS = {
     # Module -> the public names that it defines.
     "valkey_bootstrap.errors": (
         "BootstrapError Conflict NodeFailed NotConverged PortTaken Problem RuntimeUnavailable SpecError Taken "
@@ -94,7 +94,7 @@ _NAMES = {
     "valkey_bootstrap.reconcile.nodes": "Credentials",
     "valkey_bootstrap.runtimes.base": "Record",
 }
-_MODULE_OF = {name: module for module, names in _NAMES.items() for name in names.split()}
+_MODULE_BY_NAME = {name: module for module, names in _EXPORTS.items() for name in names.split()}
 
 __all__ = [  # noqa: RUF022 - in reading order
     "cluster", "create", "attach", "delete", "clusters", "form", "plan", "snippet",
@@ -120,7 +120,7 @@ def __getattr__(name: str) -> object:
             return "0+not.installed"
     if name == "blocking":
         return importlib.import_module("valkey_bootstrap.blocking")
-    if (module := _MODULE_OF.get(name)) is None:
+    if (module := _MODULE_BY_NAME.get(name)) is None:
         return importlib.import_module("valkey_bootstrap._compat").old_name(name)
     value: object = getattr(importlib.import_module(module), name)
     globals()[name] = value
@@ -132,7 +132,7 @@ def __dir__() -> list[str]:
 
 
 if __name__ == "bootstrap":
-    from valkey_bootstrap._compat import OLD_NAMES, share_modules
+    from valkey_bootstrap._compat import OLD_NAMES, install_module_aliases
 
-    share_modules()
+    install_module_aliases()
     __all__ += OLD_NAMES  # noqa: PLE0605 - only for code that imports the legacy package

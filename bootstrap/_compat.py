@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from valkey_bootstrap._compat_arguments import Arguments, takes_old
+from valkey_bootstrap._compat_arguments import Arguments, accepts_legacy_kwargs
 
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 # 6cdf782: the package was called `bootstrap`. That name still resolves to the same modules.
 
-_MOVED = {
+_MOVED_MODULES = {
     "bootstrap.operations.create": "valkey_bootstrap.operations.lifecycle.create",
     "bootstrap.operations.deployment": "valkey_bootstrap.reconcile.deployment",
 }
 """Legacy module paths that were documented -> their current paths."""
 
 
-class _Alias:
+class _AliasImporter:
     """Finds and loads each module ``bootstrap.NAME`` as ``valkey_bootstrap.NAME``."""
 
     def find_spec(self, fullname: str, _path: object = None, _target: object = None) -> ModuleSpec | None:
@@ -37,64 +37,66 @@ class _Alias:
         if (
             package != "bootstrap"
             or name in ("", "__main__")
-            or importlib.util.find_spec(_new_module(fullname)) is None
+            or importlib.util.find_spec(_resolve_module_name(fullname)) is None
         ):
             return None
         return importlib.util.spec_from_loader(fullname, self)  # type: ignore[arg-type]  # Loader is slow to import
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        module = importlib.import_module(_new_module(spec.name))
+        module = importlib.import_module(_resolve_module_name(spec.name))
         spec.loader_state = module.__spec__
         return module
 
     def exec_module(self, module: ModuleType) -> None:
         # The import system has just overwritten the module's `__spec__`; restore the original.
-        own = module.__spec__
-        module.__spec__ = own.loader_state if own is not None else None
+        alias_spec = module.__spec__
+        module.__spec__ = alias_spec.loader_state if alias_spec is not None else None
 
 
-def _new_module(old: str) -> str:
-    return _MOVED.get(old, f"valkey_{old}")
+def _resolve_module_name(old_module: str) -> str:
+    return _MOVED_MODULES.get(old_module, f"valkey_{old_module}")
 
 
-def share_modules() -> None:
+def install_module_aliases() -> None:
     """Make ``import bootstrap.errors`` resolve to ``valkey_bootstrap.errors``."""
-    sys.meta_path.insert(0, _Alias())
+    sys.meta_path.insert(0, _AliasImporter())
 
 
 # 6cdf782: public names.
 
 
-_NAMES = {
+_RENAMED = {
     "Contact": "valkey_bootstrap.exports.client_access.ClientAccess",
     "Scaled": "valkey_bootstrap.operations.reshape.change.ShapeChange",
 }
-OLD_NAMES = tuple(_NAMES)
+OLD_NAMES = tuple(_RENAMED)
 
 
 def old_name(name: str) -> object:
     """Return the object that a legacy public name refers to. Raises `AttributeError` for any other name."""
-    if name not in _NAMES:
+    if name not in _RENAMED:
         raise AttributeError(f"module 'valkey_bootstrap' has no attribute {name!r}")
-    module, _, new = _NAMES[name].rpartition(".")
-    return getattr(importlib.import_module(module), new)
+    module, _, new_name = _RENAMED[name].rpartition(".")
+    return getattr(importlib.import_module(module), new_name)
 
 
 # 6cdf782: API arguments.
 
 
-def _as_login(old: Arguments, _others: Arguments) -> Arguments:
+def _convert_login_arguments(old: Arguments, _others: Arguments) -> Arguments:
     from valkey_bootstrap.reconcile.nodes import Credentials
 
     if all(value is None for value in old.values()):
         return {}
     ca = old.get("ca")
-    login = Credentials(password=old.get("password"), user=old.get("username"), tls=ca is not None, ca=str(ca or ""))
-    return {"login": login}
+    credentials = Credentials(
+        password=old.get("password"), user=old.get("username"), tls=ca is not None, ca=str(ca or "")
+    )
+    return {"login": credentials}
 
 
-takes_old_login = takes_old("password", "username", "ca", convert=_as_login)
-takes_of = takes_old("of", convert=lambda old, _others: {"sources": old["of"]})
+accepts_legacy_login = accepts_legacy_kwargs("password", "username", "ca", convert=_convert_login_arguments)
+accepts_legacy_of = accepts_legacy_kwargs("of", convert=lambda old, _others: {"sources": old["of"]})
 
 
 # 6cdf782: command-line flags.
@@ -102,29 +104,29 @@ takes_of = takes_old("of", convert=lambda old, _others: {"sources": old["of"]})
 OLD_FLAGS = {"--address": "--cluster", "--publish": "--expose"}
 
 
-def old_flags(argv: Sequence[str]) -> list[str]:
+def replace_old_flags(argv: Sequence[str]) -> list[str]:
     """Replace legacy flags with their current names."""
-    pairs = (word.partition("=") for word in _with_all_addresses(argv))
+    pairs = (arg.partition("=") for arg in _merge_address_flags(argv))
     return [f"{OLD_FLAGS.get(flag, flag)}{equals}{value}" for flag, equals, value in pairs]
 
 
-def _with_all_addresses(argv: Sequence[str]) -> Iterator[str]:
+def _merge_address_flags(argv: Sequence[str]) -> Iterator[str]:
     """Merge all ``--address`` values into the last one. That flag was repeatable; ``--cluster`` takes a list."""
     addresses = []
-    for before, word in pairwise(["", *argv]):
-        if before == "--address":
-            addresses.append(word)
+    for previous, arg in pairwise(["", *argv]):
+        if previous == "--address":
+            addresses.append(arg)
             yield ",".join(addresses)
-        elif word.startswith("--address="):
-            addresses.append(word.removeprefix("--address="))
+        elif arg.startswith("--address="):
+            addresses.append(arg.removeprefix("--address="))
             yield f"--address={','.join(addresses)}"
         else:
-            yield word
+            yield arg
 
 
 # f1dcc97: `serve` accepted any cluster name except the subcommands of that version.
 
-NO_NAMES = frozenset({
+RESERVED_SERVE_NAMES = frozenset({
     "add-node", "announce", "call", "create", "delete", "doctor", "export", "failover", "form", "list", "logs", "ls",
     "rebalance", "remove-node", "reshard", "restart", "rm", "run", "scale", "serve", "start", "status", "stop", "wait",
 })  # fmt: skip

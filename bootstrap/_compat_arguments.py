@@ -12,32 +12,32 @@ T = TypeVar("T")
 Arguments = Mapping[str, Any]
 
 
-def takes_old(*names: str, convert: Callable[[Arguments, Arguments], Arguments]) -> Callable[[T], T]:
+def accepts_legacy_kwargs(*names: str, convert: Callable[[Arguments, Arguments], Arguments]) -> Callable[[T], T]:
     """Make a function or class accept legacy keyword arguments, and record their names in its `_old_arguments`.
 
     `convert` receives the legacy arguments and the remaining ones, and returns replacements for the legacy ones.
     """
 
-    def accept(function: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*args: Any, **kwargs: Any) -> Any:
+    def wrap(function: Callable[..., Any]) -> Callable[..., Any]:
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
             old = {name: kwargs.pop(name) for name in names if name in kwargs}
             if old:
                 kwargs.update(convert(old, kwargs))
             return function(*args, **kwargs)
 
-        async def call_and_await(*args: Any, **kwargs: Any) -> Any:
-            return await call(*args, **kwargs)
+        async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
+            return await wrapper(*args, **kwargs)
 
         # A coroutine function must remain one: `unittest.mock` checks this to decide whether its mock is awaitable.
         if inspect.iscoroutinefunction(function):
-            return functools.wraps(function)(call_and_await)
-        return functools.wraps(function)(call)
+            return functools.wraps(function)(async_wrapper)
+        return functools.wraps(function)(wrapper)
 
     def decorate(target: Any) -> Any:
         if isinstance(target, type):
-            target.__init__ = accept(target.__init__)  # type: ignore[misc]
+            target.__init__ = wrap(target.__init__)  # type: ignore[misc]
         else:
-            target = accept(target)
+            target = wrap(target)
         target._old_arguments = names  # noqa: SLF001 - read by the compatibility tests
         return target
 

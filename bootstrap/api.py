@@ -15,18 +15,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack, cast
 
-from valkey_bootstrap._compat import takes_of, takes_old_login
+from valkey_bootstrap._compat import accepts_legacy_login, accepts_legacy_of
 from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.security.protection import Certificates, Login
 from valkey_bootstrap.planning.addressing import Address, Audience
-from valkey_bootstrap.planning.modes import Mode, contacts_of
+from valkey_bootstrap.planning.modes import Mode, entry_nodes
 from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import merge
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, Pull, RuntimeKind, SpecFields
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, managed, resolve_node
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, require_managed, resolve_node
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import with_listed_nodes
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.exports.clients import Client
     from valkey_bootstrap.operations.advice.doctor import Diagnosis
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
-    from valkey_bootstrap.operations.lookup.call import Answer, Which
+    from valkey_bootstrap.operations.lookup.call import Answer, NodeSelector
     from valkey_bootstrap.operations.maintain.configure import Settings
     from valkey_bootstrap.operations.maintain.faults import Fault
     from valkey_bootstrap.operations.maintain.upgrade import Upgrade
@@ -64,7 +64,7 @@ class Handle:
 
     def __init__(self, deployment: Deployment, created: CreateResult | None = None) -> None:
         self._deployment = deployment
-        self._first = created
+        self._initial_result = created
         self._sources = created.sources if created else None
         self.created: CreateResult | None = created
         """The result of creating or forming the cluster in this process.
@@ -113,10 +113,10 @@ class Handle:
         Raises:
             UsageError: the nodes are not reachable for this audience.
         """
-        found = [node.addresses.of(audience) for node in contacts_of(self.nodes)]
-        if None in found:
+        addresses = [node.addresses.of(audience) for node in entry_nodes(self.nodes)]
+        if None in addresses:
             raise UsageError(f'clients in containers cannot reach "{self.name}"', code="no-such-audience")
-        return tuple(address for address in found if address is not None)
+        return tuple(address for address in addresses if address is not None)
 
     def connection_kwargs(self, audience: Audience = "host") -> dict[str, Any]:
         """Return the keyword arguments for the cluster clients of redis-py and valkey-py.
@@ -127,26 +127,29 @@ class Handle:
         In ``standalone`` mode they are for `redis.Redis`, and point to the first server, even after a failover. In
         ``sentinel`` mode they are for `redis.Sentinel`.
         """
-        from valkey_bootstrap.exports.client_access import address_map, login_arguments
+        from valkey_bootstrap.exports.client_access import address_map, auth_kwargs
 
         deployment = self._deployment
         endpoints = self.endpoints(audience)
-        login = login_arguments(deployment.access.credentials)
+        auth = auth_kwargs(deployment.access.credentials)
         if deployment.sentinels:
-            sentinels = [(each.host, each.port) for each in endpoints]
+            sentinels = [(endpoint.host, endpoint.port) for endpoint in endpoints]
             return {
                 "sentinels": sentinels,
-                "sentinel_kwargs": login_arguments(deployment.sentinel_credentials),
-                **login,
+                "sentinel_kwargs": auth_kwargs(deployment.sentinel_credentials),
+                **auth,
             }
 
-        found: dict[str, Any] = {"host": endpoints[0].host, "port": endpoints[0].port, **login}
+        kwargs: dict[str, Any] = {"host": endpoints[0].host, "port": endpoints[0].port, **auth}
         if audience == "host" and deployment.discovery.has_slots:
             remap = address_map(self.nodes)
-            pairs = {(there.host, there.port): (here.host, here.port) for there, here in remap.items()}
+            pairs = {
+                (announced.host, announced.port): (reachable.host, reachable.port)
+                for announced, reachable in remap.items()
+            }
             if pairs:
-                found["address_remap"] = lambda address: pairs.get(address, address)
-        return found
+                kwargs["address_remap"] = lambda address: pairs.get(address, address)
+        return kwargs
 
     def snippet(self, client: Client, audience: Audience = "host") -> str:
         """Return example code that connects to this cluster with a client library; see `valkey_bootstrap.snippet`."""
@@ -197,8 +200,8 @@ class FaultOptions(TypedDict, total=False):
     observer: Observer | None
 
 
-def _during(
-    cause: Callable[Concatenate[Cluster, P], Awaitable[Fault]],
+def _fault_context(
+    inject: Callable[Concatenate[Cluster, P], Awaitable[Fault]],
 ) -> Callable[Concatenate[Cluster, P], AbstractAsyncContextManager[Fault]]:
     """Turn a method that injects a fault into an async context manager that heals the cluster on exit."""
 
@@ -206,7 +209,7 @@ def _during(
     async def block(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[Fault]:
         try:
             # Look the method up by name, so that a subclass or mock can override it.
-            fault = await getattr(self, cause.__name__)(*args, **kwargs)
+            fault = await getattr(self, inject.__name__)(*args, **kwargs)
         except (UsageError, Conflict, TypeError):
             raise  # the request was rejected, so there is nothing to heal
         except BaseException:
@@ -217,7 +220,7 @@ def _during(
         finally:
             await run_shielded(self.heal)
 
-    block.__doc__ = f"Do what `{cause.__name__}` does, and `heal` the cluster at the end of the block."
+    block.__doc__ = f"Do what `{inject.__name__}` does, and `heal` the cluster at the end of the block."
     return block
 
 
@@ -234,14 +237,14 @@ class Cluster(Handle):
     _has_taken_ports = False
     """Whether `attach` found another process using the port of a stopped node."""
 
-    _on_disruption: ClassVar[list[Callable[[Deployment], None]]] = []
+    _disruption_callbacks: ClassVar[list[Callable[[Deployment], None]]] = []
     """Callbacks that run before a fault, stop, restart or failover. The pytest plugin registers one."""
 
     def _before_disruption(self) -> None:
-        for notify in self._on_disruption:
+        for notify in self._disruption_callbacks:
             notify(self._deployment)
 
-    def _refuse_taken_ports(self) -> None:
+    def _check_port_conflicts(self) -> None:
         """Raise `PortTaken` if a port conflict that `attach` detected persists. Blocks only if there was one."""
         if not self._has_taken_ports:
             return
@@ -262,22 +265,22 @@ class Cluster(Handle):
         Raises:
             PortTaken: `attach` found another process using the port of a stopped node, and the port is still in use.
         """
-        self._refuse_taken_ports()
+        self._check_port_conflicts()
         arguments = self.connection_kwargs(audience) | options
-        discovery = self._deployment.discovery
-        if discovery.has_slots:
+        mode_info = self._deployment.discovery
+        if mode_info.has_slots:
             from valkey_bootstrap.reconcile.client import cluster_client
 
             return cluster_client(self.endpoints(audience), **arguments)
         from valkey_bootstrap.reconcile.user_clients import primary_client
 
-        return cast("RedisCluster", primary_client(self.name, discovery, self.endpoints(audience), arguments))
+        return cast("RedisCluster", primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 
     async def status(self) -> Status:
         """Query every node and return the cluster's status. This is read-only."""
         from valkey_bootstrap.operations.observe.status import read_status
 
-        return await read_status(await self._present())
+        return await read_status(await self._current_deployment())
 
     async def doctor(self, *, quick: bool = False, observer: Observer | None = None) -> Diagnosis:
         """Diagnose the cluster: what is wrong, which node causes it, and how to repair it. This is read-only.
@@ -290,9 +293,9 @@ class Cluster(Handle):
         Raises:
             RuntimeUnavailable: the runtime of a managed cluster, such as its container engine, cannot be queried.
         """
-        from valkey_bootstrap.operations.advice.doctor import examine
+        from valkey_bootstrap.operations.advice.doctor import run_doctor
 
-        return await examine(await self._present(), Reporter(self.name, observer), quick=quick)
+        return await run_doctor(await self._current_deployment(), Reporter(self.name, observer), quick=quick)
 
     async def wait(self, *, serving: bool = False, timeout: float = 60.0, observer: Observer | None = None) -> Status:
         """Wait until all nodes agree that the cluster is healthy, and return its status.
@@ -307,7 +310,7 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.observe.wait import wait_healthy
 
-        cluster = await self._present()
+        cluster = await self._current_deployment()
 
         async def find() -> Deployment:
             return cluster
@@ -323,9 +326,9 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.lookup.logs import read_log
 
-        return await read_log(await self._present(), node, tail=tail)
+        return await read_log(await self._current_deployment(), node, tail=tail)
 
-    async def _present(self) -> Deployment:
+    async def _current_deployment(self) -> Deployment:
         """Return the deployment with its current nodes, since another process may have added or removed some."""
         # Fall back to the known nodes if the cluster was deleted or its runtime is unavailable.
         with suppress(NodeFailed, RuntimeUnavailable):
@@ -333,7 +336,7 @@ class Cluster(Handle):
         return self._deployment
 
     async def call(
-        self, *command: str, which: Which | int | Sequence[str | int] = "all", timeout: float = 60.0
+        self, *command: str, which: NodeSelector | int | Sequence[str | int] = "all", timeout: float = 60.0
     ) -> list[Answer]:
         """Run a command concurrently on all or some nodes, and return each node's reply.
 
@@ -379,7 +382,7 @@ class Cluster(Handle):
         number: int = 1,
         primary: bool = False,
         replica_of: str | int | Sequence[str | int] = (),
-        **how: Unpack[Changing],
+        **options: Unpack[Changing],
     ) -> ShapeChange:
         """Add nodes to the cluster, and wait until every node agrees on the new topology.
 
@@ -392,7 +395,7 @@ class Cluster(Handle):
             number: how many servers to start.
             primary: make the new nodes primaries, and give them their share of the slots.
             replica_of: make the new nodes replicas of these primaries, assigned round-robin.
-            how: see `Changing`.
+            options: see `Changing`.
 
         Raises:
             UsageError: there is no such node, or the arguments are incompatible with each other or with this cluster.
@@ -404,15 +407,15 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
         from valkey_bootstrap.operations.reshape.requests import AddNodes
 
-        request = AddNodes(len(servers) or number, primary, _refs(replica_of), parse_targets(servers))
-        return await self._reshape(request, **how)
+        request = AddNodes(len(servers) or number, primary, _to_tuple(replica_of), parse_targets(servers))
+        return await self._reshape(request, **options)
 
     async def remove_node(
         self,
         *nodes: str | int,
         fewer_replicas: bool = False,
         lose_data: bool = False,
-        **how: Unpack[Changing],
+        **options: Unpack[Changing],
     ) -> ShapeChange:
         """Remove nodes from the cluster.
 
@@ -424,7 +427,7 @@ class Cluster(Handle):
             nodes: the nodes to remove, each by name, index, ``host:port`` or node id prefix.
             fewer_replicas: allow leaving a primary with fewer replicas than were requested for the cluster.
             lose_data: allow removing an unresponsive node that holds the only copy of its keys. Those keys are lost.
-            how: see `Changing`.
+            options: see `Changing`.
 
         Raises:
             UsageError, NodeFailed, NotConverged: see `add_node`.
@@ -433,14 +436,14 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 
         request = RemoveNodes(nodes, fewer_replicas, lose_data)
-        return await self._reshape(request, **how)
+        return await self._reshape(request, **options)
 
     async def rebalance(
         self,
         weights: Weights | None = None,
         *,
         threshold: float = 2.0,
-        **how: Unpack[Changing],
+        **options: Unpack[Changing],
     ) -> ShapeChange:
         """Balance the slots across the primaries, migrating as few as possible. Clients can keep reading and writing.
 
@@ -449,24 +452,24 @@ class Cluster(Handle):
                 primary.
             threshold: the percentage by which a primary may deviate from its share. If all primaries are within the
                 threshold, no slots are migrated.
-            how: see `Changing`.
+            options: see `Changing`.
 
         Raises:
             UsageError, Conflict, NodeFailed, NotConverged: see `add_node`.
         """
         from valkey_bootstrap.operations.reshape.requests import Rebalance
 
-        exact = {ref: _exact(weight, "bad-weight") for ref, weight in (weights or {}).items()}
-        return await self._reshape(Rebalance(exact, _exact(threshold, "usage")), **how)
+        exact_weights = {ref: _to_fraction(weight, "bad-weight") for ref, weight in (weights or {}).items()}
+        return await self._reshape(Rebalance(exact_weights, _to_fraction(threshold, "usage")), **options)
 
-    @takes_of
+    @accepts_legacy_of
     async def reshard(
         self,
         *to: str | int,
         slots: Iterable[int] = (),
         count: int = 0,
         sources: str | int | Sequence[str | int] = (),
-        **how: Unpack[Changing],
+        **options: Unpack[Changing],
     ) -> ShapeChange:
         """Migrate slots to other primaries. Clients can keep reading and writing.
 
@@ -475,20 +478,20 @@ class Cluster(Handle):
             slots: the slots to migrate. They all go to one primary, so `to` must name exactly one.
             count: how many slots to migrate, as an alternative to `slots`.
             sources: the primaries to take the slots from. Defaults to all other primaries.
-            how: see `Changing`.
+            options: see `Changing`.
 
         Raises:
             UsageError, Conflict, NodeFailed, NotConverged: see `add_node`.
         """
         from valkey_bootstrap.operations.reshape.requests import Reshard
 
-        return await self._reshape(Reshard(to, merge(slots), count, _refs(sources)), **how)
+        return await self._reshape(Reshard(to, merge(slots), count, _to_tuple(sources)), **options)
 
     async def scale(
         self,
         nodes: int,
         replicas: int | None = None,
-        **how: Unpack[Changing],
+        **options: Unpack[Changing],
     ) -> ShapeChange:
         """Change the number of nodes in a managed cluster.
 
@@ -497,7 +500,7 @@ class Cluster(Handle):
         Args:
             nodes: the desired number of nodes. The nodes with the highest indexes are removed first.
             replicas: the desired number of replicas per primary. Defaults to the most recently requested number.
-            how: see `Changing`.
+            options: see `Changing`.
 
         Raises:
             SpecError: this combination of nodes and replicas is invalid.
@@ -505,31 +508,31 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.reshape.requests import Scale
 
-        return await self._reshape(Scale(nodes, replicas), **how)
+        return await self._reshape(Scale(nodes, replicas), **options)
 
-    async def _reshape(self, request: Request, **how: Unpack[Changing]) -> ShapeChange:
+    async def _reshape(self, request: Request, **options: Unpack[Changing]) -> ShapeChange:
         from valkey_bootstrap.operations.reshape.change import reshape
 
-        unknown = how.keys() - Changing.__annotations__.keys()
+        unknown = options.keys() - Changing.__annotations__.keys()
         if unknown:
             raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
-        reporter = Reporter(self.name, how.get("observer"))
-        dry_run = how.get("dry_run", False)
-        made = await reshape(
+        reporter = Reporter(self.name, options.get("observer"))
+        dry_run = options.get("dry_run", False)
+        result = await reshape(
             self._deployment,
             request,
             reporter,
-            timeout=how.get("timeout", 60.0),
+            timeout=options.get("timeout", 60.0),
             dry_run=dry_run,
-            slots_at_once=how.get("slots_at_once"),
-            allow_eviction=how.get("allow_eviction", False),
+            slots_at_once=options.get("slots_at_once"),
+            allow_eviction=options.get("allow_eviction", False),
         )
         # The nodes may differ even if this call changed nothing: another handle may have added or removed some.
-        if not dry_run and (made.changed or made.deployment.nodes != self.nodes):
+        if not dry_run and (result.changed or result.deployment.nodes != self.nodes):
             # The original plan no longer describes the cluster.
-            self._deployment = made.deployment
+            self._deployment = result.deployment
             self.created = None
-        return made
+        return result
 
     async def reset(
         self,
@@ -568,19 +571,19 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
-        plan = self._first.plan if self._first else None
-        sources = self._first_sources(from_login) if from_ is None else sources_of(from_, from_login)
+        plan = self._initial_result.plan if self._initial_result else None
+        sources = self._seed_sources(from_login) if from_ is None else make_sources(from_, from_login)
         reporter = Reporter(self.name, observer)
         self._deployment = await reset(
             self._deployment, plan, reporter, timeout=timeout, sources=sources, allow_eviction=allow_eviction
         )
-        self.created = self._first
+        self.created = self._initial_result
 
-    def _first_sources(self, login: Credentials | str | None) -> Sources | None:
+    def _seed_sources(self, login: Credentials | str | None) -> Sources | None:
         if self._resets_to_record and not (self._sources and self._sources.was_loaded):
             from valkey_bootstrap.operations.lifecycle.seed_data import recorded_sources
 
-            self._sources = sources_of(recorded_sources(managed(self._deployment).record), login)
+            self._sources = make_sources(recorded_sources(require_managed(self._deployment).record), login)
         return self._sources
 
     async def stop(self, *nodes: str | int, observer: Observer | None = None) -> tuple[str, ...]:
@@ -617,15 +620,15 @@ class Cluster(Handle):
             NodeFailed: a server failed to start.
             NotConverged: the nodes were not ready in time.
         """
-        from valkey_bootstrap.operations.lifecycle.start import start, start_some
+        from valkey_bootstrap.operations.lifecycle.start import start, start_selected
 
         if nodes:
-            return await start_some(self._deployment, nodes, Reporter(self.name, observer), timeout=timeout)
-        made = await start(self._deployment, observer, timeout=timeout)
-        if made.deployment.nodes != self.nodes:
+            return await start_selected(self._deployment, nodes, Reporter(self.name, observer), timeout=timeout)
+        result = await start(self._deployment, observer, timeout=timeout)
+        if result.deployment.nodes != self.nodes:
             self.created = None
-        self._deployment = made.deployment
-        return made.status
+        self._deployment = result.deployment
+        return result.status
 
     async def restart(self, *nodes: str | int, timeout: float = 60.0, observer: Observer | None = None) -> Status:
         """Perform a rolling restart of a managed cluster, one server at a time, so that it stays available.
@@ -687,7 +690,7 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.maintain.configure import configure
 
-        keys = [str(key) for key in _refs(unset)]
+        keys = [str(key) for key in _to_tuple(unset)]
         reporter = Reporter(self.name, observer)
         return await configure(self._deployment, settings or {}, keys, reporter, timeout=timeout)
 
@@ -851,40 +854,44 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.transfer.load import LoadOptions, load
 
-        found = sources_of(sources, login)
-        if found is None:
+        data_sources = make_sources(sources, login)
+        if data_sources is None:
             raise UsageError("no source is given")
-        how = LoadOptions(timeout, replace=replace, keep_going=keep_going, allow_eviction=allow_eviction)
-        return await load(self._deployment, found, Reporter(self.name, observer), how)
+        options = LoadOptions(timeout, replace=replace, keep_going=keep_going, allow_eviction=allow_eviction)
+        return await load(self._deployment, data_sources, Reporter(self.name, observer), options)
 
-    async def kill(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
+    async def kill(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
         """Kill the nodes' servers to simulate a crash."""
-        return await self._cause("kill", nodes, **how)
+        return await self._inject_fault("kill", nodes, **options)
 
-    async def freeze(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
+    async def freeze(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
         """Freeze the nodes' servers, so that they accept connections but never respond."""
-        return await self._cause("freeze", nodes, **how)
+        return await self._inject_fault("freeze", nodes, **options)
 
-    async def cut(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
+    async def cut(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
         """Disconnect the nodes' containers from their network."""
-        return await self._cause("cut", nodes, **how)
+        return await self._inject_fault("cut", nodes, **options)
 
-    async def partition(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
+    async def partition(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
         """Partition the nodes' containers from the rest, while clients can still reach both sides. Requires root."""
-        return await self._cause("partition", nodes, **how)
+        return await self._inject_fault("partition", nodes, **options)
 
-    async def fill_memory(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
+    async def fill_memory(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
         """Make the nodes reject writes with out-of-memory errors. No keys are evicted."""
-        return await self._cause("fill-memory", nodes, **how)
+        return await self._inject_fault("fill-memory", nodes, **options)
 
-    async def hold_slot(self, *nodes: str | int, **how: Unpack[FaultOptions]) -> Fault:
+    async def hold_slot(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
         """Leave the slot of `key` mid-migration, so that clients get ASK and TRYAGAIN replies."""
-        return await self._cause("hold-slot", nodes, **how)
+        return await self._inject_fault("hold-slot", nodes, **options)
 
-    killed, frozen, cut_off = _during(kill), _during(freeze), _during(cut)
-    partitioned, memory_full, slot_held = _during(partition), _during(fill_memory), _during(hold_slot)
+    killed, frozen, cut_off = _fault_context(kill), _fault_context(freeze), _fault_context(cut)
+    partitioned, memory_full, slot_held = (
+        _fault_context(partition),
+        _fault_context(fill_memory),
+        _fault_context(hold_slot),
+    )
 
-    async def _cause(
+    async def _inject_fault(
         self,
         kind: FaultName,
         nodes: Sequence[str | int],
@@ -894,14 +901,14 @@ class Cluster(Handle):
         timeout: float = 60.0,
         observer: Observer | None = None,
     ) -> Fault:
-        from valkey_bootstrap.operations.maintain.faults import FaultRequest, cause
+        from valkey_bootstrap.operations.maintain.faults import FaultRequest, inject_fault
 
         if self._shared:
             hint = "leave out --valkey-shared, or take a cluster from `valkey_cluster_factory`"
             raise UsageError("other workers use this cluster, too", code="fault-impossible", hint=hint)
         self._before_disruption()
         request = FaultRequest(kind, nodes, key, wait, timeout)
-        return await cause(self._deployment, request, Reporter(self.name, observer))
+        return await inject_fault(self._deployment, request, Reporter(self.name, observer))
 
     async def heal(self, *, timeout: float = 60.0, observer: Observer | None = None) -> Status:
         """Undo all injected faults, and wait until the cluster is healthy and its original primaries are restored.
@@ -915,9 +922,9 @@ class Cluster(Handle):
 
     async def delete(self) -> None:
         """Delete a managed cluster: its servers, their data, and everything else that was created for them."""
-        from valkey_bootstrap.operations.lifecycle.delete import delete_own
+        from valkey_bootstrap.operations.lifecycle.delete import delete_deployment
 
-        await delete_own(self._deployment)
+        await delete_deployment(self._deployment)
 
 
 def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fields: Unpack[SpecFields]) -> Plan:
@@ -933,9 +940,9 @@ def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fiel
     from valkey_bootstrap.planning.build import build_plan
     from valkey_bootstrap.planning.secret_values import SecretValues
 
-    asked = replace(spec or ClusterSpec(), **fields)
-    asked.check()
-    return build_plan(SecretValues().conceal_spec(asked), site or Site.assumed(asked))
+    requested = replace(spec or ClusterSpec(), **fields)
+    requested.check()
+    return build_plan(SecretValues().conceal_spec(requested), site or Site.assumed(requested))
 
 
 @asynccontextmanager
@@ -973,26 +980,28 @@ async def cluster(
     Raises:
         BootstrapError: see `create`.
     """
-    made = await _create(
-        embedded_spec(spec, fields),
+    result = await _create(
+        make_spec(spec, fields),
         observer,
         login,
         timeout=timeout,
         owner=None if keep else os.getpid(),
         certificates=certificates,
-        given=_compared(spec, fields, compare),
-        sources=sources_of(from_, from_login),
+        given=_fields_to_compare(spec, fields, compare),
+        sources=make_sources(from_, from_login),
     )
     try:
-        yield Cluster(made.deployment, made)
+        yield Cluster(result.deployment, result)
     finally:
-        if made.made and not keep:
+        if result.made and not keep:
             from valkey_bootstrap.operations.lifecycle.delete import delete_temporary
 
-            await run_shielded(lambda: delete_temporary(made.deployment))
+            await run_shielded(lambda: delete_temporary(result.deployment))
 
 
-def _compared(spec: ClusterSpec | None, fields: SpecFields, compare: Collection[str] | None) -> frozenset[str] | None:
+def _fields_to_compare(
+    spec: ClusterSpec | None, fields: SpecFields, compare: Collection[str] | None
+) -> frozenset[str] | None:
     """Return the fields that an existing cluster must match, or None for all fields."""
     if compare is None:
         return frozenset(fields) if spec is None else None
@@ -1041,20 +1050,20 @@ async def create(
         NodeFailed: a server died or rejected a command.
         NotConverged: the cluster was not ready in time.
     """
-    made = await _create(
-        embedded_spec(spec, fields),
+    result = await _create(
+        make_spec(spec, fields),
         observer,
         login,
         timeout=timeout,
         retain=retain,
         certificates=certificates,
-        given=_compared(spec, fields, compare),
-        sources=sources_of(from_, from_login),
+        given=_fields_to_compare(spec, fields, compare),
+        sources=make_sources(from_, from_login),
     )
-    return Cluster(made.deployment, made)
+    return Cluster(result.deployment, result)
 
 
-@takes_old_login
+@accepts_legacy_login
 async def form(
     *servers: str,
     replicas: int | None = None,
@@ -1083,11 +1092,11 @@ async def form(
     from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
     targets = parse_servers(servers, shards, replicas)
-    made = await run(targets, replicas, access_with(login), observer=observer, timeout=timeout, wait=wait)
-    return Cluster(made.deployment, made)
+    result = await run(targets, replicas, make_access(login), observer=observer, timeout=timeout, wait=wait)
+    return Cluster(result.deployment, result)
 
 
-@takes_old_login
+@accepts_legacy_login
 async def attach(
     *where: str,
     login: Credentials | str | None = None,
@@ -1111,14 +1120,14 @@ async def attach(
         RuntimeUnavailable: a runtime that may host the cluster cannot be queried.
     """
     from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, is_address
-    from valkey_bootstrap.operations.lookup.find import find_any, open_found
+    from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, open_cluster_or_seeds
     from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
 
     if len(where) > 1 and not all(map(is_address, where)):
         raise UsageError("give one name, or the addresses of some nodes", code="bad-address")
     # The handle can delete data, so an address must not match a stopped cluster, which may be the wrong one.
-    found = await find_any(ClusterQuery(where), runtime, state_root=state_root, stopped=False)
-    deployment = await open_found(found, access_with(login))
+    located = await find_cluster_or_seeds(ClusterQuery(where), runtime, state_root=state_root, stopped=False)
+    deployment = await open_cluster_or_seeds(located, make_access(login))
     handle = Cluster(deployment)
     handle._has_taken_ports = bool(await find_taken_host_ports(deployment))  # noqa: SLF001 - initialisation
     return handle
@@ -1132,8 +1141,8 @@ async def clusters(*, runtime: RuntimeKind = "auto", state_root: str | None = No
             container engine that cannot be queried.
         state_root: the directory where clusters of local processes are stored.
     """
-    found = (await list_clusters(runtime, state_root=state_root)).found
-    return [with_listed_nodes(each.record) for each in found if not each.record.error]
+    listed = (await list_clusters(runtime, state_root=state_root)).clusters
+    return [with_listed_nodes(entry.record) for entry in listed if not entry.record.error]
 
 
 async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: str | None = None) -> bool:
@@ -1145,12 +1154,12 @@ async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: str | 
         UsageError: a cluster of containers and one of local processes both have this name. Pass `runtime` to choose.
         RuntimeUnavailable: a container engine that may host the cluster cannot be queried.
     """
-    from valkey_bootstrap.operations.lifecycle.delete import delete_named
+    from valkey_bootstrap.operations.lifecycle.delete import delete_by_name
 
-    return await delete_named(name, await list_clusters(runtime, state_root=state_root, name=name))
+    return await delete_by_name(name, await list_clusters(runtime, state_root=state_root, name=name))
 
 
-def embedded_spec(spec: ClusterSpec | None, fields: SpecFields | Mapping[str, Any]) -> ClusterSpec:
+def make_spec(spec: ClusterSpec | None, fields: SpecFields | Mapping[str, Any]) -> ClusterSpec:
     """Return `spec` with `fields` overridden.
 
     Without `spec`, the result has a random name and free ports, so several processes can create clusters concurrently.
@@ -1161,7 +1170,7 @@ def embedded_spec(spec: ClusterSpec | None, fields: SpecFields | Mapping[str, An
     return replace(spec, **fields)
 
 
-def access_with(login: Credentials | str | None = None) -> Access:
+def make_access(login: Credentials | str | None = None) -> Access:
     """Return the `Access` with which this process connects to nodes."""
     from valkey_bootstrap.reconcile.client import connector
 
@@ -1170,22 +1179,22 @@ def access_with(login: Credentials | str | None = None) -> Access:
     return Access(connector, Credentials(login))
 
 
-def sources_of(given: Source | Sequence[Source], login: Credentials | str | None = None) -> Sources | None:
+def make_sources(sources: Source | Sequence[Source], login: Credentials | str | None = None) -> Sources | None:
     """Wrap one or more data sources without reading them. Return None if there are none."""
-    if not given:
+    if not sources:
         return None
     from valkey_bootstrap.operations.transfer.sources import Sources
 
-    places = [given] if isinstance(given, str | os.PathLike) else given
-    return Sources([os.fspath(place) for place in places], access_with(login))
+    locations = [sources] if isinstance(sources, str | os.PathLike) else sources
+    return Sources([os.fspath(location) for location in locations], make_access(login))
 
 
-def _refs(given: str | int | Sequence[str | int]) -> tuple[str | int, ...]:
+def _to_tuple(refs: str | int | Sequence[str | int]) -> tuple[str | int, ...]:
     """Normalise one or more node references to a tuple. A string counts as a single reference."""
-    return (given,) if isinstance(given, str | int) else tuple(given)
+    return (refs,) if isinstance(refs, str | int) else tuple(refs)
 
 
-def _exact(number: float, code: str) -> Fraction:
+def _to_fraction(number: float, code: str) -> Fraction:
     """Convert a number exactly as written: 0.1 becomes 1/10, not the nearest binary fraction."""
     from fractions import Fraction
 
@@ -1203,5 +1212,5 @@ async def _create(
 
     if not isinstance(login, Login):
         login = Login(login)
-    how = CreateOptions(login=login, **options)
-    return await run(spec, access_with(), observer=observer, options=how)
+    create_options = CreateOptions(login=login, **options)
+    return await run(spec, make_access(), observer=observer, options=create_options)

@@ -30,7 +30,7 @@ from valkey_bootstrap.errors import Conflict, UsageError
 
 # The wrappers copy the annotations of the asynchronous functions, and `typing.get_type_hints` evaluates them here.
 from valkey_bootstrap.events import Observer  # noqa: F401
-from valkey_bootstrap.loop_threads import ThreadedBlock
+from valkey_bootstrap.loop_threads import ThreadedContext
 from valkey_bootstrap.loop_threads import run as run  # noqa: PLC0414 - the fixtures call `blocking.run`
 from valkey_bootstrap.planning.spec import RuntimeKind  # noqa: F401
 from valkey_bootstrap.reconcile.nodes import Credentials  # noqa: F401
@@ -52,24 +52,24 @@ F = TypeVar("F", bound=Callable[..., Any])
 # Each wrapper looks up its asynchronous counterpart on every call, so that a subclass or mock can override it.
 
 
-def _like(original: Callable[..., Any]) -> Callable[[F], F]:
+def _copy_metadata(original: Callable[..., Any]) -> Callable[[F], F]:
     """Give a wrapper the name, signature and docstring of its asynchronous counterpart."""
 
-    def describe(function: F) -> F:
-        described: Any = update_wrapper(function, original)
-        described.__module__ = __name__  # where `pickle` looks for it
-        described.__signature__ = inspect.signature(original)
+    def decorate(function: F) -> F:
+        wrapper: Any = update_wrapper(function, original)
+        wrapper.__module__ = __name__  # where `pickle` looks for it
+        wrapper.__signature__ = inspect.signature(original)
         # On Python 3.12+, `unittest.mock` would follow this to a coroutine function and create an `AsyncMock`.
-        del described.__wrapped__
+        del wrapper.__wrapped__
         return function
 
-    return describe
+    return decorate
 
 
-def _function(function: Callable[P, Awaitable[T]]) -> Callable[P, T]:
+def _wrap_function(function: Callable[P, Awaitable[T]]) -> Callable[P, T]:
     """Return a blocking wrapper for an asynchronous function."""
 
-    @_like(function)
+    @_copy_metadata(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         result: T = run(partial(getattr(api, function.__name__), *args, **kwargs))
         return result
@@ -77,15 +77,15 @@ def _function(function: Callable[P, Awaitable[T]]) -> Callable[P, T]:
     return call
 
 
-def _method(method: Callable[Concatenate[api.Cluster, P], Awaitable[T]]) -> Callable[Concatenate[Cluster, P], T]:
+def _wrap_method(method: Callable[Concatenate[api.Cluster, P], Awaitable[T]]) -> Callable[Concatenate[Cluster, P], T]:
     """Return a blocking wrapper for a method. It updates the blocking handle, since the method may change the nodes."""
 
-    @_like(method)
+    @_copy_metadata(method)
     def call(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        made: T = run(partial(getattr(self._running, method.__name__), *args, **kwargs))
-        self._deployment = self._running._deployment  # noqa: SLF001 - the wrapped handle
-        self.created = self._running.created
-        return made
+        result: T = run(partial(getattr(self._async_cluster, method.__name__), *args, **kwargs))
+        self._deployment = self._async_cluster._deployment  # noqa: SLF001 - the wrapped handle
+        self.created = self._async_cluster.created
+        return result
 
     return call
 
@@ -96,13 +96,13 @@ class FaultBlock(ContextDecorator):
     def __init__(
         self, cause: Callable[[], Fault], heal: Callable[[], object], on_loop: AbstractAsyncContextManager[Fault]
     ) -> None:
-        self._cause = cause
+        self._inject = cause
         self._heal = heal
-        self._on_loop = on_loop
+        self._async_context = on_loop
 
     def __enter__(self) -> Fault:
         try:
-            return self._cause()
+            return self._inject()
         except (UsageError, Conflict, TypeError):
             raise  # the request was rejected, so there is nothing to heal
         except BaseException:
@@ -113,49 +113,49 @@ class FaultBlock(ContextDecorator):
         self._heal()
 
     async def __aenter__(self) -> Fault:
-        return await self._on_loop.__aenter__()
+        return await self._async_context.__aenter__()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._on_loop.__aexit__(kind, error, traceback)
+        await self._async_context.__aexit__(kind, error, traceback)
 
 
-def _during(
-    cause: Callable[Concatenate[Cluster, P], Fault], name: str
+def _fault_context(
+    inject: Callable[Concatenate[Cluster, P], Fault], name: str
 ) -> Callable[Concatenate[Cluster, P], FaultBlock]:
     """Turn a method that injects a fault into a context manager. `name` is its counterpart on `api.Cluster`."""
 
     def block(self: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> FaultBlock:
-        on_loop = getattr(self._running, name)(*args, **kwargs)
-        return FaultBlock(partial(getattr(self, cause.__name__), *args, **kwargs), self.heal, on_loop)
+        async_context = getattr(self._async_cluster, name)(*args, **kwargs)
+        return FaultBlock(partial(getattr(self, inject.__name__), *args, **kwargs), self.heal, async_context)
 
-    block.__doc__ = f"Do what `{cause.__name__}` does, and `heal` the cluster at the end of `with` or `async with`."
+    block.__doc__ = f"Do what `{inject.__name__}` does, and `heal` the cluster at the end of `with` or `async with`."
     return block
 
 
-def _giving_cluster(function: Callable[P, Awaitable[api.Cluster]]) -> Callable[P, Cluster]:
+def _wrap_cluster_factory(function: Callable[P, Awaitable[api.Cluster]]) -> Callable[P, Cluster]:
     """Return a blocking wrapper for a function that returns a cluster."""
-    blocking_function = _function(function)
+    blocking_function = _wrap_function(function)
 
-    @_like(function)
+    @_copy_metadata(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> Cluster:
         return Cluster(blocking_function(*args, **kwargs))
 
     return call
 
 
-def _block(
+def _wrap_context_manager(
     function: Callable[P, AbstractAsyncContextManager[api.Cluster]],
 ) -> Callable[P, AbstractContextManager[Cluster]]:
     """Turn an asynchronous context manager function into a blocking one."""
 
-    @_like(function)
+    @_copy_metadata(function)
     @contextmanager
     def call(*args: P.args, **kwargs: P.kwargs) -> Iterator[Cluster]:
-        entered = getattr(api, function.__name__)(*args, **kwargs)
-        with ThreadedBlock(entered) as running:
-            yield Cluster(running)
+        async_context = getattr(api, function.__name__)(*args, **kwargs)
+        with ThreadedContext(async_context) as async_cluster:
+            yield Cluster(async_cluster)
 
     return call
 
@@ -165,7 +165,7 @@ class Cluster(Handle):
 
     def __init__(self, running: api.Cluster) -> None:
         super().__init__(running._deployment, running.created)  # noqa: SLF001 - the wrapped handle
-        self._running = running
+        self._async_cluster = running
 
     def client(self, audience: Audience = "host", **options: Any) -> RedisCluster:
         """Return a new `redis.cluster.RedisCluster`, constructed with `options`. The caller must close it.
@@ -173,65 +173,65 @@ class Cluster(Handle):
         In ``standalone`` and ``sentinel`` mode, the client is a `redis.Redis` that discovers the current primary
         whenever it connects.
         """
-        self._running._refuse_taken_ports()  # noqa: SLF001 - the wrapped handle
+        self._async_cluster._check_port_conflicts()  # noqa: SLF001 - the wrapped handle
         arguments = self.connection_kwargs(audience) | options
-        discovery = self._deployment.discovery
-        if discovery.has_slots:
+        mode_info = self._deployment.discovery
+        if mode_info.has_slots:
             from valkey_bootstrap.reconcile.client import blocking_cluster_client
 
             return blocking_cluster_client(self.endpoints(audience), **arguments)
         from valkey_bootstrap.reconcile.user_clients import blocking_primary_client
 
-        return cast("RedisCluster", blocking_primary_client(self.name, discovery, self.endpoints(audience), arguments))
+        return cast("RedisCluster", blocking_primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 
     def async_client(self, audience: Audience = "host", **options: Any) -> AsyncRedisCluster:
         """Return an asynchronous client, for code that runs in an event loop; see `valkey_bootstrap.Cluster.client`."""
-        return self._running.client(audience, **options)
+        return self._async_cluster.client(audience, **options)
 
-    status = _method(api.Cluster.status)
-    doctor = _method(api.Cluster.doctor)
-    wait = _method(api.Cluster.wait)
-    logs = _method(api.Cluster.logs)
-    call = _method(api.Cluster.call)
-    failover = _method(api.Cluster.failover)
-    add_node = _method(api.Cluster.add_node)
-    remove_node = _method(api.Cluster.remove_node)
-    rebalance = _method(api.Cluster.rebalance)
-    reshard = _method(api.Cluster.reshard)
-    scale = _method(api.Cluster.scale)
-    reset = _method(api.Cluster.reset)
-    stop = _method(api.Cluster.stop)
-    start = _method(api.Cluster.start)
-    restart = _method(api.Cluster.restart)
-    settings = _method(api.Cluster.settings)
-    configure = _method(api.Cluster.configure)
-    set_users = _method(api.Cluster.set_users)
-    keep_users = _method(api.Cluster.keep_users)
-    change_password = _method(api.Cluster.change_password)
-    retire_old_password = _method(api.Cluster.retire_old_password)
-    protect_sentinels = _method(api.Cluster.protect_sentinels)
-    upgrade = _method(api.Cluster.upgrade)
-    save = _method(api.Cluster.save)
-    load = _method(api.Cluster.load)
-    kill = _method(api.Cluster.kill)
-    freeze = _method(api.Cluster.freeze)
-    cut = _method(api.Cluster.cut)
-    partition = _method(api.Cluster.partition)
-    fill_memory = _method(api.Cluster.fill_memory)
-    hold_slot = _method(api.Cluster.hold_slot)
-    heal = _method(api.Cluster.heal)
-    killed = _during(kill, "killed")
-    frozen = _during(freeze, "frozen")
-    cut_off = _during(cut, "cut_off")
-    partitioned = _during(partition, "partitioned")
-    memory_full = _during(fill_memory, "memory_full")
-    slot_held = _during(hold_slot, "slot_held")
-    delete = _method(api.Cluster.delete)
+    status = _wrap_method(api.Cluster.status)
+    doctor = _wrap_method(api.Cluster.doctor)
+    wait = _wrap_method(api.Cluster.wait)
+    logs = _wrap_method(api.Cluster.logs)
+    call = _wrap_method(api.Cluster.call)
+    failover = _wrap_method(api.Cluster.failover)
+    add_node = _wrap_method(api.Cluster.add_node)
+    remove_node = _wrap_method(api.Cluster.remove_node)
+    rebalance = _wrap_method(api.Cluster.rebalance)
+    reshard = _wrap_method(api.Cluster.reshard)
+    scale = _wrap_method(api.Cluster.scale)
+    reset = _wrap_method(api.Cluster.reset)
+    stop = _wrap_method(api.Cluster.stop)
+    start = _wrap_method(api.Cluster.start)
+    restart = _wrap_method(api.Cluster.restart)
+    settings = _wrap_method(api.Cluster.settings)
+    configure = _wrap_method(api.Cluster.configure)
+    set_users = _wrap_method(api.Cluster.set_users)
+    keep_users = _wrap_method(api.Cluster.keep_users)
+    change_password = _wrap_method(api.Cluster.change_password)
+    retire_old_password = _wrap_method(api.Cluster.retire_old_password)
+    protect_sentinels = _wrap_method(api.Cluster.protect_sentinels)
+    upgrade = _wrap_method(api.Cluster.upgrade)
+    save = _wrap_method(api.Cluster.save)
+    load = _wrap_method(api.Cluster.load)
+    kill = _wrap_method(api.Cluster.kill)
+    freeze = _wrap_method(api.Cluster.freeze)
+    cut = _wrap_method(api.Cluster.cut)
+    partition = _wrap_method(api.Cluster.partition)
+    fill_memory = _wrap_method(api.Cluster.fill_memory)
+    hold_slot = _wrap_method(api.Cluster.hold_slot)
+    heal = _wrap_method(api.Cluster.heal)
+    killed = _fault_context(kill, "killed")
+    frozen = _fault_context(freeze, "frozen")
+    cut_off = _fault_context(cut, "cut_off")
+    partitioned = _fault_context(partition, "partitioned")
+    memory_full = _fault_context(fill_memory, "memory_full")
+    slot_held = _fault_context(hold_slot, "slot_held")
+    delete = _wrap_method(api.Cluster.delete)
 
 
-cluster = _block(api.cluster)
-create = _giving_cluster(api.create)
-form = _giving_cluster(api.form)
-attach = _giving_cluster(api.attach)
-clusters = _function(api.clusters)
-delete = _function(api.delete)
+cluster = _wrap_context_manager(api.cluster)
+create = _wrap_cluster_factory(api.create)
+form = _wrap_cluster_factory(api.form)
+attach = _wrap_cluster_factory(api.attach)
+clusters = _wrap_function(api.clusters)
+delete = _wrap_function(api.delete)

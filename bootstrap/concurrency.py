@@ -20,7 +20,7 @@ from valkey_bootstrap.errors import BootstrapError, UsageError
 T = TypeVar("T")
 P = ParamSpec("P")
 
-THREADS = 16
+MAX_THREADS = 16
 _limiter: RunVar[anyio.CapacityLimiter] = RunVar("valkey_bootstrap_threads")
 
 
@@ -33,34 +33,34 @@ async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
         UsageError: the application is not running an asyncio event loop.
     """
     loop = running_loop()
-    async with _own_limiter():
+    async with _get_limiter():
         # A thread that outlived the cancellation could start or remove servers during cleanup. Use a plain future
         # rather than a task, so that `asyncio.run` does not cancel it on shutdown.
-        work = start_in_thread(partial(copy_context().run, function, *args, **kwargs))
-        return await _outlast(asyncio.wrap_future(work, loop=loop))
+        future = start_in_thread(partial(copy_context().run, function, *args, **kwargs))
+        return await _wait_shielded(asyncio.wrap_future(future, loop=loop))
 
 
 def start_in_thread(call: Callable[[], T]) -> Future[T]:
     """Start a call in a new thread. An executor would reject new calls once the main thread has exited."""
-    done: Future[T] = Future()
+    future: Future[T] = Future()
 
     def run() -> None:
         try:
-            done.set_result(call())
+            future.set_result(call())
         except BaseException as error:  # noqa: BLE001 - propagated to the caller
-            done.set_exception(error)
+            future.set_exception(error)
 
-    done.set_running_or_notify_cancel()
+    future.set_running_or_notify_cancel()
     try:
         Thread(target=run, name="valkey-bootstrap").start()
     except RuntimeError:
-        if not python_is_exiting():
+        if not is_interpreter_exiting():
             raise
         run()  # this blocks the event loop, but the cleanup still happens
-    return done
+    return future
 
 
-def python_is_exiting() -> bool:
+def is_interpreter_exiting() -> bool:
     """Return whether the main thread has exited. Starting a thread may then raise `RuntimeError` on Python 3.12."""
     return not main_thread().is_alive()
 
@@ -70,7 +70,7 @@ async def in_cancellable_thread(function: Callable[P, T], /, *args: P.args, **kw
 
     The function has to call `anyio.from_thread.check_cancelled` regularly, and must leave nothing to clean up.
     """
-    async with _own_limiter():
+    async with _get_limiter():
         return await anyio.to_thread.run_sync(lambda: function(*args, **kwargs), limiter=anyio.CapacityLimiter(1))
 
 
@@ -80,31 +80,31 @@ async def run_shielded(call: Callable[[], Coroutine[Any, Any, T]]) -> T:
     On shutdown, `asyncio.run` cancels every task, including the one created here. The call is then retried, so it must
     be idempotent.
     """
-    work = asyncio.ensure_future(call())
+    task = asyncio.ensure_future(call())
     try:
-        return await _outlast(work)
+        return await _wait_shielded(task)
     except asyncio.CancelledError:
-        if work.cancelled():
-            await _outlast(asyncio.ensure_future(call()))
+        if task.cancelled():
+            await _wait_shielded(asyncio.ensure_future(call()))
         raise
 
 
-async def _outlast(work: asyncio.Future[T]) -> T:
+async def _wait_shielded(future: asyncio.Future[T]) -> T:
     """Wait for a future to complete, however often this task is cancelled, and return its result.
 
     An anyio shield does not stop `asyncio.Task.cancel`, which `asyncio.timeout` and Ctrl-C under `asyncio.run` use.
     """
     cancelled: asyncio.CancelledError | None = None
     with anyio.CancelScope(shield=True):
-        while not work.done():
+        while not future.done():
             try:
-                await asyncio.wait([work])
+                await asyncio.wait([future])
             except asyncio.CancelledError as error:
                 cancelled = error
     if cancelled is not None:
-        cause = None if work.cancelled() else work.exception()
+        cause = None if future.cancelled() else future.exception()
         raise cancelled from cause
-    return work.result()
+    return future.result()
 
 
 def running_loop() -> asyncio.AbstractEventLoop:
@@ -120,12 +120,12 @@ def running_loop() -> asyncio.AbstractEventLoop:
         ) from None
 
 
-def _own_limiter() -> anyio.CapacityLimiter:
+def _get_limiter() -> anyio.CapacityLimiter:
     # A limiter only works in the event loop in which it was created.
     try:
         return _limiter.get()
     except LookupError:
-        limiter = anyio.CapacityLimiter(THREADS)
+        limiter = anyio.CapacityLimiter(MAX_THREADS)
         _limiter.set(limiter)
         return limiter
 
@@ -141,14 +141,14 @@ async def run_per_node(
     results: dict[str, T] = {}
     errors: dict[str, BootstrapError] = {}
 
-    async def one(name: str) -> None:
+    async def call_node(name: str) -> None:
         try:
             results[name] = await call(name)
         except BootstrapError as error:
             errors[name] = error
 
     order = list(names)
-    await run_concurrently(partial(one, name) for name in order)
+    await run_concurrently(partial(call_node, name) for name in order)
     return ({n: results[n] for n in order if n in results}, {n: errors[n] for n in order if n in errors})
 
 
@@ -158,24 +158,24 @@ async def run_concurrently(tasks: Iterable[Callable[[], Coroutine[Any, Any, obje
         async with anyio.create_task_group() as group:
             for task in tasks:
                 group.start_soon(task)
-    except BaseExceptionGroup as failed:
+    except BaseExceptionGroup as errors:
         # Callers catch BootstrapError or a cancellation, so this package never raises an exception group.
-        raise first_of(failed) from None
+        raise first_exception(errors) from None
 
 
 @asynccontextmanager
-async def background_task(watch: Callable[[], Coroutine[Any, Any, object]]) -> AsyncIterator[None]:
+async def background_task(call: Callable[[], Coroutine[Any, Any, object]]) -> AsyncIterator[None]:
     """Run a call in the background during the block. If it raises, cancel the block and propagate the exception."""
     try:
         async with anyio.create_task_group() as group:
-            group.start_soon(watch)
+            group.start_soon(call)
             yield
             group.cancel_scope.cancel()
-    except BaseExceptionGroup as failed:
-        raise first_of(failed) from None
+    except BaseExceptionGroup as errors:
+        raise first_exception(errors) from None
 
 
-def first_of(failed: BaseExceptionGroup) -> BaseException:
+def first_exception(group: BaseExceptionGroup) -> BaseException:
     """Return the first exception of a group, descending into nested groups."""
-    first = failed.exceptions[0]
-    return first_of(first) if isinstance(first, BaseExceptionGroup) else first
+    first = group.exceptions[0]
+    return first_exception(first) if isinstance(first, BaseExceptionGroup) else first

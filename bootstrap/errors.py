@@ -23,10 +23,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from valkey_bootstrap.redaction import guarded
+from valkey_bootstrap.redaction import redact
 
 
-def see_log(node: str) -> str:
+def log_hint(node: str) -> str:
     """Return a hint to read a node's log. External servers are recognised by having an address as their name."""
     if ":" in node:
         return f"see the log of {node}"
@@ -47,11 +47,11 @@ class BootstrapError(Exception):
     default_code: ClassVar[str] = "unexpected"
 
     def __init__(self, message: str, *, code: str = "", hint: str = "", nodes: Mapping[str, str] | None = None) -> None:
-        self.message = guarded(message)
+        self.message = redact(message)
         super().__init__(self.message)
         self.code = code or self.default_code
-        self.hint = guarded(hint)
-        self.nodes = {guarded(node): guarded(text) for node, text in (nodes or {}).items()}
+        self.hint = redact(hint)
+        self.nodes = {redact(node): redact(text) for node, text in (nodes or {}).items()}
 
     def __reduce__(self) -> tuple[Any, ...]:
         # By default, unpickling calls the constructor with `args`, but subclasses have other parameters.
@@ -62,7 +62,7 @@ class BootstrapError(Exception):
         return {
             "code": self.code,
             "message": self.message,
-            "hint": guarded(self.hint),  # may have been reassigned since `__init__`
+            "hint": redact(self.hint),  # may have been reassigned since `__init__`
             "exit_code": self.exit_code,
             "nodes": self.nodes,
         }
@@ -84,8 +84,8 @@ class Problem:
     hint: str = ""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "message", guarded(self.message))
-        object.__setattr__(self, "hint", guarded(self.hint))
+        object.__setattr__(self, "message", redact(self.message))
+        object.__setattr__(self, "hint", redact(self.hint))
 
     def __str__(self) -> str:
         return f"{self.field}: {self.message}"
@@ -131,9 +131,9 @@ class PortTaken(Taken):
     default_code = "port-taken"
 
     def __init__(self, message: str, *, ports: Mapping[int, str], hint: str = "") -> None:
-        them = "it" if len(ports) == 1 else "them"
-        free = f"free {them}, and run the same command again"
-        super().__init__(message, hint=hint or free)
+        pronoun = "it" if len(ports) == 1 else "them"
+        default_hint = f"free {pronoun}, and run the same command again"
+        super().__init__(message, hint=hint or default_hint)
         self.ports = dict(ports)
 
 

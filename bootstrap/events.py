@@ -33,9 +33,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.redaction import guarded
+from valkey_bootstrap.redaction import redact
 
-FLOOR = {"floor": None}
+LEGACY_READY_FIELDS = {"floor": None}
 """A field of ``cluster.ready`` in 6cdf782: the earliest time at which a cluster could be ready. Always None."""
 
 _log = logging.getLogger("valkey_bootstrap")
@@ -141,17 +141,17 @@ class Reporter:
         self.cluster = cluster
         self.timeline = Timeline()
         self._observer = observer
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
 
     @property
     def elapsed(self) -> float:
         """Seconds since the operation began."""
-        return time.monotonic() - self._began
+        return time.monotonic() - self._started_at
 
     def emit(self, name: str, **fields: Any) -> None:
         """Report one event."""
-        shown = {key: guarded(value) if isinstance(value, str) else value for key, value in fields.items()}
-        event = Event(name, guarded(self.cluster), round(self.elapsed, 4), shown)
+        redacted = {key: redact(value) if isinstance(value, str) else value for key, value in fields.items()}
+        event = Event(name, redact(self.cluster), round(self.elapsed, 4), redacted)
         self.timeline(event)
         if _log.isEnabledFor(logging.DEBUG):
             _log_event(event)
@@ -163,7 +163,7 @@ class Reporter:
             self._observer = None
             raise
 
-    def mention(self, name: str, **fields: Any) -> None:
+    def emit_safely(self, name: str, **fields: Any) -> None:
         """Report an event during cleanup. Exceptions from the observer are ignored, so that the cleanup continues."""
         with suppress(Exception):
             self.emit(name, **fields)
@@ -174,17 +174,17 @@ class Reporter:
 
     def warn_once(self, message: str) -> None:
         """Report a warning, unless this reporter has already reported it."""
-        if guarded(message) not in self.timeline.warnings:
+        if redact(message) not in self.timeline.warnings:
             self.warn(message)
 
     def warnings_only(self) -> Reporter:
         """Return a reporter for a nested step, which forwards only its new warnings to this one."""
 
-        def pass_on(event: Event) -> None:
+        def forward_warning(event: Event) -> None:
             if event.name == "warning.raised":
                 self.warn_once(event.fields["message"])
 
-        return Reporter(self.cluster, pass_on)
+        return Reporter(self.cluster, forward_warning)
 
     @contextmanager
     def phase(self, name: str, title: str, done: str, *, total: int = 0) -> Iterator[PhaseReporter]:
@@ -194,10 +194,10 @@ class Reporter:
         the end is not reported.
         """
         self.emit("phase.started", phase=name, title=title, total=total)
-        began = time.monotonic()
+        started_at = time.monotonic()
         phase = PhaseReporter(self, name, total, done)
         yield phase
-        self.emit("phase.finished", phase=name, title=phase.done_title, seconds=round(time.monotonic() - began, 4))
+        self.emit("phase.finished", phase=name, title=phase.done_title, seconds=round(time.monotonic() - started_at, 4))
 
 
 @dataclass(slots=True)

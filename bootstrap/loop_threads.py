@@ -22,12 +22,12 @@ from typing import Any, Generic, TypeVar
 
 import anyio
 
-from valkey_bootstrap.concurrency import python_is_exiting, start_in_thread
+from valkey_bootstrap.concurrency import is_interpreter_exiting, start_in_thread
 
 T = TypeVar("T")
 _ExceptionInfo = tuple[type[BaseException] | None, BaseException | None, TracebackType | None]
 
-_open_blocks: set[ThreadedBlock[Any]] = set()
+_open_contexts: set[ThreadedContext[Any]] = set()
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
@@ -45,27 +45,27 @@ def run(call: Callable[[], Awaitable[T]]) -> T:
     """Run an asynchronous function in a thread with its own event loop, and return its result."""
 
     @asynccontextmanager
-    async def calling() -> AsyncIterator[T]:
+    async def call_context() -> AsyncIterator[T]:
         result = call()
         yield await result if isawaitable(result) else result  # a mock may be synchronous
 
-    block = ThreadedBlock(calling())
+    context = ThreadedContext(call_context())
     try:
-        with block as result:
+        with context as result:
             return result
     except RuntimeError:
-        if block.started or not python_is_exiting():
+        if context.started or not is_interpreter_exiting():
             raise
     return _run_loop(call)  # the thread could not be started
 
 
-class ThreadedBlock(Generic[T]):
+class ThreadedContext(Generic[T]):
     """Adapts an async context manager for `with`. A context that is still open at interpreter exit is closed then."""
 
     def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
         self._manager = manager
         self._pid = os.getpid()
-        self._context = copy_context()
+        self._context_vars = copy_context()
         # Python would wait for a non-daemon thread before it runs the exit handlers.
         self._thread = Thread(target=Context().run, args=(self._run,), name="valkey-bootstrap loop", daemon=True)
         self._entered: Future[T] = Future()
@@ -78,7 +78,7 @@ class ThreadedBlock(Generic[T]):
 
     def __enter__(self) -> T:
         try:
-            _open_blocks.add(self)
+            _open_contexts.add(self)
             self._thread.start()
             return self._entered.result()
         except BaseException:
@@ -95,14 +95,14 @@ class ThreadedBlock(Generic[T]):
         try:
             return self._exited.result() if self.started else None
         finally:
-            _open_blocks.discard(self)
+            _open_contexts.discard(self)
             if self._thread.is_alive():
                 self._thread.join()  # one KeyboardInterrupt does not abandon the cleanup, but another one does
 
     def _run(self) -> None:
         suppressed = None
         try:
-            suppressed = _run_loop(self._hold)
+            suppressed = _run_loop(self._run_context)
         except BaseException as error:  # noqa: BLE001 - propagated to the caller
             if self._entered.done():
                 self._exited.set_exception(error)
@@ -110,9 +110,9 @@ class ThreadedBlock(Generic[T]):
             self._entered.set_exception(error)
         self._exited.set_result(suppressed)
 
-    async def _hold(self) -> bool | None:
+    async def _run_context(self) -> bool | None:
         """Enter the context, and exit it on request. A request that arrives during entry cancels the entry."""
-        _inherit_variables(self._context)
+        _inherit_context_vars(self._context_vars)
         exit_request = asyncio.wrap_future(self._exit_request)
         with anyio.CancelScope() as scope:
 
@@ -130,17 +130,17 @@ class ThreadedBlock(Generic[T]):
         return None
 
 
-def _inherit_variables(caller: Context) -> None:
+def _inherit_context_vars(caller: Context) -> None:
     """Copy the caller's context variables, except those that belong to this event loop."""
-    own = copy_context()
+    current = copy_context()
     for variable, value in caller.items():
-        if variable not in own:
+        if variable not in current:
             variable.set(value)
 
 
 @atexit.register
-def _leave_open_blocks() -> None:
+def _close_open_contexts() -> None:
     """Close every open context, even if one fails. Non-daemon threads have exited by now; daemon threads still run."""
     with ExitStack() as stack:
-        for block in tuple(_open_blocks):
-            stack.callback(block.__exit__, None, None, None)
+        for context in tuple(_open_contexts):
+            stack.callback(context.__exit__, None, None, None)

@@ -43,15 +43,15 @@ PREFIX = "pytest-"
 LOG_LINES = 8
 """The number of log lines per node in the report of a failed test."""
 
-MISTAKES = (AttributeError, ImportError, NameError, SyntaxError, TypeError)
+PROGRAMMING_ERRORS = (AttributeError, ImportError, NameError, SyntaxError, TypeError)
 """Errors that indicate a bug in the code rather than a server problem."""
 
 _FIXTURES = {
     "valkey_cluster", "valkey_cluster_factory", "valkey_cluster_client", "valkey_clean_cluster", "valkey_run_cluster",
     "valkey_standalone", "valkey_sentinel",
 }  # fmt: skip
-_pool = pytest.StashKey["Pool"]()
-_run = pytest.StashKey["Run"]()
+_POOL_KEY = pytest.StashKey["Pool"]()
+_RUN_KEY = pytest.StashKey["Run"]()
 
 
 class ClusterFactory(Protocol):
@@ -75,25 +75,25 @@ class ClusterFactory(Protocol):
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the plugin's flags. Each of them can be set in the ini file as well."""
     group = parser.getgroup("valkey-bootstrap", "clusters for tests (valkey-bootstrap)")
-    for name, what in (
+    for name, description in (
         ("runtime", "where servers run: auto, docker or process"),
         ("image", "the image of the containers"),
         ("server", "the server binary of local processes"),
     ):
-        group.addoption(f"--valkey-{name}", metavar=name.upper(), help=what)
-        parser.addini(f"valkey_{name}", what)
-    for name, what in (
+        group.addoption(f"--valkey-{name}", metavar=name.upper(), help=description)
+        parser.addini(f"valkey_{name}", description)
+    for name, description in (
         ("shared", "one cluster for all workers of pytest-xdist: tests that use `valkey_clean_cluster` take turns"),
         ("skip", "skip tests if no server can be started, instead of failing them"),
     ):
-        group.addoption(f"--valkey-{name}", action="store_true", default=None, help=what)
-        parser.addini(f"valkey_{name}", what, type="bool", default=False)
+        group.addoption(f"--valkey-{name}", action="store_true", default=None, help=description)
+        parser.addini(f"valkey_{name}", description, type="bool", default=False)
     parser.addini("valkey_timeout", "seconds until a cluster must be ready", default="60")
 
 
-def _option(config: pytest.Config, name: str) -> Any:
-    given = config.getoption(f"valkey_{name}")
-    return config.getini(f"valkey_{name}") if given is None else given
+def _get_option(config: pytest.Config, name: str) -> Any:
+    value = config.getoption(f"valkey_{name}")
+    return config.getini(f"valkey_{name}") if value is None else value
 
 
 # The pytest run and its workers.
@@ -114,7 +114,7 @@ class Run:
     worker: str = ""
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         """The directory for the workers' lock files and their records of the clusters they create."""
         return Path(tempfile.gettempdir()) / f"valkey-bootstrap-pytest-{self.id}"
 
@@ -123,24 +123,24 @@ class Run:
         """Hold a lock for the block, so that only one process of the run executes it at a time."""
         from filelock import FileLock
 
-        self.folder.mkdir(mode=0o700, exist_ok=True)
-        with FileLock(self.folder / f"{name}.lock"):
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        with FileLock(self.directory / f"{name}.lock"):
             yield
 
 
-def _run_of(config: pytest.Config) -> Run:
-    if _run not in config.stash:
-        given = getattr(config, "workerinput", {})
-        worker = str(given.get("workerid", ""))
-        owner = int(given.get("valkey_owner", os.getpid()))
-        config.stash[_run] = Run(str(given.get("valkey_run", secrets.token_hex(8))), owner, worker)
-    return config.stash[_run]
+def _get_run(config: pytest.Config) -> Run:
+    if _RUN_KEY not in config.stash:
+        worker_input = getattr(config, "workerinput", {})
+        worker = str(worker_input.get("workerid", ""))
+        owner = int(worker_input.get("valkey_owner", os.getpid()))
+        config.stash[_RUN_KEY] = Run(str(worker_input.get("valkey_run", secrets.token_hex(8))), owner, worker)
+    return config.stash[_RUN_KEY]
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_configure_node(node: Any) -> None:
     """Tell a new pytest-xdist worker which run it belongs to."""
-    run = _run_of(node.config)
+    run = _get_run(node.config)
     node.workerinput |= {"valkey_run": run.id, "valkey_owner": run.owner}
 
 
@@ -150,9 +150,9 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
     This process's own clusters may remain too, since plugins that rerun failed tests can prevent the fixture teardown.
     """
-    run = _run_of(session.config)
-    pool = session.config.stash.get(_pool, None)
-    if run.worker or not (run.folder.is_dir() or (pool and pool.own)):
+    run = _get_run(session.config)
+    pool = session.config.stash.get(_POOL_KEY, None)
+    if run.worker or not (run.directory.is_dir() or (pool and pool.owned)):
         return
     from valkey_bootstrap import BootstrapError, RuntimeUnavailable, blocking
 
@@ -161,7 +161,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
             pool.close()
         except BootstrapError as error:
             _warn(session.config, f"a cluster of this run was not deleted: {error.message}; {error.hint}")
-    for file in sorted(run.folder.glob("*.json")):
+    for file in sorted(run.directory.glob("*.json")):
         record = json.loads(file.read_text())
         try:
             blocking.delete(record["name"], runtime=record["runtime"], state_root=record["state_root"])
@@ -169,7 +169,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
             pass  # The cluster was probably never created. Otherwise the next run deletes it.
         except BootstrapError as error:
             _warn(session.config, f"a cluster of this run was not deleted: {error.message}; {error.hint}")
-    shutil.rmtree(run.folder, ignore_errors=True)
+    shutil.rmtree(run.directory, ignore_errors=True)
 
 
 @dataclass(slots=True)
@@ -178,25 +178,25 @@ class Pool:
 
     config: pytest.Config
     run: Run
-    own: dict[tuple[str, Login], Cluster] = field(default_factory=dict)
+    owned: dict[tuple[str, Login], Cluster] = field(default_factory=dict)
     shared: Cluster | None = None
-    of_run: Cluster | None = None
+    run_cluster: Cluster | None = None
     """The cluster created by `valkey-bootstrap run`, once a test has requested it."""
-    seen: Mapping[str, object] = field(default_factory=dict)
+    fixture_values: Mapping[str, object] = field(default_factory=dict)
     """The values of `valkey_cluster` and the fixtures that configure it, recorded when that cluster was created."""
-    swept: bool = False
+    orphans_deleted: bool = False
 
     @property
     def clusters(self) -> tuple[Cluster, ...]:
         """All clusters that this process uses, including those shared with other processes."""
-        return (*self.own.values(), *filter(None, (self.shared, self.of_run)))
+        return (*self.owned.values(), *filter(None, (self.shared, self.run_cluster)))
 
     def get(self, spec: ClusterSpec, login: Login, data: Data = ()) -> Cluster:
         """Return this process's cluster for a specification. The first call creates it."""
         key = (repr((spec, data)), login)
-        if key not in self.own:
-            self.own[key] = self._make(spec, login, data, secrets.token_hex(4))
-        return self.own[key]
+        if key not in self.owned:
+            self.owned[key] = self._create(spec, login, data, secrets.token_hex(4))
+        return self.owned[key]
 
     def get_shared(self, spec: ClusterSpec, login: Login, data: Data = ()) -> Cluster:
         """Return the cluster that all workers share. The first worker to request it creates it.
@@ -209,17 +209,17 @@ class Pool:
         key = repr((self.run.id, spec, data, login.password, login.acl, login.generate))
         suffix = sha256(key.encode()).hexdigest()[:8]
         with self.run.lock("turn"):
-            plan = self.run.folder / f"{suffix}.plan"
+            plan_file = self.run.directory / f"{suffix}.plan"
             try:
-                self.shared = self._make(spec, login, data, suffix)
+                self.shared = self._create(spec, login, data, suffix)
             except BootstrapError:
-                if not plan.exists():
+                if not plan_file.exists():
                     raise
                 # A worker crashed during a test that changed the nodes.
-                self._reset(spec, suffix, pickle.loads(plan.read_bytes()))  # noqa: S301 - only this user writes there
-                self.shared = self._make(spec, login, data, suffix)
-            self.shared._running._shared = True  # noqa: SLF001 - disables fault injection
-            plan.write_bytes(pickle.dumps(self.shared.plan))
+                self._reset(spec, suffix, pickle.loads(plan_file.read_bytes()))  # noqa: S301 - only this user writes there
+                self.shared = self._create(spec, login, data, suffix)
+            self.shared._async_cluster._shared = True  # noqa: SLF001 - disables fault injection
+            plan_file.write_bytes(pickle.dumps(self.shared.plan))
         return self.shared
 
     def _reset(self, spec: ClusterSpec, suffix: str, plan: Plan) -> None:
@@ -228,50 +228,52 @@ class Pool:
         from valkey_bootstrap.events import Reporter
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
-        found = blocking.attach(_name(suffix), runtime=spec.runtime, state_root=spec.state_root)
-        deployment = found._deployment  # noqa: SLF001 - the handle has no plan
-        reporter = Reporter(found.name, None)
-        blocking.run(lambda: reset(deployment, plan, reporter, timeout=_timeout(self.config)))
+        cluster = blocking.attach(_cluster_name(suffix), runtime=spec.runtime, state_root=spec.state_root)
+        deployment = cluster._deployment  # noqa: SLF001 - the handle has no plan
+        reporter = Reporter(cluster.name, None)
+        blocking.run(lambda: reset(deployment, plan, reporter, timeout=_get_timeout(self.config)))
 
-    def _make(self, spec: ClusterSpec, login: Login, data: Data, suffix: str) -> Cluster:
+    def _create(self, spec: ClusterSpec, login: Login, data: Data, suffix: str) -> Cluster:
         from valkey_bootstrap import RuntimeUnavailable, api, blocking
         from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
 
-        spec = replace(spec, name=_name(suffix))
-        options = CreateOptions(_timeout(self.config), owner=self.run.owner, login=login, sources=api.sources_of(data))
+        spec = replace(spec, name=_cluster_name(suffix))
+        options = CreateOptions(
+            _get_timeout(self.config), owner=self.run.owner, login=login, sources=api.make_sources(data)
+        )
         try:
-            self._sweep(spec)
+            self._delete_orphans(spec)
             self._record(spec)
-            made = blocking.run(lambda: create(spec, api.access_with(), options=options))
+            result = blocking.run(lambda: create(spec, api.make_access(), options=options))
         except RuntimeUnavailable as error:
-            if _option(self.config, "skip"):
+            if _get_option(self.config, "skip"):
                 pytest.skip(error.message)
             raise
-        return blocking.Cluster(api.Cluster(made.deployment, made))
+        return blocking.Cluster(api.Cluster(result.deployment, result))
 
     def _record(self, spec: ClusterSpec) -> None:
         """Record the cluster of a worker, so that the main process can delete it if the worker does not."""
         if self.run.worker:
-            self.run.folder.mkdir(mode=0o700, exist_ok=True)
+            self.run.directory.mkdir(mode=0o700, exist_ok=True)
             record = {"name": spec.name, "runtime": spec.runtime, "state_root": spec.state_root}
             self._record_file(spec.name).write_text(json.dumps(record))
 
     def _record_file(self, name: str) -> Path:
-        return self.run.folder / f"{name}.json"
+        return self.run.directory / f"{name}.json"
 
-    def _sweep(self, spec: ClusterSpec) -> None:
+    def _delete_orphans(self, spec: ClusterSpec) -> None:
         """Delete the clusters of earlier runs that were killed."""
-        if self.swept:
+        if self.orphans_deleted:
             return
         from valkey_bootstrap import BootstrapError, Conflict, blocking
-        from valkey_bootstrap.runtimes.daemons import outdated
+        from valkey_bootstrap.runtimes.daemons import is_stale
 
-        self.swept = True
+        self.orphans_deleted = True
         for record in blocking.clusters(state_root=spec.state_root):
             # Another machine may share this state directory, but its local processes can only be stopped there.
             in_containers = record.runtime == "docker"
-            left = record.orphan or (in_containers and outdated(record.owner, record.created_at))
-            if record.name.startswith(PREFIX) and left:
+            is_orphan = record.orphan or (in_containers and is_stale(record.owner, record.created_at))
+            if record.name.startswith(PREFIX) and is_orphan:
                 kind: RuntimeKind = "docker" if in_containers else "process"
                 try:
                     blocking.delete(record.name, runtime=kind, state_root=spec.state_root)
@@ -281,9 +283,9 @@ class Pool:
                     _warn(self.config, f"a cluster of an earlier run was not deleted: {error.message}; {error.hint}")
 
     @contextmanager
-    def turn(self, cluster: Cluster) -> Iterator[None]:
+    def lock_if_shared(self, cluster: Cluster) -> Iterator[None]:
         """Give this worker exclusive use of a shared cluster during the block. Other clusters need no lock."""
-        if self.run.worker and cluster in (self.shared, self.of_run):
+        if self.run.worker and cluster in (self.shared, self.run_cluster):
             with self.run.lock("turn"):
                 yield
         else:
@@ -295,12 +297,12 @@ class Pool:
         from valkey_bootstrap.operations.lifecycle.delete import delete_temporary
 
         errors: list[BootstrapError] = []
-        for key, cluster in list(self.own.items()):
+        for key, cluster in list(self.owned.items()):
             try:
                 # Unlike `cluster.delete`, this waits for an operation that a failed test left running.
                 blocking.run(partial(delete_temporary, cluster._deployment))  # noqa: SLF001
                 # If a test is rerun, its fixtures may be set up again and need a new cluster.
-                del self.own[key]
+                del self.owned[key]
                 self._record_file(cluster.name).unlink(missing_ok=True)
             except BootstrapError as error:
                 errors.append(error)
@@ -335,9 +337,9 @@ def valkey_cluster_factory(request: pytest.FixtureRequest) -> Iterator[ClusterFa
     Pass a `ClusterSpec`, some of its fields, or both. The plugin chooses the cluster's name and free ports. Data from
     earlier tests remains in a cluster until you call `cluster.reset()`.
     """
-    pool = _pool_of(request.config)
+    pool = _get_pool(request.config)
 
-    def make(
+    def factory(
         spec: ClusterSpec | None = None,
         /,
         *,
@@ -345,9 +347,9 @@ def valkey_cluster_factory(request: pytest.FixtureRequest) -> Iterator[ClusterFa
         from_: Data = (),
         **fields: Unpack[SpecFields],
     ) -> Cluster:
-        return pool.get(_spec(request.config, spec, fields), _login(login), from_)
+        return pool.get(_build_spec(request.config, spec, fields), _to_login(login), from_)
 
-    yield make
+    yield factory
     pool.close()
 
 
@@ -369,29 +371,31 @@ def valkey_cluster(
         fields = {**valkey_cluster_spec}
     else:
         spec = valkey_cluster_spec
-    pool = _pool_of(request.config)
-    if pool.run.worker and _option(request.config, "shared"):
+    pool = _get_pool(request.config)
+    if pool.run.worker and _get_option(request.config, "shared"):
         data = fields.pop("from_", ())
-        made = pool.get_shared(_spec(request.config, spec, fields), _login(valkey_cluster_login), data)
+        cluster = pool.get_shared(_build_spec(request.config, spec, fields), _to_login(valkey_cluster_login), data)
     else:
-        made = valkey_cluster_factory(spec, login=valkey_cluster_login, **fields)
-    pool.seen = {
-        "valkey_cluster": made, "valkey_cluster_spec": valkey_cluster_spec, "valkey_cluster_login": valkey_cluster_login
-    }  # fmt: skip
-    return made
+        cluster = valkey_cluster_factory(spec, login=valkey_cluster_login, **fields)
+    pool.fixture_values = {
+        "valkey_cluster": cluster,
+        "valkey_cluster_spec": valkey_cluster_spec,
+        "valkey_cluster_login": valkey_cluster_login,
+    }
+    return cluster
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fail a test whose overrides for `valkey_cluster` would be ignored because the cluster already exists."""
-    if _pool not in item.config.stash:
+    if _POOL_KEY not in item.config.stash:
         return
-    seen = item.config.stash[_pool].seen
-    given = getattr(item, "funcargs", {})
-    if given.get("valkey_cluster") is not seen.get("valkey_cluster"):
+    recorded = item.config.stash[_POOL_KEY].fixture_values
+    funcargs = getattr(item, "funcargs", {})
+    if funcargs.get("valkey_cluster") is not recorded.get("valkey_cluster"):
         return  # overridden, or not used
-    for name, value in seen.items():
-        if given.get(name, value) != value:
+    for name, value in recorded.items():
+        if funcargs.get(name, value) != value:
             pytest.fail(
                 f"`valkey_cluster` was created with another `{name}`, and all tests share it; override `{name}` in the "
                 "top conftest.py, or override `valkey_cluster` for the tests that need another cluster",
@@ -405,9 +409,9 @@ def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster
 
     If workers share the cluster, tests that use this fixture run one at a time.
     """
-    pool = _pool_of(request.config)
-    timeout = _timeout(request.config)
-    with pool.turn(valkey_cluster):
+    pool = _get_pool(request.config)
+    timeout = _get_timeout(request.config)
+    with pool.lock_if_shared(valkey_cluster):
         valkey_cluster.reset(timeout=timeout)
         yield valkey_cluster
         if valkey_cluster is pool.shared:
@@ -429,7 +433,7 @@ def valkey_standalone(request: pytest.FixtureRequest, valkey_cluster_factory: Cl
 
     For replicas, a password or custom settings, call `valkey_cluster_factory` with ``mode="standalone"``.
     """
-    return _after_reset(valkey_cluster_factory(mode="standalone"), request.config)
+    return _reset_cluster(valkey_cluster_factory(mode="standalone"), request.config)
 
 
 @pytest.fixture
@@ -438,11 +442,11 @@ def valkey_sentinel(request: pytest.FixtureRequest, valkey_cluster_factory: Clus
 
     For other node counts, a password or custom settings, call `valkey_cluster_factory` with ``mode="sentinel"``.
     """
-    return _after_reset(valkey_cluster_factory(mode="sentinel"), request.config)
+    return _reset_cluster(valkey_cluster_factory(mode="sentinel"), request.config)
 
 
-def _after_reset(cluster: Cluster, config: pytest.Config) -> Cluster:
-    cluster.reset(timeout=_timeout(config))
+def _reset_cluster(cluster: Cluster, config: pytest.Config) -> Cluster:
+    cluster.reset(timeout=_get_timeout(config))
     return cluster
 
 
@@ -456,15 +460,15 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
     It is never reset automatically. Call its `reset` method to restore the seed data.
     """
     from valkey_bootstrap import UsageError, blocking
-    from valkey_bootstrap.operations.lookup.run_cluster import run_cluster
+    from valkey_bootstrap.operations.lookup.run_cluster import current_run_cluster
 
-    of_run = run_cluster()
-    if of_run is None:
+    run_ref = current_run_cluster()
+    if run_ref is None:
         hint = "start the tests with `valkey-bootstrap run -- pytest`; without it, use the fixture `valkey_cluster`"
         raise UsageError("`valkey_run_cluster` needs the cluster of `run`", code="no-such-cluster", hint=hint)
-    cluster = blocking.attach(of_run.name, runtime=of_run.runtime, state_root=of_run.state_root)
-    cluster._running._resets_to_record = True  # noqa: SLF001
-    _pool_of(request.config).of_run = cluster
+    cluster = blocking.attach(run_ref.name, runtime=run_ref.runtime, state_root=run_ref.state_root)
+    cluster._async_cluster._resets_to_record = True  # noqa: SLF001
+    _get_pool(request.config).run_cluster = cluster
     return cluster
 
 
@@ -473,67 +477,67 @@ def pytest_configure(config: pytest.Config) -> None:
     if "VALKEY_BOOTSTRAP_RUN" not in os.environ:
         return
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.lookup.run_cluster import run_cluster
+    from valkey_bootstrap.operations.lookup.run_cluster import current_run_cluster
 
-    of_run = run_cluster()
+    run_ref = current_run_cluster()
     warned: set[tuple[str, str]] = set()
 
-    def warn_of_other_cluster(broken: Deployment) -> None:
+    def warn_if_other_cluster(target: Deployment) -> None:
         test, _, _phase = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")
-        if of_run is None or of_run.is_same(broken) or (test, broken.name) in warned:
+        if run_ref is None or run_ref.is_same(target) or (test, target.name) in warned:
             return
-        warned.add((test, broken.name))
-        text = (
-            f'this test breaks the cluster "{broken.name}", but VALKEY_URL leads to "{of_run.name}", the cluster of'
+        warned.add((test, target.name))
+        message = (
+            f'this test breaks the cluster "{target.name}", but VALKEY_URL leads to "{run_ref.name}", the cluster of'
             " `run`; to break that one, use the fixture `valkey_run_cluster`"
         )
-        _warn(config, text, test)
+        _warn(config, message, test)
 
-    listeners = Cluster._on_disruption  # noqa: SLF001
-    listeners.append(warn_of_other_cluster)
-    config.add_cleanup(partial(listeners.remove, warn_of_other_cluster))
+    listeners = Cluster._disruption_callbacks  # noqa: SLF001
+    listeners.append(warn_if_other_cluster)
+    config.add_cleanup(partial(listeners.remove, warn_if_other_cluster))
 
 
 # Fixture helpers.
 
 
-def _name(suffix: str) -> str:
+def _cluster_name(suffix: str) -> str:
     # End with a letter, because node names get a hyphen after a trailing digit.
     return f"{PREFIX}{suffix}x"
 
 
-def _pool_of(config: pytest.Config) -> Pool:
-    if _pool not in config.stash:
-        config.stash[_pool] = Pool(config, _run_of(config))
-    return config.stash[_pool]
+def _get_pool(config: pytest.Config) -> Pool:
+    if _POOL_KEY not in config.stash:
+        config.stash[_POOL_KEY] = Pool(config, _get_run(config))
+    return config.stash[_POOL_KEY]
 
 
-def _login(given: Login | str | None) -> Login:
+def _to_login(login: Login | str | None) -> Login:
     from valkey_bootstrap import Login
 
-    return given if isinstance(given, Login) else Login(given)
+    return login if isinstance(login, Login) else Login(login)
 
 
-def _timeout(config: pytest.Config) -> float:
+def _get_timeout(config: pytest.Config) -> float:
     return float(config.getini("valkey_timeout"))
 
 
-def _spec(config: pytest.Config, spec: ClusterSpec | None, fields: Mapping[str, Any]) -> ClusterSpec:
+def _build_spec(config: pytest.Config, spec: ClusterSpec | None, fields: Mapping[str, Any]) -> ClusterSpec:
     from valkey_bootstrap import ClusterSpec
 
-    options = {name: _option(config, name) for name in ("runtime", "image", "server")}
+    options = {name: _get_option(config, name) for name in ("runtime", "image", "server")}
     flags = {name: value for name, value in options.items() if value}
-    found = replace(spec or ClusterSpec(), **{**fields, **flags})
+    merged = replace(spec or ClusterSpec(), **{**fields, **flags})
     # A port in the specification is kept. Otherwise the cluster gets free ones.
-    return replace(found, name=ClusterSpec().name, base_port=found.base_port or "auto")
+    return replace(merged, name=ClusterSpec().name, base_port=merged.base_port or "auto")
 
 
 # Reports.
 
 
-def _warn(config: pytest.Config, text: str, test: str = "") -> None:
+def _warn(config: pytest.Config, message: str, test: str = "") -> None:
     """Show a warning in pytest's summary. `warnings.warn` would fail the fixture if warnings are treated as errors."""
-    warning = warnings.WarningMessage(pytest.PytestWarning(text), pytest.PytestWarning, __file__, 0)
+    warning = warnings.WarningMessage(pytest.PytestWarning(message), pytest.PytestWarning, __file__, 0)
     details = {"warning_message": warning, "when": "runtest", "nodeid": test, "location": None}
     config.hook.pytest_warning_recorded.call_historic(kwargs=details)
 
@@ -555,17 +559,17 @@ def pytest_runtest_makereport(
         from valkey_bootstrap import BootstrapError
 
         if isinstance(error, BootstrapError):
-            report.longrepr = _error_text(error)
-    if isinstance(error, MISTAKES):
+            report.longrepr = _format_error(error)
+    if isinstance(error, PROGRAMMING_ERRORS):
         return report
-    for cluster in _pool_of(item.config).clusters:
-        lines = _last_lines(cluster, call.start)
+    for cluster in _get_pool(item.config).clusters:
+        lines = _tail_logs(cluster, call.start)
         if lines:
             report.sections.append((f"last log lines of {cluster.name}", lines))
     return report
 
 
-def _error_text(error: BootstrapError) -> str:
+def _format_error(error: BootstrapError) -> str:
     nodes = "".join(f"\n\n{node}:\n{text}" for node, text in error.nodes.items())
     # Translate the CLI flags in hints to plugin options. In pytest, `--timeout` belongs to pytest-timeout.
     hint = re.sub(r"--(runtime|image|server)\b", r"--valkey-\1", error.hint)
@@ -576,7 +580,7 @@ def _error_text(error: BootstrapError) -> str:
     return text
 
 
-def _last_lines(cluster: Cluster, since: float) -> str:
+def _tail_logs(cluster: Cluster, since: float) -> str:
     """Return the last lines that each server has logged since a point in time."""
     from valkey_bootstrap import BootstrapError
 
@@ -584,19 +588,19 @@ def _last_lines(cluster: Cluster, since: float) -> str:
     # Containers log in UTC, and local processes in local time.
     runtime = cluster._deployment.runtime  # noqa: SLF001 - the handle does not expose it
     zone = UTC if runtime is not None and runtime.kind == "docker" else None
-    begin = datetime.fromtimestamp(since, zone).replace(tzinfo=None)
+    start = datetime.fromtimestamp(since, zone).replace(tzinfo=None)
     for node in cluster.nodes:
         try:
             text = cluster.logs(node.name, tail=LOG_LINES)
         except BootstrapError as error:
             text = error.message
-        lines += [f"{node.name} | {line}" for line in text.splitlines() if _is_new(line, begin)]
+        lines += [f"{node.name} | {line}" for line in text.splitlines() if _is_logged_since(line, start)]
     return "\n".join(lines)
 
 
-def _is_new(line: str, begin: datetime) -> bool:
+def _is_logged_since(line: str, start: datetime) -> bool:
     """Return whether a line like ``7:M 01 Jan 2026 12:00:00.000 * text`` is undated or no older than `start`."""
     try:
-        return datetime.strptime(" ".join(line.split()[1:5]), "%d %b %Y %H:%M:%S.%f") >= begin  # noqa: DTZ007
+        return datetime.strptime(" ".join(line.split()[1:5]), "%d %b %Y %H:%M:%S.%f") >= start  # noqa: DTZ007
     except ValueError:
         return True

@@ -40,17 +40,17 @@ FILES = {
 """Seed inputs for the data file readers, which take bytes."""
 
 
-def reply(text: str) -> None:
+def fuzz_reply(text: str) -> None:
     """Pass a server's reply, written as JSON, to every function that reads replies."""
     try:
-        found = json.loads(text)
+        value = json.loads(text)
     except (ValueError, RecursionError):
         return
     for read in hostile.REPLIES.values():
-        read(found)
+        read(value)
 
 
-TARGETS: dict[str, Callable[[str], None]] = {**hostile.TEXTS, "replies": reply}
+TARGETS: dict[str, Callable[[str], None]] = {**hostile.TEXTS, "replies": fuzz_reply}
 NAMES = [*TARGETS, *FILES]
 
 
@@ -60,7 +60,7 @@ def fuzz(target: str, seconds: int) -> None:
     for index, seed in enumerate(FILES.get(target) or [text.encode() for text in SEEDS[target]]):
         (corpus / str(index)).write_bytes(seed)
 
-    def one(data: bytes) -> None:
+    def run_input(data: bytes) -> None:
         if target in FILES:
             hostile.read_data(data)
         else:
@@ -72,7 +72,7 @@ def fuzz(target: str, seconds: int) -> None:
         "print_final_stats": 1,
         "artifact_prefix": f"{corpus.parent}/valkey-bootstrap-{target}-",
     }
-    atheris.Setup([sys.argv[0], str(corpus), *(f"-{key}={value}" for key, value in options.items())], one)
+    atheris.Setup([sys.argv[0], str(corpus), *(f"-{key}={value}" for key, value in options.items())], run_input)
     atheris.Fuzz()
 
 
@@ -81,16 +81,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"of {', '.join(NAMES)}; all by default")
     parser.add_argument("--seconds", type=int, default=60, help="for each target (60)")
-    given = parser.parse_args()
-    wanted = given.targets or NAMES
-    if unknown := set(wanted) - set(NAMES):
+    args = parser.parse_args()
+    targets = args.targets or NAMES
+    if unknown := set(targets) - set(NAMES):
         parser.error(f"no such target: {', '.join(sorted(unknown))}")
-    working = {target: Process(target=fuzz, args=(target, given.seconds)) for target in wanted}
-    for process in working.values():
+    processes = {target: Process(target=fuzz, args=(target, args.seconds)) for target in targets}
+    for process in processes.values():
         process.start()
     failed = []
-    for target, process in working.items():
-        process.join(given.seconds + 60)
+    for target, process in processes.items():
+        process.join(args.seconds + 60)
         if process.is_alive():
             process.kill()
             process.join()

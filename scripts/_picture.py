@@ -21,20 +21,20 @@ def run(command: str, home: str) -> str:
     """Return what a command prints, with its colours. Clusters in the user's own home directory are left alone."""
     settings = {"VALKEY_BOOTSTRAP_RUNTIME": "process", "FORCE_COLOR": "1", "PYTHONIOENCODING": "utf-8"}
     environment = {**os.environ, **settings, "HOME": home, "XDG_STATE_HOME": home}
-    done = subprocess.run(
+    result = subprocess.run(
         command.split(), env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, encoding="utf-8", check=True
     )
-    return done.stdout
+    return result.stdout
 
 
 def main() -> None:
     """Draw the picture."""
     with tempfile.TemporaryDirectory() as home:
         try:
-            shown = run(COMMAND, home)
+            output = run(COMMAND, home)
         finally:
             run("valkey-bootstrap delete valkey", home)
-    text = Text.from_ansi(f"$ {COMMAND}\n{shown.rstrip()}")
+    text = Text.from_ansi(f"$ {COMMAND}\n{output.rstrip()}")
     console = Console(record=True, file=io.StringIO(), width=max(line.cell_len for line in text.split()))
     console.print(text)
     console.save_svg("docs/terminal.svg", title="valkey-bootstrap", unique_id="terminal")

@@ -23,8 +23,8 @@ from typing import Any
 import click
 
 from tests.support.needs import VERSIONS, server_path
-from tests.support.soak.scenarios import Scenario, draw
-from tests.support.soak.soaking import Outcome, Wrong, soak
+from tests.support.soak.scenarios import Scenario, generate_scenario
+from tests.support.soak.soaking import SoakFailure, SoakResult, soak
 
 
 class Summary:
@@ -35,21 +35,21 @@ class Summary:
         self.faults: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self.seconds: defaultdict[str, list[float]] = defaultdict(list)
 
-    def add(self, scenario: Scenario, outcome: Outcome) -> None:
+    def add(self, scenario: Scenario, outcome: SoakResult) -> None:
         """Count a run."""
         verdicts = ", ".join(outcome.verdicts)
         self.verdicts[scenario.start][verdicts] += 1
         kinds: set[str] = {fault.kind for fault in outcome.done}
         for kind in kinds or {"nothing"}:
             self.faults[kind][verdicts] += 1
-        calm = "undisturbed" if not outcome.done and outcome.verdicts == ("ready",) else "with faults"
-        self.seconds[f"{scenario.start}, {calm}"].append(outcome.seconds)
+        category = "undisturbed" if not outcome.done and outcome.verdicts == ("ready",) else "with faults"
+        self.seconds[f"{scenario.start}, {category}"].append(outcome.seconds)
 
     def print(self) -> None:
         """Print the tables."""
         click.echo("\nThe last command took, in seconds (runs: min / median / max):")
-        for kind, took in sorted(self.seconds.items()):
-            click.echo(f"  {kind:28} {len(took):4}: {min(took):.1f} / {median(took):.1f} / {max(took):.1f}")
+        for kind, times in sorted(self.seconds.items()):
+            click.echo(f"  {kind:28} {len(times):4}: {min(times):.1f} / {median(times):.1f} / {max(times):.1f}")
         for title, counts in (("start", self.verdicts), ("what was done", self.faults)):
             click.echo(f"Verdicts by {title}:")
             for kind, verdicts in sorted(counts.items()):
@@ -76,54 +76,54 @@ def main(*, seed: int | None, runs: int, first: int, max_nodes: int, list_only: 
     seed = secrets.randbelow(1_000_000) if seed is None else seed
     versions = [version for version in VERSIONS if server_path(version)]
     click.echo(f"seed {seed}, at most {max_nodes} nodes, servers: {', '.join(versions)}")
-    scenarios = (draw(seed, number, versions, most=max_nodes) for number in range(first, first + runs))
+    scenarios = (generate_scenario(seed, number, versions, most=max_nodes) for number in range(first, first + runs))
     if list_only:
         for scenario in scenarios:
             click.echo(f"{scenario.number:4}  {scenario}")
         return
     # SIGTERM raises SystemExit, so that the servers are stopped as well.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    sys.exit(1 if carry_out(scenarios, max_nodes, **limits) else 0)
+    sys.exit(1 if run_scenarios(scenarios, max_nodes, **limits) else 0)
 
 
-def carry_out(scenarios: Iterable[Scenario], max_nodes: int, *, minutes: float, keep_going: bool) -> int:
+def run_scenarios(scenarios: Iterable[Scenario], max_nodes: int, *, minutes: float, keep_going: bool) -> int:
     """Run the scenarios that can begin in time, and return how many verdicts were wrong."""
-    summary, began, count, wrong = Summary(), time.monotonic(), 0, 0
+    summary, started, count, failures = Summary(), time.monotonic(), 0, 0
     for scenario in scenarios:
-        if time.monotonic() - began > 60 * minutes:
+        if time.monotonic() - started > 60 * minutes:
             click.echo("The time is up")
             break
         count += 1
-        wrong += not one(scenario, summary, max_nodes)
-        if wrong and not keep_going:
+        failures += not run_scenario(scenario, summary, max_nodes)
+        if failures and not keep_going:
             break
     summary.print()
-    click.echo(f"{count} runs, {wrong or 'no'} wrong verdicts, {time.monotonic() - began:.0f} s")
-    return wrong
+    click.echo(f"{count} runs, {failures or 'no'} wrong verdicts, {time.monotonic() - started:.0f} s")
+    return failures
 
 
-def one(scenario: Scenario, summary: Summary, max_nodes: int) -> bool:
+def run_scenario(scenario: Scenario, summary: Summary, max_nodes: int) -> bool:
     """Run one scenario, and return whether its verdict was correct. If not, the run's directory is kept."""
     click.echo(f"{scenario.number:4}  {scenario}", nl=False)
-    folder = Path(tempfile.mkdtemp(prefix=f"valkey-bootstrap-soak-{scenario.seed}-{scenario.number}-"))
+    directory = Path(tempfile.mkdtemp(prefix=f"valkey-bootstrap-soak-{scenario.seed}-{scenario.number}-"))
     try:
-        outcome = soak(scenario, folder)
-    except (Wrong, AssertionError) as wrong:
-        text = str(wrong) if isinstance(wrong, Wrong) else traceback.format_exc()
-        click.echo(f"\n\nWRONG: {text}\n\nload: {os.getloadavg()}; logs and views are in {folder}")
+        outcome = soak(scenario, directory)
+    except (SoakFailure, AssertionError) as error:
+        text = str(error) if isinstance(error, SoakFailure) else traceback.format_exc()
+        click.echo(f"\n\nWRONG: {text}\n\nload: {os.getloadavg()}; logs and views are in {directory}")
         click.echo(
             f"again: scripts/soak --seed {scenario.seed} --first {scenario.number} --runs 1 --max-nodes {max_nodes}"
         )
         return False
     except BaseException:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
         raise
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)
     summary.add(scenario, outcome)
     planned = sum(map(len, scenario.faults))
     # Some faults are scheduled after the command exits, or for a phase that never starts.
-    done = f", {len(outcome.done)} of {planned} done" if planned else ""
-    click.echo(f"  ->  {', '.join(outcome.verdicts)}, {outcome.seconds:.1f} s{done}")
+    injected = f", {len(outcome.done)} of {planned} done" if planned else ""
+    click.echo(f"  ->  {', '.join(outcome.verdicts)}, {outcome.seconds:.1f} s{injected}")
     return True
 
 

@@ -21,7 +21,7 @@ PROJECT = ROOT / "pyproject.toml"
 SPEC = ROOT / "bootstrap/planning/spec.py"
 
 
-def outdated(repository: str) -> dict[Path, str]:
+def find_outdated_files(repository: str) -> dict[Path, str]:
     """Return the updated content of each file that does not yet name the published package or image."""
     changes = {
         # The tag stays: it is the version of Valkey.
@@ -34,14 +34,14 @@ def outdated(repository: str) -> dict[Path, str]:
         r"(?m)^# Until the first release,.*\n": "",
         r"(?m)^<!-- until released -->\n(.+\n)*\n": "",  # the whole paragraph
     }
-    found = {}
+    updates = {}
     for path in (README, SPEC, *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.yml")):
         text = old = path.read_text()
         for pattern, new in changes.items():
             text = re.sub(pattern, new, text)
         if text != old:
-            found[path] = text
-    return found
+            updates[path] = text
+    return updates
 
 
 def prepare(tag: str, repository: str) -> None:
@@ -53,7 +53,7 @@ def prepare(tag: str, repository: str) -> None:
     notes = re.search(section, (ROOT / "CHANGELOG.md").read_text())
     if notes is None or not notes[1].strip():
         sys.exit(f"error: CHANGELOG.md says nothing about {version}")
-    if files := outdated(repository):
+    if files := find_outdated_files(repository):
         names = ", ".join(str(path.relative_to(ROOT)) for path in files)
         sys.exit(f"error: wrong names in {names}\n\nhint: run `scripts/release.py names {repository}`, and commit")
 
@@ -74,7 +74,7 @@ def prepare(tag: str, repository: str) -> None:
 
 match sys.argv[1:]:
     case ["names", repository]:
-        for path, text in outdated(repository).items():
+        for path, text in find_outdated_files(repository).items():
             path.write_text(text)
     case ["prepare", tag, repository]:
         prepare(tag, repository)

@@ -21,7 +21,7 @@ from typing import NamedTuple
 ROOT = Path(__file__).parents[1]
 
 
-class Line(NamedTuple):
+class ReleaseLine(NamedTuple):
     """The releases of a server that share a version prefix."""
 
     server: str
@@ -45,21 +45,21 @@ class Line(NamedTuple):
 
 
 LINES = (
-    Line("valkey", "7.2"),
-    Line("valkey", "8.0"),
-    Line("valkey", "8.1"),
-    Line("valkey", "9.0"),
-    Line("valkey", "9.1"),
-    Line("valkey", "9.2"),
-    Line("redis", "7"),
-    Line("redis", "8"),
+    ReleaseLine("valkey", "7.2"),
+    ReleaseLine("valkey", "8.0"),
+    ReleaseLine("valkey", "8.1"),
+    ReleaseLine("valkey", "9.0"),
+    ReleaseLine("valkey", "9.1"),
+    ReleaseLine("valkey", "9.2"),
+    ReleaseLine("redis", "7"),
+    ReleaseLine("redis", "8"),
 )
 
 COMMAND_SECONDS = 180
 BUILD_SECONDS = 1800
 
 
-def build(line: Line, image: str, base: str) -> None:
+def build(line: ReleaseLine, image: str, base: str) -> None:
     """Build the image of a line from this checkout."""
     labels = []
     if "GITHUB_REPOSITORY" in os.environ:
@@ -68,12 +68,12 @@ def build(line: Line, image: str, base: str) -> None:
     subprocess.run(command, check=True, timeout=BUILD_SECONDS)
 
 
-def prove(line: Line, image: str) -> None:
+def verify_image(line: ReleaseLine, image: str) -> None:
     """Start the image as users do, and check that its cluster has the right server, and keeps a key in a failover."""
     container = f"valkey-bootstrap-proof-{secrets.token_hex(4)}"
 
-    def in_container(*words: str) -> str:
-        return docker("exec", container, "valkey-bootstrap", *words)
+    def in_container(*args: str) -> str:
+        return docker("exec", container, "valkey-bootstrap", *args)
 
     try:
         docker("run", "--detach", "--name", container, image, "--set", "cluster-node-timeout=2000")
@@ -84,8 +84,8 @@ def prove(line: Line, image: str) -> None:
             sys.exit(f"error: {image} has {server}, and no server of the line {line.tag}")
         in_container("call", "SET", "key", "value")
         in_container("kill", "--key", "key")
-        (answer,) = json.loads(in_container("call", "--json", "GET", "key"))["nodes"]
-        if answer["reply"] != "value":
+        (result,) = json.loads(in_container("call", "--json", "GET", "key"))["nodes"]
+        if result["reply"] != "value":
             sys.exit(f"error: the cluster of {image} has lost a key in a failover")
         in_container("heal")
     except subprocess.SubprocessError:
@@ -96,20 +96,20 @@ def prove(line: Line, image: str) -> None:
     print(f"{image} is proven: {len(status['nodes'])} nodes of {server} kept a key in a failover")
 
 
-def docker(*words: str) -> str:
+def docker(*args: str) -> str:
     """Run a `docker` command, and return its output."""
-    done = subprocess.run(["docker", *words], check=True, stdout=subprocess.PIPE, text=True, timeout=COMMAND_SECONDS)
-    return done.stdout
+    result = subprocess.run(["docker", *args], check=True, stdout=subprocess.PIPE, text=True, timeout=COMMAND_SECONDS)
+    return result.stdout
 
 
-def build_and_prove(tag: str, image: str, base: str = "") -> None:
+def build_and_verify(tag: str, image: str, base: str = "") -> None:
     """Run the `build` subcommand."""
     lines = {line.tag: line for line in LINES}
     if tag not in lines:
         sys.exit(f"error: there is no line {tag}\n\nhint: use one of {', '.join(lines)}")
     try:
         build(lines[tag], image, base)
-        prove(lines[tag], image)
+        verify_image(lines[tag], image)
     except subprocess.SubprocessError as error:
         sys.exit(f"error: the image of the line {tag} is not proven: {error}")
 
@@ -117,7 +117,7 @@ def build_and_prove(tag: str, image: str, base: str = "") -> None:
 match sys.argv[1:]:
     case ["lines"]:
         print(json.dumps([{"tag": line.tag, "needs_consent": line.needs_consent} for line in LINES]))
-    case ["build", *words] if len(words) in (2, 3):
-        build_and_prove(*words)
+    case ["build", *args] if len(args) in (2, 3):
+        build_and_verify(*args)
     case _:
         sys.exit(__doc__)

@@ -42,21 +42,21 @@ def pytest_collection(session: pytest.Session) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem(name: str) -> Generator[None, Any, Any]:
     """Drop the variants of a test that `only` excludes, and mark those that only a thorough run needs."""
-    made = yield
-    variants = [each for each in made if hasattr(each, "callspec")] if isinstance(made, list) else []
+    collected = yield
+    variants = [item for item in collected if hasattr(item, "callspec")] if isinstance(collected, list) else []
     if variants and (only := variants[0].get_closest_marker("only")):
-        made = variants = [each for each in variants if any(word in each.callspec.id for word in only.args)]
+        collected = variants = [item for item in variants if any(word in item.callspec.id for word in only.args)]
         if not variants:
             raise pytest.Collector.CollectError(f"{name}: `only` leaves no variant")
-    others = [each for each in variants if not all(_chosen(each, mark) for mark in each.iter_markers("sampled"))]
+    others = [item for item in variants if not all(_is_sampled(item, mark) for mark in item.iter_markers("sampled"))]
     if others and others == variants:
         raise pytest.Collector.CollectError(f"{name}: `sampled` leaves no variant for runs that are not thorough")
     for variant in others:
         variant.add_marker(pytest.mark.thorough)
-    return made
+    return collected
 
 
-def _chosen(variant: pytest.Item, sampled: pytest.Mark) -> bool:
+def _is_sampled(variant: pytest.Item, sampled: pytest.Mark) -> bool:
     return any(word in variant.name for word in sampled.args)
 
 

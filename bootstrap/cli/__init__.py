@@ -14,6 +14,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         # once more at exit, which takes a sixth of the run time of `status`.
         gc.set_threshold(50_000)
         atexit.register(gc.freeze)
-    from valkey_bootstrap.cli.app import run_program
+    from valkey_bootstrap.cli.app import run_cli
 
-    return run_program(argv)
+    return run_cli(argv)

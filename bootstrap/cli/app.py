@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from valkey_bootstrap._compat import OLD_FLAGS, old_flags
+from valkey_bootstrap._compat import OLD_FLAGS, replace_old_flags
 from valkey_bootstrap.cli import options, signals, streams, suggestions
 from valkey_bootstrap.cli.context import PROGRAM, Exit, print_lines
-from valkey_bootstrap.cli.env_typos import mistyped
+from valkey_bootstrap.cli.env_typos import find_env_typos
 from valkey_bootstrap.cli.help_format import HelpContext
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import BootstrapError, UsageError
-from valkey_bootstrap.redaction import guarded
+from valkey_bootstrap.redaction import redact
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -78,7 +78,7 @@ HEADINGS: Mapping[str, Mapping[str, str]] = {
         "heal": "faults.heal",
     },
 }
-COMMANDS: Mapping[str, str] = {verb: place for verbs in HEADINGS.values() for verb, place in verbs.items()}
+COMMANDS: Mapping[str, str] = {name: target for group in HEADINGS.values() for name, target in group.items()}
 ALIASES = {"ls": "list", "rm": "delete", "top": "status"}
 """Command aliases. They are omitted from the command list in `--help`."""
 COMMAND_NAMES = frozenset({*COMMANDS, *ALIASES})
@@ -90,7 +90,7 @@ _EXAMPLES = (
     (f"{PROGRAM} run -- pytest", "run tests with a cluster"),
     (f"{PROGRAM} scale --help", "explain a command"),
 )
-_NOTES = """\
+_EPILOG = """\
 Flags without a command mean `create`. `ls` is short for `list`, `rm` for `delete`, and `top` for `status --watch`.
 
 CLUSTER is the name of a cluster, or HOST:PORT of one of its nodes. Most commands do not need it if there is only one
@@ -113,20 +113,20 @@ class LazyGroup(click.Group):
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - as above
-        place = COMMANDS.get(ALIASES.get(cmd_name, cmd_name))
-        if place is None:
+        target = COMMANDS.get(ALIASES.get(cmd_name, cmd_name))
+        if target is None:
             return None
-        module, _, function = place.partition(".")
-        found: click.Command = getattr(import_module(f"valkey_bootstrap.cli.commands.{module}"), function)
-        found.context_class = HelpContext
-        return found
+        module, _, function = target.partition(".")
+        command: click.Command = getattr(import_module(f"valkey_bootstrap.cli.commands.{module}"), function)
+        command.context_class = HelpContext
+        return command
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the commands under their headings, and then the flags."""
         width = max(map(len, COMMANDS))
-        for heading, verbs in HEADINGS.items():
-            commands = {verb: self.get_command(ctx, verb) for verb in verbs}
-            rows = [(verb.ljust(width), each.short_help or "") for verb, each in commands.items() if each]
+        for heading, names in HEADINGS.items():
+            commands = {name: self.get_command(ctx, name) for name in names}
+            rows = [(name.ljust(width), command.short_help or "") for name, command in commands.items() if command]
             with formatter.section(heading):
                 formatter.write_dl(rows)
         click.Command.format_options(self, ctx, formatter)
@@ -135,13 +135,13 @@ class LazyGroup(click.Group):
         with formatter.section("Examples"):
             formatter.write_dl(_EXAMPLES, col_max=50)
         formatter.write_paragraph()
-        formatter.write_text(_NOTES)
+        formatter.write_text(_EPILOG)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
-            raise suggestions.unknown_verb(args, COMMANDS)
+            raise suggestions.unknown_command_error(args, COMMANDS)
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
@@ -179,61 +179,61 @@ def cli() -> None:
     """Create, check and change Valkey clusters."""
 
 
-def run_program(argv: Sequence[str] | None) -> int:
+def run_cli(argv: Sequence[str] | None) -> int:
     """Run a command line, print any error, and return the exit code.
 
     Args:
         argv: the arguments. If None, `sys.argv` is used and the standard streams are wrapped.
     """
     if argv is None:
-        streams.prepare()
+        streams.wrap_std_streams()
         argv = sys.argv[1:]
     args = list(argv)
-    own = _own_arguments(args)
-    args[: len(own)] = old_flags(own)
-    for warning in mistyped(os.environ):
-        show_warning(_early_output(args), warning)
+    own_args = _own_arguments(args)
+    args[: len(own_args)] = replace_old_flags(own_args)
+    for warning in find_env_typos(os.environ):
+        show_warning(_early_output_options(args), warning)
     try:
         cli.main(args, prog_name=PROGRAM, standalone_mode=False)
     except BootstrapError as error:
-        return _report(error, args)
+        return _handle_error(error, args)
     except click.ClickException as error:
-        return _report(suggestions.explain(error, args, COMMAND_NAMES), args)
-    except (signals.Interrupted, Exit) as ending:
-        return ending.code
+        return _handle_error(suggestions.explain_click_error(error, args, COMMAND_NAMES), args)
+    except (signals.Interrupted, Exit) as exit_request:
+        return exit_request.code
     except (KeyboardInterrupt, click.Abort):
-        return signals.exit_code_of(signal.SIGINT)
+        return signals.signal_exit_code(signal.SIGINT)
     except Exception:  # noqa: BLE001 - any other exception is a bug, shown with its traceback
-        sys.stderr.write(f"{guarded(traceback.format_exc())}\n")
+        sys.stderr.write(f"{redact(traceback.format_exc())}\n")
         sys.stderr.write(f"error: this is a bug in {PROGRAM}, please report it with the lines above (unexpected)\n")
         return 1
     return 0
 
 
-def _report(error: BootstrapError, argv: Sequence[str]) -> int:
+def _handle_error(error: BootstrapError, argv: Sequence[str]) -> int:
     if isinstance(error, UsageError):
         # Look for valkey-cli syntax only after a usage error, so that a wrong guess never rejects a valid command line.
-        error = suggestions.from_valkey_cli(argv, COMMANDS) or error
-    return signals.report(error, _early_output(argv))
+        error = suggestions.valkey_cli_syntax_error(argv, COMMANDS) or error
+    return signals.print_error(error, _early_output_options(argv))
 
 
-def _early_output(argv: Sequence[str]) -> OutputOptions:
+def _early_output_options(argv: Sequence[str]) -> OutputOptions:
     """Return the output options for errors. They come from the raw arguments, which click may fail to parse."""
-    own = _own_arguments(argv)
+    own_args = _own_arguments(argv)
     return OutputOptions(
-        progress=_flag_value(own, "--progress") or os.environ.get(options.environment("progress")) or "auto",
-        color=_flag_value(own, "--color") or os.environ.get(options.environment("color")) or "auto",
-        verbose=sum(word in ("-v", "-vv", "--verbose") for word in own),
-        state_root=_flag_value(own, "--state-root"),
+        progress=_flag_value(own_args, "--progress") or os.environ.get(options.env_var("progress")) or "auto",
+        color=_flag_value(own_args, "--color") or os.environ.get(options.env_var("color")) or "auto",
+        verbose=sum(arg in ("-v", "-vv", "--verbose") for arg in own_args),
+        state_root=_flag_value(own_args, "--state-root"),
     )
 
 
-def _flag_value(words: Sequence[str], flag: str) -> str | None:
+def _flag_value(args: Sequence[str], flag: str) -> str | None:
     """Return the first value of a flag, written as ``--flag=VALUE`` or ``--flag VALUE``."""
-    for word, following in pairwise([*words, ""]):
-        name, _, value = word.partition("=")
+    for arg, next_arg in pairwise([*args, ""]):
+        name, _, value = arg.partition("=")
         if name == flag:
-            return value or following
+            return value or next_arg
     return None
 
 
@@ -242,15 +242,15 @@ def _own_arguments(argv: Sequence[str]) -> Sequence[str]:
 
     For `run` and `call` they end at the forwarded command, which may have flags of its own.
     """
-    own = list(takewhile(lambda word: word != "--", argv))
-    if own[:1] not in (["run"], ["call"]):
-        return own
-    verb = cli.get_command(click.Context(cli), own[0])
-    assert verb is not None
-    own_options = [each for each in verb.params if isinstance(each, click.Option)]
-    flags_with_value = {flag for each in own_options if not (each.is_flag or each.count) for flag in each.opts}
+    args = list(takewhile(lambda arg: arg != "--", argv))
+    if args[:1] not in (["run"], ["call"]):
+        return args
+    command = cli.get_command(click.Context(cli), args[0])
+    assert command is not None
+    own_options = [param for param in command.params if isinstance(param, click.Option)]
+    flags_with_value = {flag for param in own_options if not (param.is_flag or param.count) for flag in param.opts}
     flags_with_value |= {old for old, new in OLD_FLAGS.items() if new in flags_with_value}
-    at = 1
-    while at < len(own) and own[at].startswith("-"):
-        at += 2 if own[at] in flags_with_value else 1
-    return own[:at]
+    index = 1
+    while index < len(args) and args[index].startswith("-"):
+        index += 2 if args[index] in flags_with_value else 1
+    return args[:index]

@@ -41,50 +41,50 @@ class ConfigFile:
             )
         sources = None
         if "from" in fields:
-            sources = _sources(path, fields.pop("from"))
+            sources = _parse_sources(path, fields.pop("from"))
         return cls(path, fields, sources, warnings)
 
-    def only(self, names: Collection[str]) -> ConfigFile:
+    def restrict_to(self, names: Collection[str]) -> ConfigFile:
         """Return a copy that drops other fields with a warning. Unknown fields are kept, to be rejected later."""
-        others = [name for name in self.fields if name in SPEC_FLAGS and name not in names]
-        fields = {name: value for name, value in self.fields.items() if name not in others}
+        ignored = [name for name in self.fields if name in SPEC_FLAGS and name not in names]
+        fields = {name: value for name, value in self.fields.items() if name not in ignored}
         if self.sources:
-            others.append("from")
+            ignored.append("from")
         warnings = self.warnings
-        if others:
-            warnings = (*warnings, f"these fields of `{self.path}` have no effect here: {listing(others, 20)}")
+        if ignored:
+            warnings = (*warnings, f"these fields of `{self.path}` have no effect here: {listing(ignored, 20)}")
         return ConfigFile(self.path, fields, None, warnings)
 
     def allows_eviction(self) -> bool:
         """Return the `allow_eviction` field. Raises `SpecError` if it is not a boolean."""
         return parse_spec({"allow_eviction": self.fields.get("allow_eviction", False)}).allow_eviction
 
-    def whereabouts(self) -> ClusterSpec:
+    def lookup_spec(self) -> ClusterSpec:
         """Return a spec with only the name and the runtime from the file.
 
         Raises:
             SpecError: the file has unknown fields. One of them may be a misspelled `name`.
         """
-        others = SPEC_FLAGS.keys() - {"name", "runtime"}
-        return parse_spec({name: value for name, value in self.fields.items() if name not in others})
+        ignored = SPEC_FLAGS.keys() - {"name", "runtime"}
+        return parse_spec({name: value for name, value in self.fields.items() if name not in ignored})
 
 
-def _sources(file: Path, value: Any) -> tuple[str, ...]:
-    places = value if isinstance(value, list) else [value]
-    if not all(isinstance(place, str) and place and "\0" not in place for place in places):
+def _parse_sources(file: Path, value: Any) -> tuple[str, ...]:
+    sources = value if isinstance(value, list) else [value]
+    if not all(isinstance(source, str) and source and "\0" not in source for source in sources):
         hint = 'write from = "seed.txt", or from = ["dump.rdb", "seed.txt"]'
         raise UsageError(f"`from` in `{file}` is neither a path nor a list of paths", code="bad-config", hint=hint)
     # A pipe has no parent directory.
-    folder = Path(os.path.realpath(file)).parent if file.is_file() else Path.cwd()
-    return tuple(_seen_from_here(place, folder) for place in places)
+    config_dir = Path(os.path.realpath(file)).parent if file.is_file() else Path.cwd()
+    return tuple(_resolve_source(source, config_dir) for source in sources)
 
 
-def _seen_from_here(place: str, folder: Path) -> str:
+def _resolve_source(source: str, config_dir: Path) -> str:
     """Resolve a source path against the configuration file's directory. Other sources are returned unchanged."""
-    path = folder / os.path.expanduser(place)  # noqa: PTH111 - `Path` raises an error for an unknown user
-    is_server_or_input = ":" in place or place == "-"
-    if is_server_or_input and not os.path.lexists(path):
-        return place
-    if path.is_relative_to(Path.cwd()) and not is_server_or_input:
+    path = config_dir / os.path.expanduser(source)  # noqa: PTH111 - `Path` raises an error for an unknown user
+    is_server_or_stdin = ":" in source or source == "-"
+    if is_server_or_stdin and not os.path.lexists(path):
+        return source
+    if path.is_relative_to(Path.cwd()) and not is_server_or_stdin:
         return str(path.relative_to(Path.cwd()))
     return str(path)

@@ -6,11 +6,11 @@ import shlex
 from collections.abc import Iterable
 from dataclasses import replace
 
-from valkey_bootstrap.cli.style import columns
+from valkey_bootstrap.cli.style import format_table
 from valkey_bootstrap.operations.observe.status import Status
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
-from valkey_bootstrap.planning.configuration import CA_FILE, DATA_FOLDER
-from valkey_bootstrap.planning.modes import contacts_of
+from valkey_bootstrap.planning.configuration import CA_FILE, DATA_DIR
+from valkey_bootstrap.planning.modes import entry_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
@@ -21,13 +21,13 @@ from valkey_bootstrap.reconcile.nodes import Credentials
 
 def _python_client(status: Status, server: NodeAddresses) -> str:
     """Return the expression that creates a redis-py client. `server` is its startup node."""
-    login = status.credentials
-    discovery = status.discovery
-    if discovery.mode == "sentinel":
+    credentials = status.credentials
+    mode_info = status.discovery
+    if mode_info.mode == "sentinel":
         return _python_sentinel_client(status)
     host, port = server.host.host, server.host.port
-    arguments = [f'host="{host}"', f"port={port}", *_python_login(login), *_python_tls(login)]
-    if not discovery.has_slots:
+    arguments = [f'host="{host}"', f"port={port}", *_python_auth_args(credentials), *_python_tls_args(credentials)]
+    if not mode_info.has_slots:
         return f"redis.Redis({', '.join(arguments)})"
     if not server.routed:
         # Ports are the same inside and outside of containers.
@@ -36,113 +36,121 @@ def _python_client(status: Status, server: NodeAddresses) -> str:
 
 
 def _python_sentinel_client(status: Status) -> str:
-    login = status.credentials
-    first = contacts_of(status.nodes)[0].addresses.host
-    for_sentinels = _python_tls(login)
+    credentials = status.credentials
+    address = entry_nodes(status.nodes)[0].addresses.host
+    sentinel_args = _python_tls_args(credentials)
     if status.discovery.sentinel_auth:
-        for_sentinels += _python_login(replace(login, user=DEFAULT_USER))
-    arguments = [f'[("{first.host}", {first.port})]', *_python_login(login), *_python_tls(login)]
-    if for_sentinels:
-        arguments.append(f"sentinel_kwargs=dict({', '.join(for_sentinels)})")
+        sentinel_args += _python_auth_args(replace(credentials, user=DEFAULT_USER))
+    arguments = [
+        f'[("{address.host}", {address.port})]',
+        *_python_auth_args(credentials),
+        *_python_tls_args(credentials),
+    ]
+    if sentinel_args:
+        arguments.append(f"sentinel_kwargs=dict({', '.join(sentinel_args)})")
     return f'redis.Sentinel({", ".join(arguments)}).master_for("{status.discovery.primary_name}")'
 
 
-def _python_login(login: Credentials) -> list[str]:
+def _python_auth_args(credentials: Credentials) -> list[str]:
     arguments = []
-    if login.username:
-        arguments.append(f'username="{login.username}"')
-    if login.user and login.password_file:
-        arguments.append(f"password=open({login.password_file!r}).readline().rstrip('\\n')")
-    elif login.user:
+    if credentials.username:
+        arguments.append(f'username="{credentials.username}"')
+    if credentials.user and credentials.password_file:
+        arguments.append(f"password=open({credentials.password_file!r}).readline().rstrip('\\n')")
+    elif credentials.user:
         arguments.append(f"password=os.environ[{PASSWORD_VARIABLE!r}]")
     return arguments
 
 
-def _python_tls(login: Credentials) -> list[str]:
-    if not login.tls:
+def _python_tls_args(credentials: Credentials) -> list[str]:
+    if not credentials.tls:
         return []
-    files = {"ssl_ca_certs": login.ca_file, "ssl_certfile": login.certificate, "ssl_keyfile": login.key}
+    files = {
+        "ssl_ca_certs": credentials.ca_file,
+        "ssl_certfile": credentials.certificate,
+        "ssl_keyfile": credentials.key,
+    }
     return ["ssl=True", *(f"{name}={file!r}" for name, file in files.items() if file)]
 
 
-def command_lines(status: Status, plan: Plan, *, program: str, where: str) -> Iterable[str]:
+def connection_hint_lines(status: Status, plan: Plan, *, program: str, lookup_flags: str) -> Iterable[str]:
     """Yield a table of commands for a cluster that is ready.
 
     Args:
         lookup_flags: the flags that this tool needs to find the cluster again, or "" if it needs none.
     """
-    leader = status.primary or status.nodes[0]
-    first = leader.addresses
-    login = status.credentials
-    cli = f"{login.cli_variable}{plan.server.cli} {login.cli_flags()}"
+    primary = status.primary or status.nodes[0]
+    addresses = primary.addresses
+    credentials = status.credentials
+    cli = f"{credentials.cli_variable}{plan.server.cli} {credentials.cli_flags()}"
     commands = {
-        "python": _python_client(status, first),
-        "shell": f"{cli}{_following(plan)}-h {first.host.host} -p {first.host.port}",
+        "python": _python_client(status, addresses),
+        "shell": f"{cli}{_redirect_flag(plan)}-h {addresses.host.host} -p {addresses.host.port}",
     }
     for node in plan.nodes:
-        if node.name == leader.name:
-            commands |= _container_commands(plan, node, login)
+        if node.name == primary.name:
+            commands |= _container_commands(plan, node, credentials)
     if status.discovery.primary_name:
-        commands["sentinel"] = _ask_sentinel(status, plan)
-    replica = _replica_with("key", status)
+        commands["sentinel"] = _sentinel_query_command(status, plan)
+    replica = _replica_for_key("key", status)
     if replica:
         commands["replica"] = f"(echo READONLY; echo GET key) | {cli}-h {replica.host} -p {replica.port}"
     if status.runtime != "none":
-        if login.password_file:
-            commands["password"] = f"cat {shlex.quote(login.password_file)}"
-        commands["status"] = f"{program} status {status.name}{where}"
-        commands["delete"] = f"{program} delete {status.name}{where}"
-    yield from columns(list(commands.items()), headed=False)
+        if credentials.password_file:
+            commands["password"] = f"cat {shlex.quote(credentials.password_file)}"
+        commands["status"] = f"{program} status {status.name}{lookup_flags}"
+        commands["delete"] = f"{program} delete {status.name}{lookup_flags}"
+    yield from format_table(list(commands.items()), has_header=False)
 
 
-def _following(plan: Plan) -> str:
+def _redirect_flag(plan: Plan) -> str:
     """Return the flag that makes the command-line client follow redirections, if the servers send any."""
     return "-c " if plan.spec.discovery.has_slots else ""
 
 
-def _ask_sentinel(status: Status, plan: Plan) -> str:
+def _sentinel_query_command(status: Status, plan: Plan) -> str:
     """Return the command that queries a Sentinel for the primary's address."""
-    discovery = status.discovery
-    login = replace(status.credentials, user=DEFAULT_USER if discovery.sentinel_auth else None)
-    first = contacts_of(status.nodes)[0].addresses.host
-    cli = f"{login.cli_variable}{plan.server.cli} {login.cli_flags()}-h {first.host} -p {first.port}"
-    return f"{cli} SENTINEL GET-MASTER-ADDR-BY-NAME {discovery.primary_name}"
+    mode_info = status.discovery
+    credentials = replace(status.credentials, user=DEFAULT_USER if mode_info.sentinel_auth else None)
+    address = entry_nodes(status.nodes)[0].addresses.host
+    cli = f"{credentials.cli_variable}{plan.server.cli} {credentials.cli_flags()}-h {address.host} -p {address.port}"
+    return f"{cli} SENTINEL GET-MASTER-ADDR-BY-NAME {mode_info.primary_name}"
 
 
-def _container_commands(plan: Plan, node: PlannedNode, login: Credentials) -> dict[str, str]:
+def _container_commands(plan: Plan, node: PlannedNode, credentials: Credentials) -> dict[str, str]:
     """Return a command for a client in a node's container, and one for a client in a new container."""
     if plan.network is None or plan.announcement is None:
         return {}
-    commands = {"exec": _docker_exec(plan, node, login)}
-    inside = node.addresses.network
-    if inside is None:
+    commands = {"exec": _docker_exec(plan, node, credentials)}
+    address = node.addresses.network
+    if address is None:
         return commands
     options = []
     if plan.announcement.strategy != "gateway":
         options.append(f"--network {plan.network.name}")
     options += [f"--add-host {name}:{address}" for name, address in plan.announcement.mapping]
-    if login.ca_file:
-        options.append(f"-v {shlex.quote(login.ca_file)}:/{CA_FILE}:ro")
-    login_flags = login.cli_flags(f"/{CA_FILE}")
-    if login.user:
+    if credentials.ca_file:
+        options.append(f"-v {shlex.quote(credentials.ca_file)}:/{CA_FILE}:ro")
+    auth_flags = credentials.cli_flags(f"/{CA_FILE}")
+    if credentials.user:
         # Prompt for the password, since `docker inspect` would reveal it in the container's environment.
-        login_flags += "--askpass "
+        auth_flags += "--askpass "
     docker_run = " ".join(["docker run --rm -it", *options])
-    cli = f"{plan.server.cli} {login_flags}{_following(plan)}-h {inside.host} -p {inside.port}"
+    cli = f"{plan.server.cli} {auth_flags}{_redirect_flag(plan)}-h {address.host} -p {address.port}"
     commands["network"] = f"{docker_run} {plan.server.path} {cli}"
     return commands
 
 
-def _docker_exec(plan: Plan, node: PlannedNode, login: Credentials) -> str:
-    options = "-e REDISCLI_AUTH -it" if login.user else "-it"
-    flags = login.cli_flags(f"{DATA_FOLDER}/{CA_FILE}")
+def _docker_exec(plan: Plan, node: PlannedNode, credentials: Credentials) -> str:
+    options = "-e REDISCLI_AUTH -it" if credentials.user else "-it"
+    flags = credentials.cli_flags(f"{DATA_DIR}/{CA_FILE}")
     # A client in a container cannot follow redirections to addresses that only work on this machine.
     if node.addresses.network:
-        flags += _following(plan)
-    return f"{login.cli_variable}docker exec {options} {node.name} {plan.server.cli} {flags}-p {node.port}"
+        flags += _redirect_flag(plan)
+    return f"{credentials.cli_variable}docker exec {options} {node.name} {plan.server.cli} {flags}-p {node.port}"
 
 
-def _replica_with(key: str, status: Status) -> Address | None:
+def _replica_for_key(key: str, status: Status) -> Address | None:
     """Return the address of a replica that serves a key. Replicas of other primaries would reply with MOVED."""
     slot = key_slot(key)
     owners = [node.name for node in status.nodes if any(first <= slot <= last for first, last in node.slots)]

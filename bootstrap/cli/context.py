@@ -21,21 +21,21 @@ import click
 from valkey_bootstrap.cli import options, render, signals, style
 from valkey_bootstrap.cli.environment import hosts_line
 from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.cli.progress import choose, log_events
+from valkey_bootstrap.cli.progress import log_events, make_progress
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lookup.cluster_query import (
     ClusterQuery,
     KnownCluster,
-    corrected,
     is_address,
     split_addresses,
+    with_arg_replaced,
     with_option,
 )
-from valkey_bootstrap.operations.lookup.run_cluster import run_cluster
+from valkey_bootstrap.operations.lookup.run_cluster import current_run_cluster
 from valkey_bootstrap.planning.spec import RuntimeKind
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.redaction import without_logins
+from valkey_bootstrap.redaction import mask_url_credentials
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
@@ -65,26 +65,28 @@ class CliContext:
 
     def __init__(self, flags: dict[str, Any]) -> None:
         # Printed commands repeat --state-root, unless it comes from the environment.
-        root = None
-        if not from_environment("state_root"):
-            root = click.get_current_context().params.get("state_root")
-        taken = {name: flags.pop(name) for name in ("format", "progress", "color", "quiet", "verbose") if name in flags}
+        state_root = None
+        if not is_from_environment("state_root"):
+            state_root = click.get_current_context().params.get("state_root")
+        values = {
+            name: flags.pop(name) for name in ("format", "progress", "color", "quiet", "verbose") if name in flags
+        }
         if flags.pop("as_json", False):
-            if is_typed("format") and taken["format"] != "json":
-                raise UsageError(f"--json and --output {taken['format']} cannot be combined", hint="give only one")
-            taken["format"] = "json"
-        self.output = OutputOptions(**taken, state_root=root)
+            if is_from_command_line("format") and values["format"] != "json":
+                raise UsageError(f"--json and --output {values['format']} cannot be combined", hint="give only one")
+            values["format"] = "json"
+        self.output = OutputOptions(**values, state_root=state_root)
         self.stdout = style.stdout(self.output.color)
-        self.progress = choose(self.output)
-        self.interruption = signals.SignalHandler(self.progress)
+        self.progress = make_progress(self.output)
+        self.signal_handler = signals.SignalHandler(self.progress)
         if self.output.verbose > 1:
             log_events(sys.stderr)
 
-    def run(self, work: Callable[[], Awaitable[T]], *, leave_hint: str = "") -> T:
+    def run(self, work: Callable[[], Awaitable[T]], *, abort_hint: str = "") -> T:
         """Run `work`, and restore the terminal afterwards. A second Ctrl-C prints `abort_hint`."""
-        self.interruption.leave_hint = leave_hint
+        self.signal_handler.abort_hint = abort_hint
         try:
-            return signals.run_async(work, self.interruption)
+            return signals.run_async(work, self.signal_handler)
         finally:
             self.progress.close()
 
@@ -94,7 +96,7 @@ class CliContext:
         text: Iterable[str] = (),
         *,
         quiet: Iterable[str] | None = None,
-        told: Iterable[str] = (),
+        messages: Iterable[str] = (),
     ) -> None:
         """Print the result in the requested format.
 
@@ -111,8 +113,8 @@ class CliContext:
             print_lines(quiet)
         else:
             print_lines(text, color=self.stdout.color)
-        for line in told:
-            self.output.tell(line)
+        for line in messages:
+            self.output.print_message(line)
 
     def show_verbatim(self, document: object, text: Iterable[str]) -> None:
         """Print a result that redaction would corrupt: server replies, or a file."""
@@ -122,16 +124,16 @@ class CliContext:
             print_verbatim(text)
 
     def show_status(self, status: Status, document: object = None) -> None:
-        text = self.with_own_commands(render.status_text(status, self.stdout, self.output.verbose))
+        text = self.adapt_commands(render.format_status(status, self.stdout, self.output.verbose))
         self.show(document or status.as_dict(), text, quiet=[hosts_line(status.nodes)])
 
     def reporter(self, deployment: Deployment) -> Reporter:
         """Return the progress reporter for an operation that is called directly."""
         return Reporter(deployment.name, self.progress)
 
-    def with_own_commands(self, lines: Iterable[str]) -> Iterable[str]:
+    def adapt_commands(self, lines: Iterable[str]) -> Iterable[str]:
         """Adapt the commands in `lines` to how this tool was invoked."""
-        return (style.in_this_program(line, self.output.state_root) for line in lines)
+        return (style.adapt_commands(line, self.output.state_root) for line in lines)
 
 
 class ClusterCliContext(CliContext):
@@ -144,33 +146,33 @@ class ClusterCliContext(CliContext):
 
     def __init__(self, flags: dict[str, Any], *nodes: str, for_one_node: str = "") -> None:
         super().__init__(flags)
-        given, default = take_clusters(flags)
-        given = tuple(address for word in given for address in split_addresses(word))
-        if not all(map(is_address, given)):
-            refuse_several(given)
-        self.query = ClusterQuery(given, nodes, default, typed(), for_one_node)
+        clusters, default = pop_clusters(flags)
+        clusters = tuple(address for arg in clusters for address in split_addresses(arg))
+        if not all(map(is_address, clusters)):
+            reject_multiple_clusters(clusters)
+        self.query = ClusterQuery(clusters, nodes, default, raw_args(), for_one_node)
         # A command without credential flags rejects external servers without connecting to them.
         self._only_managed = "password_file" not in flags
-        self._credentials = options.take_credentials(flags)
-        self._runtime, self._state_root = take_place(flags, self.query)
-        self._external: tuple[str, ...] = ()
-        self._warns_of_other_cluster = not (given or default)
+        self._credentials = options.pop_credentials(flags)
+        self._runtime, self._state_root = pop_location(flags, self.query)
+        self._external_seeds: tuple[str, ...] = ()
+        self._warn_on_other_cluster = not (clusters or default)
 
-    def on_cluster_to_break(self, work: Callable[[Cluster], Awaitable[T]]) -> T:
+    def run_disruptive(self, work: Callable[[Cluster], Awaitable[T]]) -> T:
         """Call `run_on_cluster`. Under `run`, warn about any cluster but its own, even an explicitly named one."""
-        self._warns_of_other_cluster = True
-        return self.on_cluster(work)
+        self._warn_on_other_cluster = True
+        return self.run_on_cluster(work)
 
-    def on_cluster(
-        self, work: Callable[[Cluster], Awaitable[T]], *, every_seed: bool = False, leave_hint: str = ""
+    def run_on_cluster(
+        self, work: Callable[[Cluster], Awaitable[T]], *, every_seed: bool = False, abort_hint: str = ""
     ) -> T:
         """Find the cluster, and run `work` with its handle. See `discover` for `every_seed`."""
         from valkey_bootstrap.api import Cluster
 
-        async def find_and_work() -> T:
-            return await work(Cluster(await self.find(every_seed=every_seed)))
+        async def find_and_run() -> T:
+            return await work(Cluster(await self.find_deployment(every_seed=every_seed)))
 
-        return self.run(find_and_work, leave_hint=leave_hint)
+        return self.run(find_and_run, abort_hint=abort_hint)
 
     def dry_run(self, title: str, work: Callable[[Deployment, Preview], Awaitable[object]]) -> None:
         """Dry-run an operation and print its steps. The heading is `title` followed by the cluster name."""
@@ -181,164 +183,166 @@ class ClusterCliContext(CliContext):
             await work(deployment, preview)
             return preview
 
-        preview = self.on_deployment(collect_steps)
+        preview = self.run_on_deployment(collect_steps)
         heading = f'{title} "{preview.name}":'
         lines = [f"{heading} there is nothing to do"]
         if preview.steps:
-            lines = [heading, *style.columns(preview.steps, indent="  ", headed=False), "Nothing was changed."]
+            lines = [heading, *style.format_table(preview.steps, indent="  ", has_header=False), "Nothing was changed."]
         self.show(preview.as_dict(), lines)
 
-    def on_deployment(self, work: Callable[[Deployment], Awaitable[T]]) -> T:
+    def run_on_deployment(self, work: Callable[[Deployment], Awaitable[T]]) -> T:
         """Find the cluster, and run an operation on it directly."""
 
-        async def find_and_work() -> T:
-            return await work(await self.find())
+        async def find_and_run() -> T:
+            return await work(await self.find_deployment())
 
-        return self.run(find_and_work)
+        return self.run(find_and_run)
 
-    async def find(self, *, every_seed: bool = False) -> Deployment:
+    async def find_deployment(self, *, every_seed: bool = False) -> Deployment:
         """Look up the cluster and its nodes again on every call."""
-        from valkey_bootstrap.api import access_with
-        from valkey_bootstrap.operations.lookup.find import find_any, open_found
-        from valkey_bootstrap.reconcile.deployment import deployment_of_others
+        from valkey_bootstrap.api import make_access
+        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, open_cluster_or_seeds
+        from valkey_bootstrap.reconcile.deployment import external_deployment
 
-        found = self._external or await find_any(self.query, self._runtime, state_root=self._state_root)
-        access = access_with(self._credentials)
-        if self._only_managed and isinstance(found, tuple):
-            return deployment_of_others(found[0], access, ())
-        deployment = await open_found(found, access, every_seed=every_seed)
+        target = self._external_seeds or await find_cluster_or_seeds(
+            self.query, self._runtime, state_root=self._state_root
+        )
+        access = make_access(self._credentials)
+        if self._only_managed and isinstance(target, tuple):
+            return external_deployment(target[0], access, ())
+        deployment = await open_cluster_or_seeds(target, access, every_seed=every_seed)
         # External servers respond at these addresses, so no managed cluster can acquire them.
-        self._external = found if isinstance(found, tuple) else ()
-        self._warn_unless_of_run(deployment)
+        self._external_seeds = target if isinstance(target, tuple) else ()
+        self._warn_if_not_run_cluster(deployment)
         return deployment
 
-    def _warn_unless_of_run(self, deployment: Deployment) -> None:
+    def _warn_if_not_run_cluster(self, deployment: Deployment) -> None:
         """Warn if this is not the cluster of the enclosing `run`, since the tests it started would not notice."""
-        of_run = run_cluster()
-        if self._warns_of_other_cluster and of_run is not None and not of_run.is_same(deployment):
-            self._warns_of_other_cluster = False
-            message = f'"{deployment.name}" is not the cluster of `run`; for that one use -c {of_run.name}'
+        run_info = current_run_cluster()
+        if self._warn_on_other_cluster and run_info is not None and not run_info.is_same(deployment):
+            self._warn_on_other_cluster = False
+            message = f'"{deployment.name}" is not the cluster of `run`; for that one use -c {run_info.name}'
             self.reporter(deployment).warn(message)
 
 
-def take_place(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKind, str | None]:
+def pop_location(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKind, str | None]:
     """Pop the runtime and the state root from `flags`, and return where to look for the cluster.
 
     A child of `run` finds its cluster without repeating the flags that were passed to `run`.
     """
     runtime = flags.pop("runtime")
     state_root = flags.pop("state_root")
-    of_run = run_cluster()
-    if of_run is None or is_typed("state_root"):
+    run_info = current_run_cluster()
+    if run_info is None or is_from_command_line("state_root"):
         return runtime, state_root
-    names_its_node = not query.clusters and any(map(KnownCluster(of_run.name).has, query.nodes))
-    if query.name != of_run.name and not names_its_node:
+    targets_run_node = not query.clusters and any(map(KnownCluster(run_info.name).has_node, query.nodes))
+    if query.name != run_info.name and not targets_run_node:
         return runtime, state_root
-    if not is_typed("runtime"):
-        runtime = of_run.runtime
-    return runtime, of_run.state_root
+    if not is_from_command_line("runtime"):
+        runtime = run_info.runtime
+    return runtime, run_info.state_root
 
 
-def take_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
+def pop_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
     """Pop the clusters named by positional arguments, ``--cluster`` or ``--config`` from `flags`.
 
     Returns:
         The named clusters, and the default from the environment, which applies if the command line names none.
         If the ``--config`` file names the cluster, its runtime becomes the default in `flags`.
     """
-    words = flags.pop("words", ())
-    named = flags.pop("cluster")
+    args = flags.pop("words", ())
+    flag_value = flags.pop("cluster")
     default = ""
-    if from_environment("cluster"):
-        default = named
-    elif named is not None:
-        words = (*words, named)
-    given = tuple(dict.fromkeys(words))
-    if "" in given:
+    if is_from_environment("cluster"):
+        default = flag_value
+    elif flag_value is not None:
+        args = (*args, flag_value)
+    clusters = tuple(dict.fromkeys(args))
+    if "" in clusters:
         # Without this, `delete "$NAME"` would delete the only cluster if the variable is not set.
         raise UsageError("the name of the cluster is empty", hint="leave it out, or check the variable that holds it")
     config: ConfigFile | None = flags.pop("config")
-    if config is not None and not given:
-        given = (_cluster_of(config, default),)
-        if not (is_typed("runtime") or from_environment("runtime")):
-            flags["runtime"] = config.whereabouts().runtime
-    return given, default
+    if config is not None and not clusters:
+        clusters = (_name_from_config(config, default),)
+        if not (is_from_command_line("runtime") or is_from_environment("runtime")):
+            flags["runtime"] = config.lookup_spec().runtime
+    return clusters, default
 
 
-def _cluster_of(config: ConfigFile, of_variable: str) -> str:
+def _name_from_config(config: ConfigFile, env_name: str) -> str:
     """Return the name of the cluster that `create` or `run` created from a configuration file."""
-    of_file = config.whereabouts().name
-    of_run = run_cluster()
+    config_name = config.lookup_spec().name
+    run_info = current_run_cluster()
     if "name" not in config.fields:
-        return of_run.name if of_run else of_variable or of_file
+        return run_info.name if run_info else env_name or config_name
     # A cluster may have been created from this file under another name.
-    if of_run is not None and of_run.name != of_file:
-        raise _two_names(config, of_file, f'`run` has the cluster "{of_run.name}"')
-    if of_variable not in ("", of_file):
-        raise _two_names(config, of_file, f'{options.environment("name")} names "{of_variable}"')
-    return of_file
+    if run_info is not None and run_info.name != config_name:
+        raise _name_conflict_error(config, config_name, f'`run` has the cluster "{run_info.name}"')
+    if env_name not in ("", config_name):
+        raise _name_conflict_error(config, config_name, f'{options.env_var("name")} names "{env_name}"')
+    return config_name
 
 
-def _two_names(config: ConfigFile, name: str, other: str) -> UsageError:
-    hint = f"say which one: {with_option(typed(), '-c', 'NAME')}"
+def _name_conflict_error(config: ConfigFile, name: str, other: str) -> UsageError:
+    hint = f"say which one: {with_option(raw_args(), '-c', 'NAME')}"
     return UsageError(f'`{config.path}` names the cluster "{name}", but {other}', code="which-cluster", hint=hint)
 
 
-def refuse_several(given: Sequence[str]) -> None:
-    if len(set(given)) > 1:
-        raise UsageError(f"one cluster is expected, and {len(given)} are named: {listing(given)}", hint="name one")
+def reject_multiple_clusters(names: Sequence[str]) -> None:
+    if len(set(names)) > 1:
+        raise UsageError(f"one cluster is expected, and {len(names)} are named: {listing(names)}", hint="name one")
 
 
-def refuse_count(words: Sequence[str], nodes: object) -> None:
+def reject_positional_count(args: Sequence[str], nodes: object) -> None:
     """Raise `UsageError` if a number is passed as the cluster and ``--nodes`` is missing."""
-    number = next((word for word in words if word.isdecimal()), "")
+    number = next((arg for arg in args if arg.isdecimal()), "")
     if number and nodes is None:
-        right = corrected(typed(), number, "--nodes", number)
-        raise UsageError(f"a number of nodes needs its flag: --nodes {number}", hint=f"use {right}")
+        suggestion = with_arg_replaced(raw_args(), number, "--nodes", number)
+        raise UsageError(f"a number of nodes needs its flag: --nodes {number}", hint=f"use {suggestion}")
 
 
-def no_node(nodes: Sequence[Node], flag: str = "") -> UsageError:
+def missing_node_error(nodes: Sequence[Node], flag: str = "") -> UsageError:
     """Return the error for a missing NODE. Its hint lists the nodes.
 
     Args:
         flag: the flag that takes the node, or "" for a positional argument.
     """
     message = f"{flag} is missing" if flag else "no node is given"
-    return UsageError(message, hint=f"nodes: {listing([node.name for node in nodes], most=12)}")
+    return UsageError(message, hint=f"nodes: {listing([node.name for node in nodes], limit=12)}")
 
 
-def typed() -> tuple[str, ...]:
+def raw_args() -> tuple[str, ...]:
     """Return the command-line arguments as typed, without the program name."""
-    words: tuple[str, ...] = click.get_current_context().obj
-    return words
+    args: tuple[str, ...] = click.get_current_context().obj
+    return args
 
 
-def from_environment(parameter: str) -> bool:
+def is_from_environment(parameter: str) -> bool:
     source = click.get_current_context().get_parameter_source(parameter)
     return source is click.core.ParameterSource.ENVIRONMENT
 
 
-def is_typed(parameter: str) -> bool:
+def is_from_command_line(parameter: str) -> bool:
     source = click.get_current_context().get_parameter_source(parameter)
     return source is click.core.ParameterSource.COMMANDLINE
 
 
 def print_lines(lines: Iterable[str], *, color: bool = False) -> None:
-    print_verbatim(style.for_terminal(line, color=color) for line in lines)
+    print_verbatim(style.sanitize_for_terminal(line, color=color) for line in lines)
 
 
 def print_json(document: object) -> None:
-    print_verbatim([render.as_json(_without_logins(document))])
+    print_verbatim([render.as_json(_redact_json(document))])
 
 
-def _without_logins(value: object) -> object:
+def _redact_json(value: object) -> object:
     """Return a JSON value with the credentials in URLs redacted. JSON encoding already escapes control characters."""
     if isinstance(value, Mapping):
-        return {key: _without_logins(each) for key, each in value.items()}
+        return {key: _redact_json(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_without_logins(each) for each in value]
+        return [_redact_json(item) for item in value]
     if isinstance(value, str):
-        return without_logins(value)
+        return mask_url_credentials(value)
     return value
 
 

@@ -6,11 +6,11 @@ import shlex
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap.cli import render, style
-from valkey_bootstrap.cli.connection_hints import command_lines
+from valkey_bootstrap.cli.connection_hints import connection_hint_lines
 from valkey_bootstrap.cli.context import CliContext, print_json, print_lines
-from valkey_bootstrap.cli.environment import environment, environment_text, hosts_line
+from valkey_bootstrap.cli.environment import client_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.events import FLOOR
+from valkey_bootstrap.events import LEGACY_READY_FIELDS
 from valkey_bootstrap.planning.text import plural
 
 if TYPE_CHECKING:
@@ -19,79 +19,83 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 
 
-def observe_creation(frame: CliContext) -> Observer:
+def observe_creation(ctx: CliContext) -> Observer:
     """Return an observer that shows the progress. If the cluster is new, a second Ctrl-C advises deleting it."""
 
     def observe(event: Event) -> None:
         if event.name == "plan.made" and not event.fields["exists"]:
             hint = f"delete the cluster: `valkey-bootstrap delete {event.cluster}`"
-            frame.interruption.leave_hint = style.in_this_program(hint, frame.output.state_root)
-        frame.progress(event)
+            ctx.signal_handler.abort_hint = style.adapt_commands(hint, ctx.output.state_root)
+        ctx.progress(event)
 
     return observe
 
 
-def creation_of(cluster: Cluster) -> CreateResult:
+def get_create_result(cluster: Cluster) -> CreateResult:
     assert cluster.created is not None, "the cluster comes from `create`, `form` or a command that does the same"
     return cluster.created
 
 
-def tell_ready(cluster: Cluster, output: OutputOptions, ending: str = "") -> None:
+def report_ready(cluster: Cluster, output: OutputOptions, suffix: str = "") -> None:
     """Report on stderr that a cluster is ready and, with -v, how long each phase took."""
-    made = creation_of(cluster)
-    if not made.proven:
+    result = get_create_result(cluster)
+    if not result.proven:
         state = "started"
-    elif made.changed:
+    elif result.changed:
         state = "ready"
     else:
         state = "healthy, nothing was changed"
-    if made.deployment.runtime:
-        subject = f'{made.deployment.discovery.title} "{made.plan.name}"'
+    if result.deployment.runtime:
+        subject = f'{result.deployment.discovery.title} "{result.plan.name}"'
     else:
         subject = f"The cluster of {plural(len(cluster.nodes), 'server')}"
     stderr = style.stderr(output.color)
-    stderr.write(f"{subject} is {state} ({made.seconds:.1f}s){ending}")
+    stderr.write(f"{subject} is {state} ({result.seconds:.1f}s){suffix}")
     if output.verbose:
-        stderr.write("\n".join([*render.timeline_lines(made.timeline, made.seconds), ""]))
+        stderr.write("\n".join([*render.timeline_lines(result.timeline, result.seconds), ""]))
 
 
-def variables_of(cluster: Cluster) -> dict[str, str]:
-    made = creation_of(cluster)
-    deployment = made.deployment
-    primary = made.status.primary
-    login = deployment.access.credentials
-    return environment(cluster.name, cluster.nodes, login, deployment.discovery, primary.name if primary else "")
+def cluster_env_vars(cluster: Cluster) -> dict[str, str]:
+    result = get_create_result(cluster)
+    deployment = result.deployment
+    primary = result.status.primary
+    credentials = deployment.access.credentials
+    return client_env_vars(
+        cluster.name, cluster.nodes, credentials, deployment.discovery, primary.name if primary else ""
+    )
 
 
 def show_created(cluster: Cluster, output: OutputOptions) -> None:
     """Print a cluster that this command created or formed, in the requested format."""
-    made = creation_of(cluster)
-    if output.talks:
-        tell_ready(cluster, output, "\n")
+    result = get_create_result(cluster)
+    if output.shows_messages:
+        report_ready(cluster, output, "\n")
     if output.format == "json":
         outcome = {
-            "created": made.made,
-            "changed": made.changed,
-            "seconds": round(made.seconds, 3),
-            "phases": [phase.as_dict() for phase in made.timeline.phases],
-            **FLOOR,
+            "created": result.made,
+            "changed": result.changed,
+            "seconds": round(result.seconds, 3),
+            "phases": [phase.as_dict() for phase in result.timeline.phases],
+            **LEGACY_READY_FIELDS,
         }
-        print_json(made.status.as_dict() | outcome)
+        print_json(result.status.as_dict() | outcome)
     elif output.format == "env":
-        print_lines(environment_text(variables_of(cluster)))
+        print_lines(format_env_vars(cluster_env_vars(cluster)))
     elif output.quiet:
         print_lines([hosts_line(cluster.nodes)])
     else:
-        where = _state_root_flag(made, output.state_root)
-        commands = command_lines(made.status, made.plan, program=style.program(), where=where)
-        print_lines([*render.status_rows(made.status), "", *commands])
+        lookup_flags = _state_root_flag(result, output.state_root)
+        commands = connection_hint_lines(
+            result.status, result.plan, program=style.program_name(), lookup_flags=lookup_flags
+        )
+        print_lines([*render.status_rows(result.status), "", *commands])
 
 
-def _state_root_flag(made: CreateResult, state_root: str | None) -> str:
+def _state_root_flag(result: CreateResult, state_root: str | None) -> str:
     """Return ``--state-root`` with a leading space, or "" if later commands do not need it for this cluster."""
-    login = made.status.credentials
+    credentials = result.status.credentials
     # The engine tracks container clusters. Only their passwords and certificates are in the state root.
-    uses_root = made.plan.network is None or login.user is not None or login.tls
+    uses_root = result.plan.network is None or credentials.user is not None or credentials.tls
     if state_root and uses_root:
         return f" --state-root {shlex.quote(state_root)}"
     return ""

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from valkey_bootstrap.cli import render, style
 from valkey_bootstrap.cli.context import print_json, print_lines
-from valkey_bootstrap.cli.environment import environment, environment_text, hosts_line
+from valkey_bootstrap.cli.environment import client_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.planning.configuration import program_arguments
+from valkey_bootstrap.planning.configuration import server_arguments
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.sentinel_file import primary_address
 from valkey_bootstrap.planning.slots import covering_key
@@ -26,7 +26,7 @@ def show_plan(plan: Plan, output: OutputOptions) -> None:
     commands = []
     # A plan that creates nothing means that the cluster exists, unless it is formed from external servers.
     if output.verbose and (plan.creations or plan.runtime == "none"):
-        commands = all_commands(plan) if plan.spec.discovery.has_slots else _replicated_commands(plan)
+        commands = cluster_commands(plan) if plan.spec.discovery.has_slots else _replication_commands(plan)
     if output.format == "json":
         document = plan.as_dict()
         if commands:
@@ -34,18 +34,18 @@ def show_plan(plan: Plan, output: OutputOptions) -> None:
         print_json(document)
     elif output.format == "env":
         # The password and certificate files do not exist until the cluster is created.
-        login = Credentials(user=plan.spec.user, tls=plan.spec.tls)
-        print_lines(environment_text(environment(plan.name, plan.nodes, login, plan.spec.discovery)))
+        credentials = Credentials(user=plan.spec.user, tls=plan.spec.tls)
+        print_lines(format_env_vars(client_env_vars(plan.name, plan.nodes, credentials, plan.spec.discovery)))
     elif output.quiet:
         print_lines([hosts_line(plan.nodes)])
     else:
-        lines = [f"{each['node']}: {each['command']}" for each in commands]
+        lines = [f"{entry['node']}: {entry['command']}" for entry in commands]
         stdout = style.stdout(output.color)
-        text = render.plan_text(plan, stdout, lines)
-        print_lines((style.in_this_program(line, output.state_root) for line in text), color=stdout.color)
+        text = render.format_plan(plan, stdout, lines)
+        print_lines((style.adapt_commands(line, output.state_root) for line in text), color=stdout.color)
 
 
-def all_commands(plan: Plan) -> list[dict[str, str]]:
+def cluster_commands(plan: Plan) -> list[dict[str, str]]:
     """Return the commands that would create the cluster, in order, each as ``{node, command}``.
 
     They start the servers, change settings so that the cluster forms faster, form it, restore the settings, and verify
@@ -56,76 +56,81 @@ def all_commands(plan: Plan) -> list[dict[str, str]]:
         meet_commands,
         replicate_commands,
     )
-    from valkey_bootstrap.reconcile.tuning import own_window
+    from valkey_bootstrap.reconcile.tuning import managed_override
 
-    ours = bool(plan.creations)
-    temporary = {key: value for key, value in own_window(plan).temporary.items() if plan.server.has(key)}
-    speed_up = [
-        _NodeCommand(node.name, f"CONFIG SET {key} {value}") for node in plan.nodes for key, value in temporary.items()
+    is_managed = bool(plan.creations)
+    overrides = {key: value for key, value in managed_override(plan).temporary.items() if plan.server.has(key)}
+    override_commands = [
+        _NodeCommand(node.name, f"CONFIG SET {key} {value}") for node in plan.nodes for key, value in overrides.items()
     ]
     commands: list[_NodeCommand] = []
-    if ours:
+    if is_managed:
         commands += [_start_command(plan, node) for node in plan.nodes]
         # Managed servers get their epoch and slots as soon as they respond, before the settings are changed.
         primaries = [node.name for node in plan.primaries]
         commands += map(_step_command, epoch_and_slot_commands(plan.nodes, reset=primaries))
-        commands += speed_up
+        commands += override_commands
     else:
-        commands += speed_up
+        commands += override_commands
         commands += map(_step_command, epoch_and_slot_commands(plan.nodes))
     commands += map(_step_command, meet_commands(plan.nodes))
     node_ids = {node.name: f"<id of {node.name}>" for node in plan.primaries}
     commands += map(_step_command, replicate_commands(plan.nodes, node_ids))
-    commands += _restore_commands(plan, list(temporary), ours=ours)
-    commands += _proof_commands(plan)
+    commands += _restore_commands(plan, list(overrides), is_managed=is_managed)
+    commands += _readiness_check_commands(plan)
     return [command._asdict() for command in commands]
 
 
-def _replicated_commands(plan: Plan) -> list[dict[str, str]]:
+def _replication_commands(plan: Plan) -> list[dict[str, str]]:
     """Return the equivalent of `cluster_commands` without cluster mode. The nodes' files name the primary."""
-    from valkey_bootstrap.operations.drivers.replication.sentinels import EAGER, STEADY
-    from valkey_bootstrap.reconcile.readiness import proof_commands
+    from valkey_bootstrap.operations.drivers.replication.sentinels import STARTUP_PERIODS, STEADY_PERIODS
+    from valkey_bootstrap.reconcile.readiness import write_check_commands
 
     [primary] = plan.primaries
     address = primary_address(plan, primary.name)
     commands = [_start_command(plan, node) for node in plan.servers]
     commands += [_NodeCommand(node.name, f"REPLICAOF {address.host} {address.port}") for node in plan.replicas]
     commands += [_start_command(plan, node) for node in plan.sentinels]
-    for periods in (EAGER, STEADY):
+    for periods in (STARTUP_PERIODS, STEADY_PERIODS):
         commands += [_NodeCommand(node.name, " ".join(periods)) for node in plan.sentinels]
-    commands += [_NodeCommand(primary.name, " ".join(words)) for words in proof_commands(primary.served_slots)]
+    commands += [_NodeCommand(primary.name, " ".join(args)) for args in write_check_commands(primary.served_slots)]
     return [command._asdict() for command in commands]
 
 
 def _start_command(plan: Plan, node: PlannedNode) -> _NodeCommand:
-    program = node.container.program if node.container else plan.server.path
-    return _NodeCommand(node.name, " ".join([program, *program_arguments(node, node.setting("dir"))]))
+    binary = node.container.program if node.container else plan.server.path
+    return _NodeCommand(node.name, " ".join([binary, *server_arguments(node, node.setting("dir"))]))
 
 
 def _step_command(step: Step) -> _NodeCommand:
     return _NodeCommand(step.node, " ".join(step.command))
 
 
-def _proof_commands(plan: Plan) -> Iterator[_NodeCommand]:
-    from valkey_bootstrap.reconcile.readiness import PROOF_KEY, dial_commands, inside_dials, proof_commands
+def _readiness_check_commands(plan: Plan) -> Iterator[_NodeCommand]:
+    from valkey_bootstrap.reconcile.readiness import (
+        READINESS_KEY,
+        network_probe_commands,
+        plan_network_probes,
+        write_check_commands,
+    )
 
     for node in plan.primaries:
-        for command in proof_commands(node.slots):
+        for command in write_check_commands(node.slots):
             yield _NodeCommand(node.name, " ".join(command))
     if plan.network is None:
         return
     slots = {node.name: node.slots for node in plan.primaries}
-    for source, targets in inside_dials(plan, plan.layout).items():
+    for source, targets in plan_network_probes(plan, plan.layout).items():
         for _, address in targets:
             first, last = slots[source][0]
-            for command in dial_commands(covering_key(first, last, PROOF_KEY), address):
+            for command in network_probe_commands(covering_key(first, last, READINESS_KEY), address):
                 yield _NodeCommand(source, " ".join(command))
 
 
-def _restore_commands(plan: Plan, keys: Sequence[str], *, ours: bool) -> Iterator[_NodeCommand]:
+def _restore_commands(plan: Plan, keys: Sequence[str], *, is_managed: bool) -> Iterator[_NodeCommand]:
     from valkey_bootstrap.reconcile.tuning import DEFAULTS
 
     for node in plan.nodes:
         for key in keys:
-            original = node.setting(key, DEFAULTS[key]) if ours else "<its value before>"
+            original = node.setting(key, DEFAULTS[key]) if is_managed else "<its value before>"
             yield _NodeCommand(node.name, f"CONFIG SET {key} {original}")

@@ -18,21 +18,21 @@ VARIABLES = (
 )  # fmt: skip
 """The environment variables of all commands, without the prefix. Collecting them from the commands would be slow."""
 
-_SET_BY_USERS = [name for name in VARIABLES if name != "RUN"]
-_MEANT = {**{name: name for name in _SET_BY_USERS}, "CLUSTER": "NAME", "PORT": "BASE_PORT", "SETTINGS": "SET"}
+_USER_VARIABLES = [name for name in VARIABLES if name != "RUN"]
+_SUGGESTIONS = {**{name: name for name in _USER_VARIABLES}, "CLUSTER": "NAME", "PORT": "BASE_PORT", "SETTINGS": "SET"}
 """Likely spelling -> the variable to suggest."""
 
-_LEAST_SIMILARITY = 0.68
+_MIN_SIMILARITY = 0.68
 
 
-def mistyped(names: Iterable[str]) -> Iterator[str]:
+def find_env_typos(names: Iterable[str]) -> Iterator[str]:
     """Yield a warning for each unknown environment variable that resembles a known one.
 
     Other names may belong to a newer version, or to Kubernetes, which sets variables for each service.
     """
     for name in names:
-        word = name.removeprefix(PREFIX)
-        if not name.startswith(PREFIX) or word in VARIABLES or word.startswith("SERVICE_"):
+        suffix = name.removeprefix(PREFIX)
+        if not name.startswith(PREFIX) or suffix in VARIABLES or suffix.startswith("SERVICE_"):
             continue
-        for alike in get_close_matches(word, _MEANT, n=1, cutoff=_LEAST_SIMILARITY):
-            yield f"the variable {name} has no effect: did you mean {PREFIX}{_MEANT[alike]}?"
+        for match in get_close_matches(suffix, _SUGGESTIONS, n=1, cutoff=_MIN_SIMILARITY):
+            yield f"the variable {name} has no effect: did you mean {PREFIX}{_SUGGESTIONS[match]}?"

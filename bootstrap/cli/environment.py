@@ -7,14 +7,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 from valkey_bootstrap.planning.addressing import NodeAddresses
-from valkey_bootstrap.planning.modes import ModeInfo, contacts_of
+from valkey_bootstrap.planning.modes import ModeInfo, entry_nodes
 from valkey_bootstrap.reconcile.nodes import Credentials
 
-WITHOUT_CLUSTER_MODE = ("VALKEY_REPLICAS", "VALKEY_SENTINELS", "VALKEY_PRIMARY_NAME", "VALKEY_SENTINEL_PASSWORD_FILE")
+NON_CLUSTER_VARIABLES = ("VALKEY_REPLICAS", "VALKEY_SENTINELS", "VALKEY_PRIMARY_NAME", "VALKEY_SENTINEL_PASSWORD_FILE")
 """The environment variables that are always empty in cluster mode."""
 
 
-class Addressed(Protocol):
+class AddressedNode(Protocol):
     """A node, planned or running."""
 
     @property
@@ -27,43 +27,43 @@ class Addressed(Protocol):
     def sentinel(self) -> bool: ...
 
 
-def environment(
-    name: str, nodes: Sequence[Addressed], login: Credentials, discovery: ModeInfo, primary: str = ""
+def client_env_vars(
+    name: str, nodes: Sequence[AddressedNode], credentials: Credentials, mode_info: ModeInfo, primary: str = ""
 ) -> dict[str, str]:
     """Return the environment variables that clients use to find a cluster. Variables that do not apply are empty.
 
     They name the password file, and never contain the password itself. Without cluster mode, `primary` names the
     current primary. It defaults to the first server.
     """
-    first = next((node for node in nodes if node.name == primary), nodes[0])
-    address = first.addresses.host
-    scheme = "rediss" if login.tls else "redis"
+    seed = next((node for node in nodes if node.name == primary), nodes[0])
+    address = seed.addresses.host
+    scheme = "rediss" if credentials.tls else "redis"
     variables = {
         "VALKEY_CLUSTER_NAME": name,
         "VALKEY_CLUSTER_NODES": "",
         "VALKEY_HOST": address.host,
         "VALKEY_PORT": str(address.port),
         "VALKEY_URL": f"{scheme}://{address}",
-        "VALKEY_USERNAME": login.user or "",
-        "VALKEY_PASSWORD_FILE": login.password_file,
-        "VALKEY_CA_FILE": login.ca_file,
+        "VALKEY_USERNAME": credentials.user or "",
+        "VALKEY_PASSWORD_FILE": credentials.password_file,
+        "VALKEY_CA_FILE": credentials.ca_file,
         "VALKEY_REPLICAS": "",
-        "VALKEY_SENTINELS": _joined(node for node in nodes if node.sentinel),
-        "VALKEY_PRIMARY_NAME": discovery.primary_name,
-        "VALKEY_SENTINEL_PASSWORD_FILE": login.password_file if discovery.sentinel_auth else "",
+        "VALKEY_SENTINELS": _join_addresses(node for node in nodes if node.sentinel),
+        "VALKEY_PRIMARY_NAME": mode_info.primary_name,
+        "VALKEY_SENTINEL_PASSWORD_FILE": credentials.password_file if mode_info.sentinel_auth else "",
     }
-    if discovery.has_slots:
-        variables["VALKEY_CLUSTER_NODES"] = _joined(nodes)
+    if mode_info.has_slots:
+        variables["VALKEY_CLUSTER_NODES"] = _join_addresses(nodes)
     else:
-        variables["VALKEY_REPLICAS"] = _joined(node for node in nodes if not node.sentinel and node is not first)
+        variables["VALKEY_REPLICAS"] = _join_addresses(node for node in nodes if not node.sentinel and node is not seed)
     return variables
 
 
-def _joined(nodes: Iterable[Addressed]) -> str:
+def _join_addresses(nodes: Iterable[AddressedNode]) -> str:
     return ",".join(str(node.addresses.host) for node in nodes)
 
 
-def environment_text(variables: Mapping[str, str]) -> Iterable[str]:
+def format_env_vars(variables: Mapping[str, str]) -> Iterable[str]:
     """Return ``KEY=value`` lines for ``eval`` and ``$GITHUB_ENV``.
 
     ``$GITHUB_ENV`` takes quotes literally. So only paths are quoted, and only those that need it.
@@ -77,6 +77,6 @@ def environment_text(variables: Mapping[str, str]) -> Iterable[str]:
             yield f"{name}={value}"
 
 
-def hosts_line(nodes: Sequence[Addressed]) -> str:
+def hosts_line(nodes: Sequence[AddressedNode]) -> str:
     """Return the seed addresses for clients, as ``host:port,host:port``."""
-    return _joined(contacts_of(nodes))
+    return _join_addresses(entry_nodes(nodes))

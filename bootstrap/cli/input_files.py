@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 
-MOST_MEGABYTES = 4
+MAX_MEGABYTES = 4
 """The size limit for input files. A bundle of all public CA certificates is about one megabyte."""
 
-_MOST_BYTES = MOST_MEGABYTES * 10**6
+_MAX_BYTES = MAX_MEGABYTES * 10**6
 
 REPEATED_SETTINGS = frozenset({"save", "client-output-buffer-limit"})
 """Settings that may appear on several lines of a server's configuration file, and accumulate."""
@@ -27,10 +27,10 @@ _SERVER_SETTING = re.compile(r"[A-Za-z][\w.-]*\s+[^\s=]")
 """Matches the start of a line in a server's configuration file. In TOML, an equals sign follows the name."""
 
 
-class _Setting(NamedTuple):
+class _Directive(NamedTuple):
     """A line of a server's configuration file. `location` is the file and line number, for messages."""
 
-    where: str
+    location: str
     name: str
     value: str
 
@@ -42,12 +42,12 @@ def read_text(file: Path, *, code: str) -> str:
         UsageError: the file is unreadable, too large or not text. The error has the given `code`.
     """
     try:
-        with file.open("rb") as opened:
-            content = opened.read(_MOST_BYTES + 1)
+        with file.open("rb") as stream:
+            content = stream.read(_MAX_BYTES + 1)
     except OSError as error:
         raise UsageError(f"`{file}` cannot be read: {error.strerror}", code=code) from error
-    if len(content) > _MOST_BYTES:
-        raise UsageError(f"`{file}` is larger than {MOST_MEGABYTES} MB: it is probably another file", code=code)
+    if len(content) > _MAX_BYTES:
+        raise UsageError(f"`{file}` is larger than {MAX_MEGABYTES} MB: it is probably another file", code=code)
     encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     try:
         return io.TextIOWrapper(io.BytesIO(content), encoding).read()
@@ -80,29 +80,29 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
     import tomllib
 
     try:
-        found = tomllib.loads(text)
+        fields = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        first_line = next((line for _, line in _lines(text)), "")
+        first_line = next((line for _, line in _numbered_lines(text)), "")
         if _SERVER_SETTING.match(first_line):
-            return _server_settings(file, text)
+            return _parse_server_config(file, text)
         raise UsageError(f"`{file}` is not TOML: {error}", code="bad-config") from error
     # Flags have hyphens, where fields have underscores.
-    return {name.replace("-", "_"): value for name, value in found.items()}, ()
+    return {name.replace("-", "_"): value for name, value in fields.items()}, ()
 
 
-def _lines(text: str) -> Iterator[tuple[int, str]]:
+def _numbered_lines(text: str) -> Iterator[tuple[int, str]]:
     """Return the numbered lines of a configuration file, skipping blank lines and comments."""
     lines = enumerate(map(str.strip, text.splitlines()), 1)
     return ((number, line) for number, line in lines if line and not line.startswith("#"))
 
 
-def _server_settings(file: Path, text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
+def _parse_server_config(file: Path, text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
     settings: dict[str, str] = {}
     modules: list[str] = []
-    left_out: list[str] = []
-    for where, name, value in _settings(file, text):
+    warnings: list[str] = []
+    for location, name, value in _parse_directives(file, text):
         if name in RESERVED_SETTINGS:
-            left_out.append(f"{where}: {name} has no effect: {RESERVED_SETTINGS[name]}")
+            warnings.append(f"{location}: {name} has no effect: {RESERVED_SETTINGS[name]}")
         elif name == "loadmodule":
             modules.append(value)
         elif name in REPEATED_SETTINGS and value and settings.get(name):
@@ -112,32 +112,32 @@ def _server_settings(file: Path, text: str) -> tuple[dict[str, Any], tuple[str, 
     fields: dict[str, Any] = {"settings": settings}
     if modules:
         fields["modules"] = modules
-    return fields, tuple(left_out)
+    return fields, tuple(warnings)
 
 
-def _settings(file: Path, text: str, including: tuple[str, ...] = ()) -> Iterator[_Setting]:
+def _parse_directives(file: Path, text: str, parents: tuple[str, ...] = ()) -> Iterator[_Directive]:
     """Return the settings of a server's configuration file and of those that it includes."""
-    for number, line in _lines(text):
-        where = f"`{file}`, line {number}"
+    for number, line in _numbered_lines(text):
+        location = f"`{file}`, line {number}"
         try:
             name, *values = shlex.split(line)
         except ValueError as error:
-            raise UsageError(f"{where}: a quotation mark is missing", code="bad-config") from error
+            raise UsageError(f"{location}: a quotation mark is missing", code="bad-config") from error
         if "\0" in line:
-            raise UsageError(f"{where}: this is not text", code="bad-config")
+            raise UsageError(f"{location}: this is not text", code="bad-config")
         if name.lower() == "include":
-            chain = (*including, os.path.realpath(file))
+            chain = (*parents, os.path.realpath(file))
             for included in _included_files(file.parent, " ".join(values)):
                 if os.path.realpath(included) in chain:
-                    raise UsageError(f"{where}: `{included}` includes itself", code="bad-config")
-                yield from _settings(included, read_text(included, code="bad-config"), chain)
+                    raise UsageError(f"{location}: `{included}` includes itself", code="bad-config")
+                yield from _parse_directives(included, read_text(included, code="bad-config"), chain)
         else:
-            yield _Setting(where, name.lower(), " ".join(values))
+            yield _Directive(location, name.lower(), " ".join(values))
 
 
-def _included_files(folder: Path, pattern: str) -> list[Path]:
+def _included_files(directory: Path, pattern: str) -> list[Path]:
     """Expand the pattern of an `include` directive. As in the server, a wildcard may match nothing."""
     if not any(wildcard in pattern for wildcard in "*?["):
-        return [folder / pattern]
+        return [directory / pattern]
     # `Path.glob` rejects absolute patterns, and matches hidden files.
-    return [folder / name for name in sorted(glob.glob(pattern, root_dir=folder))]  # noqa: PTH207
+    return [directory / name for name in sorted(glob.glob(pattern, root_dir=directory))]  # noqa: PTH207

@@ -29,24 +29,24 @@ F = TypeVar("F", bound=Callable[..., Any])
 PREFIX = "VALKEY_BOOTSTRAP"
 
 
-def environment(field: str) -> str:
+def env_var(field: str) -> str:
     return f"{PREFIX}_{field.upper()}"
 
 
 def _option(*names: str, field: str = "", **kwargs: Any) -> Callable[[F], F]:
     if field:
-        kwargs |= {"envvar": environment(field), "show_envvar": False}
+        kwargs |= {"envvar": env_var(field), "show_envvar": False}
     return click.option(*names, **kwargs)
 
 
-class _Listed(click.types.StringParamType):
+class _CommaList(click.types.StringParamType):
     """The type of a repeatable flag. Its environment variable is split at commas, since values may contain spaces."""
 
     def split_envvar_value(self, rv: str) -> Sequence[str]:
-        return [each.strip() for each in rv.split(",")]
+        return [value.strip() for value in rv.split(",")]
 
 
-def apply(*options: Callable[[F], F]) -> Callable[[F], F]:
+def combine(*options: Callable[[F], F]) -> Callable[[F], F]:
     """Combine several options into one decorator. `--help` lists them in this order."""
 
     def decorate(function: F) -> F:
@@ -58,7 +58,7 @@ def apply(*options: Callable[[F], F]) -> Callable[[F], F]:
 
 
 def spec_options(
-    *spellings: str, name: str = "valkey", base_port: str = "6379, or the next free ports"
+    *name_flags: str, name: str = "valkey", base_port: str = "6379, or the next free ports"
 ) -> Callable[[F], F]:
     """Add the flags of a cluster specification.
 
@@ -69,7 +69,7 @@ def spec_options(
         name: the default name, as shown in the help.
         base_port: the default of ``--base-port``, as shown in the help.
     """
-    return apply(
+    return combine(
         _option(
             "--nodes", field="nodes", metavar="N",
             help="Number of nodes, primaries and replicas together. Sentinels do not count.  [default: 6 for a"
@@ -81,7 +81,7 @@ def spec_options(
             " Sentinels]",
         ),
         mode_option,
-        _option(*spellings, "name", field="name", metavar="NAME", help=f"Name of the new cluster.  [default: {name}]"),
+        _option(*name_flags, "name", field="name", metavar="NAME", help=f"Name of the new cluster.  [default: {name}]"),
         _option(
             "--base-port", field="base_port", metavar="PORT|auto",
             help="Port of the first node. The other nodes get the ports after it. Fails if one of them is in use."
@@ -117,11 +117,11 @@ def spec_options(
             " Fails if they could not connect.  [default: both, if possible]",
         ),
         click.option(
-            "--no-publish", is_flag=True, default=None, envvar=environment("no_publish"),
+            "--no-publish", is_flag=True, default=None, envvar=env_var("no_publish"),
             help="Publish no ports on 127.0.0.1. Clients connect through the network of the containers.",
         ),
         click.option(
-            "--expose", metavar="ADDRESS", envvar=[environment("expose"), environment("publish")],
+            "--expose", metavar="ADDRESS", envvar=[env_var("expose"), env_var("publish")],
             help="Let other machines connect to containers at this address of this machine. Needs a password, unless"
             " you add --insecure.",
         ),
@@ -131,16 +131,16 @@ def spec_options(
             " This opens the ports of the cluster bus, too. Needs a password, unless you add --insecure.",
         ),
         click.option(
-            "--insecure", is_flag=True, default=None, envvar=environment("insecure"),
+            "--insecure", is_flag=True, default=None, envvar=env_var("insecure"),
             help="Allow other machines to connect without a password. This flag alone opens no port.",
         ),
         click.option(
-            "--ephemeral", is_flag=True, default=None, envvar=environment("ephemeral"),
+            "--ephemeral", is_flag=True, default=None, envvar=env_var("ephemeral"),
             help="Create no volumes. The data of a node is lost when its container is removed.",
         ),
         password_option,
         click.option(
-            "--generate-password", is_flag=True, envvar=environment("generate_password"),
+            "--generate-password", is_flag=True, envvar=env_var("generate_password"),
             help="Generate a password, and keep it in a file that only you can read.",
         ),
         _option(
@@ -149,11 +149,11 @@ def spec_options(
             "  [default: default]",
         ),
         click.option(
-            "--acl-file", type=click.Path(dir_okay=False, path_type=Path), envvar=environment("acl_file"),
+            "--acl-file", type=click.Path(dir_okay=False, path_type=Path), envvar=env_var("acl_file"),
             metavar="FILE", help="ACL file with the users of all servers. Unless it says so, `default` is not open.",
         ),
         click.option(
-            "--tls", is_flag=True, default=None, envvar=environment("tls"),
+            "--tls", is_flag=True, default=None, envvar=env_var("tls"),
             help="Encrypt all connections. Certificates are created, unless you give your own with the next three"
             " flags.",
         ),
@@ -166,21 +166,21 @@ def spec_options(
             help="Server binary for local processes.  [default: an installed valkey-server or redis-server]",
         ),
         click.option(
-            "--module", "modules", multiple=True, type=_Listed(), envvar=environment("module"), metavar="PATH",
+            "--module", "modules", multiple=True, type=_CommaList(), envvar=env_var("module"), metavar="PATH",
             help="Path of a module that every node loads. For containers, this is a path inside the image. Quote the"
             " path together with its arguments: 'PATH ARGUMENT ...'. Repeatable.",
         ),
         click.option(
-            "--set", "settings", multiple=True, type=_Listed(), envvar=environment("set"), metavar="KEY=VALUE",
+            "--set", "settings", multiple=True, type=_CommaList(), envvar=env_var("set"), metavar="KEY=VALUE",
             help="Server setting, such as maxmemory=64mb. Repeatable.",
         ),
         click.option(
-            "--from", "from_", multiple=True, type=_Listed(), envvar=environment("from"), metavar="SOURCE",
+            "--from", "from_", multiple=True, type=_CommaList(), envvar=env_var("from"), metavar="SOURCE",
             help="Data for the new cluster: a folder of `save`, a dump.rdb, HOST:PORT or the URL of a running server"
             " or cluster, a file of commands, or - for standard input. Repeatable.",
         ),
         eviction_option("Let the servers evict keys if the data of --from exceeds maxmemory, also at every `reset`."),
-        source_login_options,
+        source_auth_options,
         sentinel_options,
         _option(
             "--extra-replica-of", field="extra_replica_of", metavar="NODE,...",
@@ -211,7 +211,7 @@ def mode_option(function: F) -> F:
 
 def sentinel_options(function: F) -> F:
     """Add the flags that apply only to ``--mode sentinel``."""
-    return apply(
+    return combine(
         _option(
             "--sentinels", field="sentinels", metavar="N",
             help=f"Number of Sentinels.  [default: {DEFAULT_SENTINELS}]",
@@ -230,11 +230,11 @@ def sentinel_options(function: F) -> F:
             help=f"Name by which clients ask the Sentinels for the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
         ),
         click.option(
-            "--sentinel-set", "sentinel_settings", multiple=True, type=_Listed(), envvar=environment("sentinel_set"),
+            "--sentinel-set", "sentinel_settings", multiple=True, type=_CommaList(), envvar=env_var("sentinel_set"),
             metavar="KEY=VALUE", help="Setting of the Sentinels, such as down-after-milliseconds=1000. Repeatable.",
         ),
         click.option(
-            "--sentinel-auth", is_flag=True, default=None, envvar=environment("sentinel_auth"),
+            "--sentinel-auth", is_flag=True, default=None, envvar=env_var("sentinel_auth"),
             help="Let the Sentinels ask for the password, too. Without this flag, only the servers do.",
         ),
     )(function)  # fmt: skip
@@ -265,11 +265,11 @@ def runtime_option(function: F) -> F:
     )(function)
 
 
-def where_options(function: F) -> F:
+def location_options(function: F) -> F:
     """Add the flags that select where to look for managed clusters."""
-    return apply(
+    return combine(
         click.option(
-            "--runtime", type=click.Choice(get_args(RuntimeKind)), default="auto", envvar=environment("runtime"),
+            "--runtime", type=click.Choice(get_args(RuntimeKind)), default="auto", envvar=env_var("runtime"),
             help="Look only for clusters in containers (docker), or only for clusters of local processes (process)."
             "  [default: auto, which looks for both]",
         ),
@@ -282,17 +282,17 @@ CLUSTER_FLAGS = ("-c", "--cluster", "--name")
 
 
 def complete_clusters(context: click.Context, _: click.Parameter, begun: str) -> list[str]:
-    return [record.name for record in _records(context) if record.name.startswith(begun)]
+    return [record.name for record in _completion_records(context) if record.name.startswith(begun)]
 
 
 def complete_nodes(context: click.Context, _: click.Parameter, begun: str) -> list[str]:
-    records = _records(context)
-    named = {context.params.get("cluster"), *(context.params.get("words") or context.args)}
-    chosen = [record for record in records if record.name in named] or records
-    return [node.name for record in chosen for node in record.nodes if node.name.startswith(begun)]
+    records = _completion_records(context)
+    cluster_names = {context.params.get("cluster"), *(context.params.get("words") or context.args)}
+    selected = [record for record in records if record.name in cluster_names] or records
+    return [node.name for record in selected for node in record.nodes if node.name.startswith(begun)]
 
 
-def _records(context: click.Context) -> Sequence[Record]:
+def _completion_records(context: click.Context) -> Sequence[Record]:
     """Return the cluster records for shell completion, which cannot display errors."""
     from valkey_bootstrap.blocking import clusters
 
@@ -301,14 +301,14 @@ def _records(context: click.Context) -> Sequence[Record]:
     return ()
 
 
-_NAME_OR_ADDRESS = "Name of the cluster, or HOST:PORT of one of its nodes.  [default: the only cluster]"
+_CLUSTER_HELP = "Name of the cluster, or HOST:PORT of one of its nodes.  [default: the only cluster]"
 
 
-def cluster_option(function: F, text: str = _NAME_OR_ADDRESS) -> F:
+def cluster_option(function: F, help_text: str = _CLUSTER_HELP) -> F:
     """Add the flags that select a cluster, which `ClusterCliContext` reads. `help_text` is for ``--cluster``."""
-    return apply(
+    return combine(
         _option(
-            *CLUSTER_FLAGS, "cluster", field="name", metavar="CLUSTER", help=text, shell_complete=complete_clusters
+            *CLUSTER_FLAGS, "cluster", field="name", metavar="CLUSTER", help=help_text, shell_complete=complete_clusters
         ),
         # The environment variable is ignored here: scripts that set it for `create` must not get a different cluster.
         click.option(
@@ -318,33 +318,33 @@ def cluster_option(function: F, text: str = _NAME_OR_ADDRESS) -> F:
     )(function)  # fmt: skip
 
 
-def cluster_argument(metavar: str = "[CLUSTER]", text: str = _NAME_OR_ADDRESS) -> Callable[[F], F]:
+def cluster_argument(metavar: str = "[CLUSTER]", help_text: str = _CLUSTER_HELP) -> Callable[[F], F]:
     """Add `cluster_option`, and also accept the cluster as a positional argument."""
-    words = click.argument("words", nargs=-1, metavar=metavar, shell_complete=complete_clusters)
-    return apply(words, partial(cluster_option, text=text))
+    argument = click.argument("words", nargs=-1, metavar=metavar, shell_complete=complete_clusters)
+    return combine(argument, partial(cluster_option, help_text=help_text))
 
 
 def node_arguments(metavar: str) -> Callable[[F], F]:
     """Accept nodes as positional arguments and through ``--node``. `pop_nodes` reads both."""
-    return apply(
+    return combine(
         click.argument("node_words", nargs=-1, metavar=metavar, shell_complete=complete_nodes),
         node_option("Name a NODE by this flag instead."),
     )
 
 
-def take_nodes(flags: dict[str, Any]) -> tuple[str, ...]:
+def pop_nodes(flags: dict[str, Any]) -> tuple[str, ...]:
     """Pop the nodes of `node_arguments` from `flags`."""
     return (*flags.pop("node_words"), *flags.pop("nodes"))
 
 
-def node_option(text: str) -> Callable[[F], F]:
+def node_option(help_text: str) -> Callable[[F], F]:
     """Add the repeatable ``--node`` flag as the parameter `nodes`."""
-    return click.option("--node", "nodes", multiple=True, metavar="NODE", help=text, shell_complete=complete_nodes)
+    return click.option("--node", "nodes", multiple=True, metavar="NODE", help=help_text, shell_complete=complete_nodes)
 
 
 def password_option(function: F) -> F:
     return click.option(
-        "--password-file", type=click.Path(dir_okay=False, path_type=Path), envvar=environment("password_file"),
+        "--password-file", type=click.Path(dir_okay=False, path_type=Path), envvar=env_var("password_file"),
         metavar="FILE",
         help="File with the password of the cluster on its first line. Without this flag, the variable"
         f" {PREFIX}_PASSWORD is used if it is set.",
@@ -353,25 +353,25 @@ def password_option(function: F) -> F:
 
 def _certificate_options(ca: str, certificate: str, key: str) -> Iterator[Callable[[F], F]]:
     """Yield the certificate file flags. Each argument describes a file's contents for the help."""
-    for flag, what in (("--tls-ca", ca), ("--tls-cert", certificate), ("--tls-key", key)):
+    for flag, contents in (("--tls-ca", ca), ("--tls-cert", certificate), ("--tls-key", key)):
         yield click.option(
             flag, type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-            envvar=environment(flag.removeprefix("--").replace("-", "_")), help=f"PEM file with the {what}.",
+            envvar=env_var(flag.removeprefix("--").replace("-", "_")), help=f"PEM file with the {contents}.",
         )  # fmt: skip
     yield click.option(
         "--tls-key-password-file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-        envvar=environment("tls_key_password_file"),
+        envvar=env_var("tls_key_password_file"),
         help="File with the passphrase of --tls-key on its first line, if it has one.",
     )  # fmt: skip
 
 
-def login_options(function: F) -> F:
+def auth_options(function: F) -> F:
     """Add the authentication and TLS flags for running servers. Managed clusters do not need them."""
-    return apply(
+    return combine(
         password_option,
         _option("--user", field="user", metavar="NAME", help="User name for the password.  [default: default]"),
         click.option(
-            "--tls", is_flag=True, envvar=environment("tls"),
+            "--tls", is_flag=True, envvar=env_var("tls"),
             help="Connect with TLS. Not needed for servers that this tool started.",
         ),
         *_certificate_options(
@@ -380,10 +380,10 @@ def login_options(function: F) -> F:
     )(function)  # fmt: skip
 
 
-def source_login_options(function: F) -> F:
+def source_auth_options(function: F) -> F:
     """Add the authentication and TLS flags for servers that data is loaded from."""
     file: dict[str, Any] = {"type": click.Path(dir_okay=False, path_type=Path), "metavar": "FILE"}
-    return apply(
+    return combine(
         _option("--from-user", field="from_user", metavar="NAME", help="User name for a source that is a server."),
         _option("--from-password-file", field="from_password_file", help="File with that server's password.", **file),
         _option("--from-tls-ca", field="from_tls_ca", help="CA certificates, if that server needs TLS.", **file),
@@ -392,16 +392,16 @@ def source_login_options(function: F) -> F:
     )(function)
 
 
-def eviction_option(text: str = "Let the servers evict keys if the data exceeds maxmemory.") -> Callable[[F], F]:
+def eviction_option(help_text: str = "Let the servers evict keys if the data exceeds maxmemory.") -> Callable[[F], F]:
     """Add ``--allow-eviction`` to a command that loads data."""
-    return _option("--allow-eviction", field="allow_eviction", is_flag=True, default=None, help=text)
+    return _option("--allow-eviction", field="allow_eviction", is_flag=True, default=None, help=help_text)
 
 
-def timeout_option(text: str = "Give up after this many seconds.") -> Callable[[F], F]:
+def timeout_option(help_text: str = "Give up after this many seconds.") -> Callable[[F], F]:
     """Add ``--timeout``."""
     return click.option(
         "--timeout", type=click.FloatRange(min=0.1), default=60.0, envvar=f"{PREFIX}_TIMEOUT", metavar="SECONDS",
-        help=f"{text}  [default: 60]",
+        help=f"{help_text}  [default: 60]",
     )  # fmt: skip
 
 
@@ -412,7 +412,7 @@ def output_options(*outputs: str, quiet: str = "Print only the addresses of the 
         outputs: the formats of the result; none for a command without a result.
         quiet: the help of ``--quiet``.
     """
-    shared = apply(
+    shared = combine(
         click.option("--quiet", "-q", is_flag=True, help=quiet),
         click.option(
             "--progress", type=click.Choice(("auto", "tty", "plain", "json", "quiet")), default="auto",
@@ -435,9 +435,9 @@ def output_options(*outputs: str, quiet: str = "Print only the addresses of the 
         help="Format of the result.",
     )  # fmt: skip
     if not has_choice:
-        return apply(format_option, shared)
+        return combine(format_option, shared)
     json_option = click.option("--json", "as_json", is_flag=True, help="The same as --output json.")
-    return apply(format_option, json_option, shared)
+    return combine(format_option, json_option, shared)
 
 
 def read_spec(
@@ -454,39 +454,39 @@ def read_spec(
     Returns:
         The spec, and the names of the fields that the user set explicitly.
     """
-    given: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     config: ConfigFile | None = flags.get("config")
     if config is not None:
-        given.update(config.fields)
+        values.update(config.fields)
         for message in config.warnings:
             show_warning(output, message)
-    in_file = dict(given)
-    given |= {name: value for name, value in flags.items() if name in SPEC_FLAGS and value not in (None, ())}
+    file_values = dict(values)
+    values |= {name: value for name, value in flags.items() if name in SPEC_FLAGS and value not in (None, ())}
     if flags.get("no_publish") is not None:
-        given["publish"] = not flags["no_publish"]
+        values["publish"] = not flags["no_publish"]
     problems: list[Problem] = []
     for name in ("settings", "sentinel_settings"):
-        if isinstance(given.get(name), tuple):
-            settings, wrong = _parse_settings(name, given[name])
-            problems += wrong
-            if isinstance(in_file.get(name), dict):
-                settings = in_file[name] | settings
-            given[name] = settings
+        if isinstance(values.get(name), tuple):
+            settings, setting_problems = _parse_settings(name, values[name])
+            problems += setting_problems
+            if isinstance(file_values.get(name), dict):
+                settings = file_values[name] | settings
+            values[name] = settings
 
     try:
-        spec = parse_spec({**(defaults or {}), **given})
+        spec = parse_spec({**(defaults or {}), **values})
     except SpecError as error:
         raise SpecError([*problems, *error.problems]) from None
     if problems:
         raise SpecError(problems)
-    return spec, frozenset(given)
+    return spec, frozenset(values)
 
 
-def _parse_settings(field: str, texts: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:
+def _parse_settings(field: str, assignments: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:
     settings = {}
     problems = []
-    for text in texts:
-        key, equals_sign, value = text.partition("=")
+    for assignment in assignments:
+        key, equals_sign, value = assignment.partition("=")
         if equals_sign:
             settings[key.strip().lower()] = value
         else:
@@ -501,7 +501,7 @@ def read_password(file: Path | None) -> str | None:
     return read_first_line(file)
 
 
-def take_login(flags: dict[str, Any]) -> Login:
+def pop_login(flags: dict[str, Any]) -> Login:
     """Pop the authentication settings of a new cluster from `flags`."""
     from valkey_bootstrap.operations.security.protection import Login
 
@@ -512,12 +512,12 @@ def take_login(flags: dict[str, Any]) -> Login:
     return Login(read_password(password_file), generate, acl)
 
 
-def take_certificates(flags: dict[str, Any]) -> Certificates | None:
+def pop_certificates(flags: dict[str, Any]) -> Certificates | None:
     """Pop the certificates of a new cluster from `flags`. Return None if there are none."""
     from valkey_bootstrap.operations.security.protection import Certificates
 
     files = {name: flags.pop(name) for name in ("tls_ca", "tls_cert", "tls_key")}
-    passphrase = _passphrase(flags.pop("tls_key_password_file"))
+    passphrase = _read_secret(flags.pop("tls_key_password_file"))
     if not any(files.values()) and passphrase is None:
         return None
     missing = [name for name, file in files.items() if file is None]
@@ -529,7 +529,7 @@ def take_certificates(flags: dict[str, Any]) -> Certificates | None:
     return Certificates(ca, certificate, key, passphrase)
 
 
-def take_credentials(flags: dict[str, Any]) -> Credentials:
+def pop_credentials(flags: dict[str, Any]) -> Credentials:
     """Pop the credentials and TLS settings for running servers from `flags`."""
     from valkey_bootstrap.reconcile.nodes import Credentials
 
@@ -540,18 +540,18 @@ def take_credentials(flags: dict[str, Any]) -> Credentials:
     return Credentials(
         password,
         flags.pop("user", None),
-        _path(password_file),
+        _absolute_path(password_file),
         tls=flags.pop("tls", False) or ca is not None,
-        ca=_trusted_certificates(ca),
-        ca_file=_path(ca),
-        certificate=_path(flags.pop("tls_cert", None)),
-        key=_path(flags.pop("tls_key", None)),
-        key_password=_passphrase(passphrase_file),
-        key_password_file=_path(passphrase_file),
+        ca=_read_ca_file(ca),
+        ca_file=_absolute_path(ca),
+        certificate=_absolute_path(flags.pop("tls_cert", None)),
+        key=_absolute_path(flags.pop("tls_key", None)),
+        key_password=_read_secret(passphrase_file),
+        key_password_file=_absolute_path(passphrase_file),
     )
 
 
-def take_source_login(flags: dict[str, Any]) -> Credentials:
+def pop_source_credentials(flags: dict[str, Any]) -> Credentials:
     """Pop the credentials of `source_auth_options` from `flags`."""
     from valkey_bootstrap.reconcile.nodes import Credentials
 
@@ -559,45 +559,45 @@ def take_source_login(flags: dict[str, Any]) -> Credentials:
     ca = flags.pop("from_tls_ca")
     certificate = flags.pop("from_tls_cert")
     return Credentials(
-        _passphrase(password_file),
+        _read_secret(password_file),
         flags.pop("from_user"),
-        _path(password_file),
+        _absolute_path(password_file),
         tls=bool(ca or certificate),
-        ca=_trusted_certificates(ca),
-        ca_file=_path(ca),
-        certificate=_path(certificate),
-        key=_path(flags.pop("from_tls_key")),
+        ca=_read_ca_file(ca),
+        ca_file=_absolute_path(ca),
+        certificate=_absolute_path(certificate),
+        key=_absolute_path(flags.pop("from_tls_key")),
     )
 
 
-def take_sources(flags: dict[str, Any]) -> dict[str, Any]:
+def pop_sources(flags: dict[str, Any]) -> dict[str, Any]:
     """Pop the seed data of a new cluster from `flags`, and return it as keyword arguments for the API."""
-    places: Sequence[str] = flags.pop("from_")
+    sources: Sequence[str] = flags.pop("from_")
     if click.get_current_context().get_parameter_source("from_") is click.core.ParameterSource.ENVIRONMENT:
         # The image sets this to a directory that is empty unless the user mounts one.
-        places = [place for place in places if not _is_empty_folder(place)]
+        sources = [source for source in sources if not _is_empty_dir(source)]
     config: ConfigFile | None = flags["config"]
-    if not places and config is not None:
-        places = config.sources or ()
-    return {"from_": places, "from_login": take_source_login(flags)}
+    if not sources and config is not None:
+        sources = config.sources or ()
+    return {"from_": sources, "from_login": pop_source_credentials(flags)}
 
 
-def _is_empty_folder(place: str) -> bool:
+def _is_empty_dir(path: str) -> bool:
     try:
-        return not any(Path(place).iterdir())
+        return not any(Path(path).iterdir())
     except OSError:
         # It is a file or a server, or else loading will report why it is unreadable.
         return False
 
 
-def _trusted_certificates(file: Path | None) -> str:
+def _read_ca_file(file: Path | None) -> str:
     return read_text(file, code="bad-certificates") if file else ""
 
 
-def _passphrase(file: Path | None) -> str | None:
+def _read_secret(file: Path | None) -> str | None:
     return read_first_line(file) if file else None
 
 
-def _path(file: Path | None) -> str:
+def _absolute_path(file: Path | None) -> str:
     """Return the absolute path of a file, since printed commands may be run from another directory."""
     return str(file.absolute()) if file else ""

@@ -22,16 +22,16 @@ class OutputOptions:
     state_root: str | None = None
 
     @property
-    def talks(self) -> bool:
+    def shows_messages(self) -> bool:
         """Whether to write human-readable status messages to stderr."""
         return not self.quiet and self.progress not in ("json", "quiet")
 
     @property
-    def details(self) -> bool:
+    def shows_details(self) -> bool:
         """Whether to also show notes and warnings that need no decision from the user."""
         return self.verbose > 0 or self.format == "json"
 
-    def tell(self, text: str) -> None:
+    def print_message(self, message: str) -> None:
         """Write a status message to stderr, unless the flags suppress it."""
-        if self.talks:
-            style.stderr(self.color).write(style.in_this_program(text, self.state_root))
+        if self.shows_messages:
+            style.stderr(self.color).write(style.adapt_commands(message, self.state_root))

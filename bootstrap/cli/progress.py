@@ -9,40 +9,40 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TextIO
 
 from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.cli.style import Style, in_this_program, stderr
+from valkey_bootstrap.cli.style import Style, adapt_commands, stderr
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Event
 from valkey_bootstrap.planning.modes import ModeInfo
 
 if TYPE_CHECKING:
     from rich.live import Live
 
-_NARROWEST_LIVE_TEXT = 20
+_MIN_LIVE_TEXT_WIDTH = 20
 _SPINNER_AND_MARGIN_WIDTH = 4
 
 
 class Progress:
     """An observer that is closed at the end of the command. This one shows only warnings and rollbacks."""
 
-    def __init__(self, style: Style, remarks: NoticeFormatter) -> None:
+    def __init__(self, style: Style, formatter: NoticeFormatter) -> None:
         self._style = style
-        self._remarks = remarks
+        self._formatter = formatter
 
     def __call__(self, event: Event) -> None:
-        text = self._remarks.line(event)
-        if text:
-            self._style.write(text)
+        notice = self._formatter.format_event(event)
+        if notice:
+            self._style.write(notice)
 
     def close(self) -> None:
         """Stop showing progress, and restore the terminal."""
 
 
-def choose(output: OutputOptions) -> Progress:
+def make_progress(output: OutputOptions) -> Progress:
     """Return the observer that the flags select. ``auto`` shows live progress if stderr is a colour terminal."""
     style = stderr(output.color)
-    remarks = NoticeFormatter(style, details=output.details, state_root=output.state_root)
-    observers = {"json": JsonProgress, "quiet": Progress, "tty": LiveProgress}
-    observer = observers.get(_progress_mode(output, style), PlainProgress)
-    return observer(style, remarks)
+    formatter = NoticeFormatter(style, details=output.shows_details, state_root=output.state_root)
+    classes = {"json": JsonProgress, "quiet": Progress, "tty": LiveProgress}
+    progress_class = classes.get(_progress_mode(output, style), PlainProgress)
+    return progress_class(style, formatter)
 
 
 def _progress_mode(output: OutputOptions, style: Style) -> str:
@@ -57,7 +57,7 @@ def _progress_mode(output: OutputOptions, style: Style) -> str:
 
 def show_warning(output: OutputOptions, message: str) -> None:
     """Show a warning on stderr before the work begins."""
-    choose(output)(Event("warning.raised", "", 0.0, {"message": message}))
+    make_progress(output)(Event("warning.raised", "", 0.0, {"message": message}))
 
 
 class JsonProgress(Progress):
@@ -82,31 +82,31 @@ class NoticeFormatter:
         self._details = details
         self._state_root = state_root
         self._known_warnings = 0  # how many of the next warnings are about the plan of an existing cluster
-        self._removed = False
+        self._rolled_back = False
 
-    def line(self, event: Event) -> str:
+    def format_event(self, event: Event) -> str:
         """Return the line to show for an event, or "". This must be called for every event, in order."""
         fields = event.fields
         warning = self._style.paint("warning:", fg="yellow")
         match event.name:
             case "plan.made":
                 self._known_warnings = fields["warnings"] if fields["exists"] else 0
-                self._removed = False
+                self._rolled_back = False
             case "warning.raised" if self._known_warnings and not self._details:
                 self._known_warnings -= 1
             case "warning.raised":
-                return f"{warning} {in_this_program(fields['message'], self._state_root)}"
-            case "note.made" if self._details or self._removed or fields.get("important"):
-                return f"note: {in_this_program(fields['message'], self._state_root)}"
+                return f"{warning} {adapt_commands(fields['message'], self._state_root)}"
+            case "note.made" if self._details or self._rolled_back or fields.get("important"):
+                return f"note: {adapt_commands(fields['message'], self._state_root)}"
             case "rollback.started":
-                how_to_stop = " (press Ctrl-C again to stop)" if fields["reason"] == "interrupted" else ""
-                return f'Removing the unfinished cluster "{event.cluster}"{how_to_stop}'
+                stop_hint = " (press Ctrl-C again to stop)" if fields["reason"] == "interrupted" else ""
+                return f'Removing the unfinished cluster "{event.cluster}"{stop_hint}'
             case "rollback.finished":
-                self._removed = True
-                left = ", ".join(fields["left"])
+                self._rolled_back = True
+                leftovers = ", ".join(fields["left"])
                 text = "Nothing is left"
-                if left:
-                    text = f"{warning} these could not be removed: {left}"
+                if leftovers:
+                    text = f"{warning} these could not be removed: {leftovers}"
                 if fields["logs"]:
                     text += f"; logs are in {fields['logs']}"
                 return text
@@ -123,18 +123,18 @@ class PlainProgress(Progress):
 
     def __call__(self, event: Event) -> None:
         fields = event.fields
-        remark = self._remarks.line(event)
+        notice = self._formatter.format_event(event)
         if event.name == "plan.made":
-            self._write(_headline(event))
+            self._write(_format_headline(event))
         elif event.name == "phase.started":
             self._title = fields["title"]
             self._show_start()
         elif event.name == "phase.progressed":
-            self._show_running(_running(self._title, fields))
+            self._show_running(_format_running(self._title, fields))
         elif event.name == "phase.finished":
-            self._write(_finished(event, self._style))
-        elif remark:
-            self._write(remark)
+            self._write(_format_finished(event, self._style))
+        elif notice:
+            self._write(notice)
 
     def _show_start(self) -> None:
         self._last_line_at = time.monotonic()
@@ -170,7 +170,7 @@ class LiveProgress(PlainProgress):
             console = Console(
                 file=style.stream, force_terminal=True, highlight=False, no_color=not style.color, soft_wrap=True
             )
-            self._spinner = Spinner("line" if style.done == "ok" else "dots", style="cyan")
+            self._spinner = Spinner("line" if style.ok_mark == "ok" else "dots", style="cyan")
             self._live = Live(
                 self._spinner,
                 console=console,
@@ -180,9 +180,9 @@ class LiveProgress(PlainProgress):
                 redirect_stderr=False,
             )
         # Truncate to the terminal width: a wrapped live line would leave its first half behind.
-        room = max(_NARROWEST_LIVE_TEXT, self._live.console.width - _SPINNER_AND_MARGIN_WIDTH)
-        if len(text) > room:
-            text = text[: room - 1] + "…"
+        max_width = max(_MIN_LIVE_TEXT_WIDTH, self._live.console.width - _SPINNER_AND_MARGIN_WIDTH)
+        if len(text) > max_width:
+            text = text[: max_width - 1] + "…"
         self._spinner.update(text=Text(text))
         self._live.start(refresh=True)
 
@@ -199,17 +199,17 @@ class LiveProgress(PlainProgress):
             self._live.stop()
 
 
-def _headline(event: Event) -> str:
+def _format_headline(event: Event) -> str:
     fields = event.fields
     if fields["runtime"] == "none":
-        verb = "Checking" if fields["exists"] else "Forming"
-        return f"{verb} a cluster: {fields['summary']}   {fields['server']}"
-    verb = "Checking" if fields["exists"] else "Creating"
-    what = ModeInfo(fields.get("mode", "cluster")).title.lower()
-    return f'{verb} {what} "{event.cluster}": {fields["summary"]}   {fields["runtime"]}, {fields["server"]}'
+        action = "Checking" if fields["exists"] else "Forming"
+        return f"{action} a cluster: {fields['summary']}   {fields['server']}"
+    action = "Checking" if fields["exists"] else "Creating"
+    kind = ModeInfo(fields.get("mode", "cluster")).title.lower()
+    return f'{action} {kind} "{event.cluster}": {fields["summary"]}   {fields["runtime"]}, {fields["server"]}'
 
 
-def _running(title: str, fields: Mapping[str, Any]) -> str:
+def _format_running(title: str, fields: Mapping[str, Any]) -> str:
     text = title
     if fields["total"]:
         text += f" ({fields['done']}/{fields['total']})"
@@ -218,8 +218,8 @@ def _running(title: str, fields: Mapping[str, Any]) -> str:
     return text
 
 
-def _finished(event: Event, style: Style) -> str:
-    mark = style.paint(style.done, fg="green")
+def _format_finished(event: Event, style: Style) -> str:
+    mark = style.paint(style.ok_mark, fg="green")
     return f" {mark} {event.fields['title']:<32} {event.fields['seconds']:.1f}s"
 
 

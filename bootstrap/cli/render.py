@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from valkey_bootstrap.cli.environment import Addressed
-from valkey_bootstrap.cli.style import Style, columns
+from valkey_bootstrap.cli.environment import AddressedNode
+from valkey_bootstrap.cli.style import Style, format_table
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Plan, PlannedResource
-from valkey_bootstrap.planning.sentinel_file import quorum_of
+from valkey_bootstrap.planning.sentinel_file import effective_quorum
 from valkey_bootstrap.planning.slots import SlotRange, count, format_ranges, merge
 from valkey_bootstrap.planning.text import listing, plural, short_id
 
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     from valkey_bootstrap.runtimes.base import Record
 
 
-_MOST_SLOT_RANGES = 2
+_MAX_SLOT_RANGES = 2
 """The maximum number of slot ranges per primary that `status` shows without ``-v``."""
 
 
 class _TimelineRow(NamedTuple):
     at: float
-    took: str
-    what: str
+    duration: str
+    title: str
     waited_for: str
 
 
@@ -37,12 +37,12 @@ def as_json(document: Any) -> str:
     return json.dumps(document, indent=2)
 
 
-def plan_text(plan: Plan, style: Style, commands: Sequence[str] = ()) -> Iterable[str]:
+def format_plan(plan: Plan, style: Style, commands: Sequence[str] = ()) -> Iterable[str]:
     """Yield a human-readable plan: what would be created, where each node is placed, and what was assumed."""
     yield _plan_headline(plan)
     yield ""
     plus = style.paint("+", fg="green")
-    yield from (f"  {plus} {line}" for line in _creation_lines(plan))
+    yield from (f"  {plus} {line}" for line in _resource_lines(plan))
     heading, *lines = _plan_table(plan)
     mark = plus if plan.creations else " "
     yield f"    {heading}"
@@ -61,12 +61,12 @@ def plan_text(plan: Plan, style: Style, commands: Sequence[str] = ()) -> Iterabl
 def _plan_headline(plan: Plan) -> str:
     if plan.runtime == "none":
         return f"Cluster of the given servers: {plan.arithmetic}   {plan.server}"
-    return f'{plan.spec.discovery.title} "{plan.name}": {plan.arithmetic}   {plan.runtime}, {what_runs(plan)}'
+    return f'{plan.spec.discovery.title} "{plan.name}": {plan.arithmetic}   {plan.runtime}, {describe_server(plan)}'
 
 
 def _plan_table(plan: Plan) -> list[str]:
     rows: list[Sequence[str]] = [
-        ("NODE", "ROLE", "ADDRESS", "ANNOUNCED", "BUS", _serves_heading(plan.spec.discovery), "ZONE")
+        ("NODE", "ROLE", "ADDRESS", "ANNOUNCED", "BUS", _slots_heading(plan.spec.discovery), "ZONE")
     ]
     rows += [
         (
@@ -80,16 +80,16 @@ def _plan_table(plan: Plan) -> list[str]:
         )
         for node in plan.nodes
     ]
-    return columns(rows)
+    return format_table(rows)
 
 
 def _plan_details(plan: Plan) -> Iterable[str]:
     yield from (f"placement: {text}" for text in plan.placement)
     yield from (f"module: {text}" for text in plan.modules)
-    yield from (f"published: {text}" for text in _published(plan))
+    yield from (f"published: {text}" for text in _published_port_lines(plan))
     if plan.sentinels:
-        watched = plan.spec.discovery.primary_name
-        yield f"sentinels: they watch the primary as {watched}, with a quorum of {quorum_of(plan.spec)}"
+        primary_name = plan.spec.discovery.primary_name
+        yield f"sentinels: they watch the primary as {primary_name}, with a quorum of {effective_quorum(plan.spec)}"
     if plan.spec.user:
         yield f"login: clients and nodes log in as {plan.spec.user}"
     yield from (f"note: {text}" for text in plan.notes)
@@ -114,31 +114,31 @@ def timeline_lines(timeline: Timeline, seconds: float) -> list[str]:
     rows = [
         _TimelineRow(phase.started, f"{phase.seconds:.2f}s", phase.title, phase.waited_for) for phase in timeline.phases
     ]
-    rows.append(_TimelineRow(seconds, took="", what="Ready", waited_for=""))
+    rows.append(_TimelineRow(seconds, duration="", title="Ready", waited_for=""))
     rows.sort(key=lambda row: row.at)
-    cells = [(f"{row.at:6.2f}s", row.took, row.what, row.waited_for) for row in rows]
-    return columns([("     at", "took", "what", "waited for"), *cells])
+    cells = [(f"{row.at:6.2f}s", row.duration, row.title, row.waited_for) for row in rows]
+    return format_table([("     at", "took", "what", "waited for"), *cells])
 
 
-def what_runs(plan: Plan) -> str:
+def describe_server(plan: Plan) -> str:
     return f"{plan.server.path} ({plan.server})" if plan.network else str(plan.server)
 
 
-def _creation_lines(plan: Plan) -> Iterable[str]:
+def _resource_lines(plan: Plan) -> Iterable[str]:
     """Describe what is created in addition to the nodes, which have their own table. Each kind has one line."""
     names = {node.name for node in plan.nodes}
-    alike: dict[str, list[PlannedResource]] = {}
-    for creation in plan.creations:
-        if creation.name not in names or creation.kind == "folder":
-            alike.setdefault(creation.kind, []).append(creation)
-    for kind, found in alike.items():
-        if len(found) == 1:
-            yield f"{kind} {found[0].name}: {found[0].detail}"
+    by_kind: dict[str, list[PlannedResource]] = {}
+    for resource in plan.creations:
+        if resource.name not in names or resource.kind == "folder":
+            by_kind.setdefault(resource.kind, []).append(resource)
+    for kind, resources in by_kind.items():
+        if len(resources) == 1:
+            yield f"{kind} {resources[0].name}: {resources[0].detail}"
         else:
-            yield f"{len(found)} {kind}s {found[0].name} to {found[-1].name}"
+            yield f"{len(resources)} {kind}s {resources[0].name} to {resources[-1].name}"
 
 
-def _published(plan: Plan) -> Iterable[str]:
+def _published_port_lines(plan: Plan) -> Iterable[str]:
     """Describe the ports that are published on the engine's host."""
     bus_ports = {node.addresses.bus_port for node in plan.nodes}
     ports: dict[str, set[str]] = {}
@@ -149,8 +149,8 @@ def _published(plan: Plan) -> Iterable[str]:
             kind = "bus" if published.port in bus_ports else "data"
             ports.setdefault(published.host, set()).add(kind)
     for host, kinds in ports.items():
-        where = "the address that containers call host-gateway" if host == HOST_GATEWAY else host
-        yield f"{' and '.join(sorted(kinds, reverse=True))} ports on {where}"
+        address = "the address that containers call host-gateway" if host == HOST_GATEWAY else host
+        yield f"{' and '.join(sorted(kinds, reverse=True))} ports on {address}"
     if plan.network and not ports:
         yield "no ports"
 
@@ -167,20 +167,20 @@ def status_rows(status: Status) -> list[str]:
         )
         for node in status.nodes
     ]
-    return columns([("NODE", "ROLE", "ADDRESS", "ANNOUNCED", _serves_heading(status.discovery), "ZONE"), *rows])
+    return format_table([("NODE", "ROLE", "ADDRESS", "ANNOUNCED", _slots_heading(status.discovery), "ZONE"), *rows])
 
 
-def _serves_heading(discovery: ModeInfo) -> str:
-    return "SLOTS / PRIMARY" if discovery.has_slots else "PRIMARY"
+def _slots_heading(mode_info: ModeInfo) -> str:
+    return "SLOTS / PRIMARY" if mode_info.has_slots else "PRIMARY"
 
 
-def _address_cell(node: Addressed) -> str:
+def _address_cell(node: AddressedNode) -> str:
     """Return the address for clients on this machine, or "" if it is the node's name, as for external servers."""
     address = str(node.addresses.host)
     return "" if address == node.name else address
 
 
-def _announced_cell(node: Addressed) -> str:
+def _announced_cell(node: AddressedNode) -> str:
     """Return the announced address, or "" if it is the one that clients on this machine use anyway."""
     announced = node.addresses.announced
     if announced in (None, node.addresses.host):
@@ -188,26 +188,26 @@ def _announced_cell(node: Addressed) -> str:
     return str(announced)
 
 
-def status_text(status: Status, style: Style, verbose: int = 0) -> Iterable[str]:
+def format_status(status: Status, style: Style, verbose: int = 0) -> Iterable[str]:
     """Yield a human-readable status: a table of the nodes, followed by any problems.
 
     The table fits in 80 columns if names are not too long. With `verbose` it also has every slot range, the announced
     addresses and the node ids.
     """
     if len(status.stopped) == len(status.nodes):
-        yield stopped_text(status)
-        for doubt in status.agreement.doubts:
-            if doubt.port_taken:
-                yield from style.folded(f"{style.bullet} {doubt}")
+        yield format_stopped(status)
+        for issue in status.agreement.doubts:
+            if issue.port_taken:
+                yield from style.wrap(f"{style.bullet} {issue}")
         return
     if status.healthy:
         health = style.paint("healthy", fg="green")
     else:
         health = style.paint("not healthy", fg="red")
-        yield _serving(status)
-    answering = len(status.nodes) - len(status.agreement.of("silent"))
-    answered = f"{answering} of {plural(len(status.nodes), 'node')} answered"
-    headline = f'{status.discovery.title} "{status.name}" is {health}: {answered}'
+        yield _availability_line(status)
+    responding = len(status.nodes) - len(status.agreement.of("silent"))
+    summary = f"{responding} of {plural(len(status.nodes), 'node')} answered"
+    headline = f'{status.discovery.title} "{status.name}" is {health}: {summary}'
     servers = _nodes_by_server(status)
     if len(servers) == 1:
         headline += f" ({min(servers)})"
@@ -216,8 +216,8 @@ def status_text(status: Status, style: Style, verbose: int = 0) -> Iterable[str]
     yield from _health_table(status, style, verbose)
     if len(servers) > 1:
         yield from _paragraph(f"{server}: {listing(names)}" for server, names in servers.items())
-    yield from _paragraph(_problems(status, style))
-    yield from _paragraph(_advice(status))
+    yield from _paragraph(_issue_lines(status, style))
+    yield from _paragraph(_advice_lines(status))
     warnings = list(status.warnings)
     if status.unfinished:
         warnings.append(status.unfinished)
@@ -226,50 +226,50 @@ def status_text(status: Status, style: Style, verbose: int = 0) -> Iterable[str]
 
 def _nodes_by_server(status: Status) -> dict[str, list[str]]:
     """Group the node names by the server version that they report."""
-    found: dict[str, list[str]] = {}
+    by_server: dict[str, list[str]] = {}
     for node in status.nodes:
         if node.server:
-            found.setdefault(node.server, []).append(node.name)
-    return found
+            by_server.setdefault(node.server, []).append(node.name)
+    return by_server
 
 
 def _paragraph(lines: Iterable[str]) -> list[str]:
     """Return the lines preceded by a blank line, or nothing if there are none."""
-    found = list(lines)
-    return ["", *found] if found else []
+    body = list(lines)
+    return ["", *body] if body else []
 
 
 def _health_table(status: Status, style: Style, verbose: int) -> list[str]:
     rows: list[Sequence[str]] = [
-        ("NODE", "ROLE", "HEALTH", "ADDRESS", _serves_heading(status.discovery), "ZONE", "ANNOUNCED", "ID")
+        ("NODE", "ROLE", "HEALTH", "ADDRESS", _slots_heading(status.discovery), "ZONE", "ANNOUNCED", "ID")
     ]
-    marks = _health_marks(status)
-    silent = {doubt.node for doubt in status.agreement.of("silent")}
+    labels = _health_labels(status)
+    unresponsive = {issue.node for issue in status.agreement.of("silent")}
     for node in status.nodes:
-        role = _role_cell(node, status, silent=node.name in silent)
-        health = f"{style.done} ok"
-        if node.name in marks:
-            health = f"{style.failed} {marks[node.name]}"
+        role = _role_cell(node, status, unresponsive=node.name in unresponsive)
+        health = f"{style.ok_mark} ok"
+        if node.name in labels:
+            health = f"{style.fail_mark} {labels[node.name]}"
         if verbose:
-            serves = _slots_or_primary(node.slots, node.primary)
+            slots_cell = _slots_or_primary(node.slots, node.primary)
             details = (_announced_cell(node), short_id(node.id))
         else:
-            serves = _slots_or_primary(node.slots, node.primary, most=_MOST_SLOT_RANGES)
+            slots_cell = _slots_or_primary(node.slots, node.primary, max_ranges=_MAX_SLOT_RANGES)
             details = ("", "")
-        rows.append((node.name, role, health, _address_cell(node), serves, node.zone, *details))
-    return columns(rows)
+        rows.append((node.name, role, health, _address_cell(node), slots_cell, node.zone, *details))
+    return format_table(rows)
 
 
-def _role_cell(node: NodeStatus, status: Status, *, silent: bool) -> str:
+def _role_cell(node: NodeStatus, status: Status, *, unresponsive: bool) -> str:
     if not status.discovery.has_slots:
         return node.role or "-"
     # A primary that is down and has no slots has been replaced by a promoted replica. It will rejoin as a replica.
-    if silent and node.role == "primary" and not node.slots:
+    if unresponsive and node.role == "primary" and not node.slots:
         return "-"
     return node.role or "?"
 
 
-def _advice(status: Status) -> Iterable[str]:
+def _advice_lines(status: Status) -> Iterable[str]:
     """Suggest the command that undoes the faults, or else the one that starts the stopped nodes."""
     if status.faults:
         yield from status.faults
@@ -278,18 +278,18 @@ def _advice(status: Status) -> Iterable[str]:
         yield f"Start what is stopped: `valkey-bootstrap start {status.name}`"
 
 
-def stopped_text(status: Status) -> str:
+def format_stopped(status: Status) -> str:
     """Describe a cluster whose servers are all stopped, in one line."""
     if status.unfinished:
         return f'{status.discovery.title} "{status.name}" is stopped: {status.unfinished}'
     return f'{status.discovery.title} "{status.name}" is stopped. Start it: `valkey-bootstrap start {status.name}`'
 
 
-def _serving(status: Status) -> str:
+def _availability_line(status: Status) -> str:
     """Describe in one line whether the cluster is available to clients."""
     if status.unserved:
-        lacking = "use all slots" if status.discovery.has_slots else "write"
-        return f"Clients cannot {lacking}: {status.unserved}"
+        action = "use all slots" if status.discovery.has_slots else "write"
+        return f"Clients cannot {action}: {status.unserved}"
     replaced = [name for name in status.stopped if name in status.successors]
     others = [name for name in status.stopped if name not in replaced]
     sentences = [f"{status.discovery.served.capitalize()}."]
@@ -300,31 +300,31 @@ def _serving(status: Status) -> str:
     return " ".join(sentences)
 
 
-def _health_marks(status: Status) -> dict[str, str]:
+def _health_labels(status: Status) -> dict[str, str]:
     """Return node name -> a short label, for each node that has a problem."""
-    doubts = status.agreement.doubts
+    issues = status.agreement.doubts
     # A node that reports another one as failing has no problem itself.
-    found = {doubt.about if doubt.kind == "flag" else doubt.node: "not ok" for doubt in doubts}
-    silent = {doubt.node: "no answer" for doubt in doubts if doubt.kind == "silent"}
-    return found | silent | dict.fromkeys(status.stopped, "stopped")
+    unhealthy = {issue.about if issue.kind == "flag" else issue.node: "not ok" for issue in issues}
+    unresponsive = {issue.node: "no answer" for issue in issues if issue.kind == "silent"}
+    return unhealthy | unresponsive | dict.fromkeys(status.stopped, "stopped")
 
 
-def _problems(status: Status, style: Style) -> Iterable[str]:
+def _issue_lines(status: Status, style: Style) -> Iterable[str]:
     """Describe the health issues. Nodes with the same issue share a line."""
-    alike: dict[str, list[str]] = {}
-    for doubt in status.agreement.doubts:
+    by_message: dict[str, list[str]] = {}
+    for issue in status.agreement.doubts:
         # The table and the first line name the stopped nodes.
-        if doubt.node in status.stopped and not doubt.port_taken:
+        if issue.node in status.stopped and not issue.port_taken:
             continue
-        nodes = alike.setdefault(doubt.text, [])
-        if doubt.node:
-            nodes.append(doubt.node)
-    for text, nodes in alike.items():
-        prefix = f"{listing(nodes, most=8)}: " if nodes else ""
-        yield from style.folded(f"{style.bullet} {prefix}{text}")
+        nodes = by_message.setdefault(issue.text, [])
+        if issue.node:
+            nodes.append(issue.node)
+    for message, nodes in by_message.items():
+        prefix = f"{listing(nodes, limit=8)}: " if nodes else ""
+        yield from style.wrap(f"{style.bullet} {prefix}{message}")
 
 
-def records_text(records: Sequence[Record]) -> list[str]:
+def format_records(records: Sequence[Record]) -> list[str]:
     """Return a table of clusters. It fits in 80 columns if names are not too long.
 
     The mode is shown only if a deployment is not in cluster mode. It comes last, so that column positions stay stable
@@ -337,11 +337,11 @@ def records_text(records: Sequence[Record]) -> list[str]:
         ports = format_ranges(merge(node.port for node in record.nodes))
         created = datetime.fromisoformat(record.created_at).astimezone().strftime("%Y-%m-%d %H:%M")
         mode = "" if only_clusters else record.discovery.mode
-        rows.append((record.name, record.runtime, running, ports, _servers_of(record), created, mode))
-    return columns(rows)
+        rows.append((record.name, record.runtime, running, ports, _server_versions(record), created, mode))
+    return format_table(rows)
 
 
-def _servers_of(record: Record) -> str:
+def _server_versions(record: Record) -> str:
     """Return the server versions that the nodes run, or last ran. They may differ from the recorded one."""
     return ", ".join(dict.fromkeys(str(record.program_of(node.name)) for node in record.nodes)) or record.server
 
@@ -351,7 +351,7 @@ def record_dict(record: Record) -> dict[str, Any]:
         "name": record.name,
         "runtime": record.runtime,
         **record.discovery.as_dict(),
-        "server": _servers_of(record),
+        "server": _server_versions(record),
         "created_at": record.created_at,
         "folder": record.folder or None,
         "announce": record.announcement.strategy if record.announcement else None,
@@ -373,7 +373,7 @@ def record_dict(record: Record) -> dict[str, Any]:
     }
 
 
-def _slots_or_primary(slots: Sequence[SlotRange], primary: str | None, *, most: int = 0) -> str:
+def _slots_or_primary(slots: Sequence[SlotRange], primary: str | None, *, max_ranges: int = 0) -> str:
     """Return the primary of a replica, or the slots of a primary.
 
     Args:
@@ -381,6 +381,6 @@ def _slots_or_primary(slots: Sequence[SlotRange], primary: str | None, *, most: 
     """
     if primary:
         return f"of {primary}"
-    if 0 < most < len(slots):
+    if 0 < max_ranges < len(slots):
         return f"{count(slots)} in {len(slots)} ranges"
     return format_ranges(slots)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import anyio
 
 from valkey_bootstrap.cli.keyboard import Keyboard
-from valkey_bootstrap.cli.screen_layout import Canvas, incident_line, screen_lines, verdict_line
+from valkey_bootstrap.cli.screen_layout import Canvas, health_line, incident_line, screen_lines
 from valkey_bootstrap.cli.style import Style
 from valkey_bootstrap.concurrency import background_task
 
@@ -21,16 +21,16 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.watch import Sample
     from valkey_bootstrap.reconcile.rules.history import Incident
 
-_PAGE = Canvas(width=120, height=10_000)
+_PIPE_CANVAS = Canvas(width=120, height=10_000)
 """The canvas for output to a file or a pipe."""
 
-_KEY_SECONDS = 0.05
+_KEY_POLL_SECONDS = 0.05
 """The keyboard polling interval."""
 
 _CTRL_L = b"\x0c"
 
-_SECOND_SCREEN = "\x1b[?1049h"
-_FIRST_SCREEN = "\x1b[?1049l"
+_ALTERNATE_SCREEN = "\x1b[?1049h"
+_MAIN_SCREEN = "\x1b[?1049l"
 _HIDE_CURSOR = "\x1b[?25l"
 _SHOW_CURSOR = "\x1b[?25h"
 _GO_TO_ROW = "\x1b[{}H"
@@ -47,32 +47,32 @@ class Screen:
         self._shown: list[str] = []
         self._size: tuple[int, int] | None = None
         self._incidents: Sequence[Incident] = ()
-        self._asked_to_pause = False
+        self._suspend_requested = False
 
     @contextmanager
-    def opened(self) -> Iterator[None]:
+    def activate(self) -> Iterator[None]:
         """Switch to the alternate screen and hide the cursor. On exit, print the incidents to the main screen."""
         if not self._terminal:
             yield
             return
-        before = signal.signal(signal.SIGTSTP, self._ask_to_pause)
+        previous_handler = signal.signal(signal.SIGTSTP, self._request_suspend)
         try:
             self._enter()
             yield
         finally:
             self._leave()
-            signal.signal(signal.SIGTSTP, before)
-            self._send("".join(f"{incident_line(incident)}\n" for incident in self._incidents))
+            signal.signal(signal.SIGTSTP, previous_handler)
+            self._write("".join(f"{incident_line(incident)}\n" for incident in self._incidents))
 
-    async def until_quit(self, watch: Callable[[], Coroutine[Any, Any, object]]) -> None:
+    async def run_until_quit(self, watch: Callable[[], Coroutine[Any, Any, object]]) -> None:
         """Run `watch`, which reports the samples, until the user presses `q`."""
         async with background_task(watch):
-            while b"q" not in (keys := self._keyboard.pressed()).lower():
+            while b"q" not in (keys := self._keyboard.read_keys()).lower():
                 if _CTRL_L in keys:
                     self._size = None
-                if self._asked_to_pause:
-                    self._pause()
-                await anyio.sleep(_KEY_SECONDS)
+                if self._suspend_requested:
+                    self._suspend()
+                await anyio.sleep(_KEY_POLL_SECONDS)
 
     def __call__(self, sample: Sample) -> None:
         self._incidents = sample.incidents
@@ -82,37 +82,37 @@ class Screen:
             self._print_changes(sample)
 
     def _enter(self) -> None:
-        self._keyboard.take()
-        self._send(_SECOND_SCREEN + _HIDE_CURSOR)
+        self._keyboard.capture()
+        self._write(_ALTERNATE_SCREEN + _HIDE_CURSOR)
         self._size = None
 
     def _leave(self) -> None:
-        self._keyboard.give_back()
-        self._send(_SHOW_CURSOR + _FIRST_SCREEN)
+        self._keyboard.release()
+        self._write(_SHOW_CURSOR + _MAIN_SCREEN)
 
-    def _ask_to_pause(self, _signum: int, _frame: object) -> None:
+    def _request_suspend(self, _signum: int, _frame: object) -> None:
         """Only set a flag: the signal may have interrupted a write, so the handler must not write."""
-        self._asked_to_pause = True
+        self._suspend_requested = True
 
-    def _pause(self) -> None:
+    def _suspend(self) -> None:
         """Suspend the process as Ctrl-Z does, restoring the terminal for the shell until it resumes."""
-        self._asked_to_pause = False
+        self._suspend_requested = False
         self._leave()
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTSTP)
-        signal.signal(signal.SIGTSTP, self._ask_to_pause)
+        signal.signal(signal.SIGTSTP, self._request_suspend)
         self._enter()
 
     def _print_changes(self, sample: Sample) -> None:
         if self._shown and sample.moving:
             return
-        changing = [verdict_line(sample.status).text, *map(incident_line, sample.incidents)]
+        current = [health_line(sample.status).text, *map(incident_line, sample.incidents)]
         if self._shown:
-            new = [text for text in changing if text not in self._shown]
+            new = [text for text in current if text not in self._shown]
         else:
-            new = [line.text for line in screen_lines(sample, _PAGE)]
-        self._send("".join(f"{text}\n" for text in new))
-        self._shown = changing
+            new = [line.text for line in screen_lines(sample, _PIPE_CANVAS)]
+        self._write("".join(f"{text}\n" for text in new))
+        self._shown = current
 
     def _draw(self, sample: Sample) -> None:
         size = shutil.get_terminal_size()
@@ -120,7 +120,7 @@ class Screen:
         canvas = Canvas(size.columns - 1, size.lines - 1, self._style.block)
         rows = [self._style.paint(line.text[: canvas.width], **line.styles) for line in screen_lines(sample, canvas)]
         rows += [""] * (canvas.height - len(rows))
-        key = "q" if self._keyboard.is_taken else "Ctrl-C"
+        key = "q" if self._keyboard.is_captured else "Ctrl-C"
         rows.append(f"{time.strftime('%H:%M:%S')}  {key} ends"[: canvas.width])
         # Only rows that have changed are sent, which matters on slow connections.
         resized = size != self._size
@@ -129,10 +129,10 @@ class Screen:
             for index, text in enumerate(rows)
             if resized or text != self._shown[index]
         ]
-        self._send("".join(updates))
+        self._write("".join(updates))
         self._shown = rows
         self._size = size
 
-    def _send(self, text: str) -> None:
+    def _write(self, text: str) -> None:
         self._style.stream.write(text)
         self._style.stream.flush()

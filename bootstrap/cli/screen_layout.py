@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from valkey_bootstrap.cli.style import columns
+from valkey_bootstrap.cli.style import format_table
 from valkey_bootstrap.operations.observe.watch import NodeLoad, Sample
 from valkey_bootstrap.planning.slots import SLOTS, count, gaps
 from valkey_bootstrap.planning.text import listing, plural
@@ -16,23 +16,23 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import NodeStatus, Status
     from valkey_bootstrap.reconcile.rules.history import Incident
 
-_FEWEST_INCIDENT_LINES = 3
-_MOST_WARNINGS = 2
+_MIN_INCIDENT_LINES = 3
+_MAX_WARNINGS = 2
 _EMPTY_LINES = 2
 """The empty line above the table, and the one above the incidents."""
 
 _HEADINGS = ("NODE", "ROLE", "SLOTS", "CMD/S", "KEYS", "LAG", "MEMORY")
-_FIGURE_WIDTHS = (5, 4, 4, 6)
+_METRIC_WIDTHS = (5, 4, 4, 6)
 """The minimum widths of the columns from CMD/S to MEMORY. They keep the columns from shifting as values change."""
 
-_DISPENSABLE = ("ROLE", "LAG", "SLOTS")
+_OPTIONAL_COLUMNS = ("ROLE", "LAG", "SLOTS")
 """The columns that are dropped, in this order, until long names fit."""
 
 _GAP = "  "
-_SHORTEST_BAR = 5
-_LONGEST_BAR = 30
+_MIN_BAR_WIDTH = 5
+_MAX_BAR_WIDTH = 30
 _HEALTH_WIDTH = len("stopped")
-_BELOW_NODE = "    "
+_DETAIL_INDENT = "    "
 
 _RED = {"fg": "red"}
 _BOLD = {"bold": True}
@@ -55,13 +55,13 @@ class Canvas(NamedTuple):
 
 def screen_lines(sample: Sample, canvas: Canvas) -> list[StyledLine]:
     """Return the screen's lines, with messages wrapped. If not all nodes fit, unhealthy shards take priority."""
-    head = _wrapped([verdict_line(sample.status), _servers_line(sample)], canvas.width)
-    notes = _wrapped(_note_lines(sample), canvas.width)
-    room_for_table = canvas.height - len(head) - len(notes) - _EMPTY_LINES - _FEWEST_INCIDENT_LINES
+    header = _wrap_lines([health_line(sample.status), _servers_line(sample)], canvas.width)
+    notes = _wrap_lines(_note_lines(sample), canvas.width)
+    table_height = canvas.height - len(header) - len(notes) - _EMPTY_LINES - _MIN_INCIDENT_LINES
     lines = [
-        *head,
+        *header,
         StyledLine(""),
-        *_table_lines(sample, canvas._replace(height=room_for_table)),
+        *_table_lines(sample, canvas._replace(height=table_height)),
         *notes,
         StyledLine(""),
     ]
@@ -69,14 +69,14 @@ def screen_lines(sample: Sample, canvas: Canvas) -> list[StyledLine]:
     return lines[: canvas.height]
 
 
-def verdict_line(status: Status) -> StyledLine:
+def health_line(status: Status) -> StyledLine:
     if status.unserved:
-        verdict, color = status.unserved, "red"
+        health, color = status.unserved, "red"
     elif status.healthy:
-        verdict, color = "healthy", "green"
+        health, color = "healthy", "green"
     else:
-        verdict, color = f"{status.discovery.serving}, but is not healthy", "yellow"
-    return StyledLine(f'{status.discovery.title} "{status.name}": {verdict}', {"fg": color, "bold": True})
+        health, color = f"{status.discovery.serving}, but is not healthy", "yellow"
+    return StyledLine(f'{status.discovery.title} "{status.name}": {health}', {"fg": color, "bold": True})
 
 
 def incident_line(incident: Incident) -> str:
@@ -89,10 +89,10 @@ def _servers_line(sample: Sample) -> StyledLine:
 
 
 def _note_lines(sample: Sample) -> list[StyledLine]:
-    notes = [StyledLine(f"warning: {gap}", {"fg": "yellow"}) for gap in sample.status.gaps[:_MOST_WARNINGS]]
+    notes = [StyledLine(f"warning: {gap}", {"fg": "yellow"}) for gap in sample.status.gaps[:_MAX_WARNINGS]]
     moves = [f"{plural(slots, 'slot')} from {source} to {target}" for (source, target), slots in sample.moving.items()]
     if moves:
-        notes.append(StyledLine(f"moving: {listing(moves, most=2)}", {"fg": "cyan"}))
+        notes.append(StyledLine(f"moving: {listing(moves, limit=2)}", {"fg": "cyan"}))
     return notes
 
 
@@ -100,16 +100,16 @@ def _incident_lines(incidents: Sequence[Incident], canvas: Canvas) -> list[Style
     """Return the newest incidents that fit completely."""
     lines: list[StyledLine] = []
     for incident in reversed(incidents):
-        wrapped = _wrapped([StyledLine(incident_line(incident))], canvas.width)
+        wrapped = _wrap_lines([StyledLine(incident_line(incident))], canvas.width)
         if lines and len(lines) + len(wrapped) > canvas.height:
             break
         lines = wrapped + lines
     return lines
 
 
-def _wrapped(lines: Sequence[StyledLine], width: int, indent: str = "") -> list[StyledLine]:
+def _wrap_lines(lines: Sequence[StyledLine], width: int, indent: str = "") -> list[StyledLine]:
     wrapper = textwrap.TextWrapper(
-        max(width, 2 * len(_BELOW_NODE)), indent, subsequent_indent=indent or _GAP, break_on_hyphens=False
+        max(width, 2 * len(_DETAIL_INDENT)), indent, subsequent_indent=indent or _GAP, break_on_hyphens=False
     )
     return [StyledLine(text, line.styles) for line in lines for text in wrapper.wrap(line.text)]
 
@@ -119,69 +119,69 @@ def _wrapped(lines: Sequence[StyledLine], width: int, indent: str = "") -> list[
 
 def _table_lines(sample: Sample, canvas: Canvas) -> list[StyledLine]:
     """Return the heading, the nodes that fit, and the totals."""
-    shards = _shards(sample.status.nodes)
+    shards = _group_shards(sample.status.nodes)
     nodes = [node for shard in shards for node in shard]
     cells = [_node_cells(node, sample.loads.get(node.name)) for node in nodes]
-    before_health = canvas.width - 2 * len(_GAP) - _HEALTH_WIDTH
-    heading, *rows, totals = _aligned([_HEADINGS, *cells, _total_cells(sample)], before_health - _SHORTEST_BAR)
+    available_width = canvas.width - 2 * len(_GAP) - _HEALTH_WIDTH
+    heading, *rows, totals = _align_table([_HEADINGS, *cells, _total_cells(sample)], available_width - _MIN_BAR_WIDTH)
 
-    figures_width = max(map(len, (heading, *rows, totals)))
-    bar_width = max(_SHORTEST_BAR, min(_LONGEST_BAR, before_health - figures_width))
+    metrics_width = max(map(len, (heading, *rows, totals)))
+    bar_width = max(_MIN_BAR_WIDTH, min(_MAX_BAR_WIDTH, available_width - metrics_width))
     bars = _memory_bars(shards, sample.loads, bar_width, canvas.block)
 
-    def with_bar(figures: str, bar: str) -> str:
-        return f"{figures:<{figures_width}}{_GAP}{bar:<{bar_width}}{_GAP}"
+    def with_bar(metrics: str, bar: str) -> str:
+        return f"{metrics:<{metrics_width}}{_GAP}{bar:<{bar_width}}{_GAP}"
 
-    lines_of = {
+    lines_by_node = {
         node.name: _node_lines(with_bar(row, bars.get(node.name, "")), node.health, canvas.width)
         for node, row in zip(nodes, rows, strict=True)
     }
-    room_for_nodes = canvas.height - len((heading, totals))
+    body_height = canvas.height - len((heading, totals))
     return [
         StyledLine(with_bar(heading, "") + "HEALTH", _BOLD),
-        *_lines_that_fit(shards, lines_of, room_for_nodes),
+        *_lines_that_fit(shards, lines_by_node, body_height),
         StyledLine(totals, _BOLD),
     ]
 
 
-def _aligned(table: Sequence[Sequence[str]], width: int) -> list[str]:
+def _align_table(table: Sequence[Sequence[str]], width: int) -> list[str]:
     """Return the aligned rows of a table, with as many optional columns as fit."""
     kept = list(range(len(_HEADINGS)))
-    rows = columns(table, headed=False)
+    rows = format_table(table, has_header=False)
     slots = _HEADINGS.index("SLOTS")
     if not any(cells[slots] for cells in table[1:]):
-        rows = columns([[*cells[:slots], *cells[slots + 1 :]] for cells in table], headed=False)
-    for heading in _DISPENSABLE:
+        rows = format_table([[*cells[:slots], *cells[slots + 1 :]] for cells in table], has_header=False)
+    for heading in _OPTIONAL_COLUMNS:
         if max(map(len, rows)) <= width:
             break
         kept.remove(_HEADINGS.index(heading))
-        rows = columns([[cells[index] for index in kept] for cells in table], headed=False)
+        rows = format_table([[cells[index] for index in kept] for cells in table], has_header=False)
     return rows
 
 
-def _node_lines(figures: str, health: str, width: int) -> list[StyledLine]:
+def _node_lines(metrics: str, health: str, width: int) -> list[StyledLine]:
     """Return the row of a node. A diagnosis that does not fit beside the metrics goes below them."""
     styles = {} if health == "ok" else _RED
-    if len(figures + health) <= width or health == "ok":
-        return [StyledLine(figures + health, styles)]
-    return [StyledLine(figures.rstrip(), styles), *_wrapped([StyledLine(health, styles)], width, _BELOW_NODE)]
+    if len(metrics + health) <= width or health == "ok":
+        return [StyledLine(metrics + health, styles)]
+    return [StyledLine(metrics.rstrip(), styles), *_wrap_lines([StyledLine(health, styles)], width, _DETAIL_INDENT)]
 
 
 def _lines_that_fit(
-    shards: Sequence[Sequence[NodeStatus]], lines_of: Mapping[str, Sequence[StyledLine]], room: int
+    shards: Sequence[Sequence[NodeStatus]], lines_by_node: Mapping[str, Sequence[StyledLine]], height: int
 ) -> list[StyledLine]:
     """Return the lines of as many nodes as fit. If any are omitted, the last line counts them."""
-    if sum(map(len, lines_of.values())) <= room:
-        return [line for lines in lines_of.values() for line in lines]
-    with_problems_first = sorted(shards, key=lambda shard: all(node.health == "ok" for node in shard))
-    left = [node.name for shard in with_problems_first for node in shard]
+    if sum(map(len, lines_by_node.values())) <= height:
+        return [line for lines in lines_by_node.values() for line in lines]
+    unhealthy_first = sorted(shards, key=lambda shard: all(node.health == "ok" for node in shard))
+    remaining = [node.name for shard in unhealthy_first for node in shard]
     shown: list[StyledLine] = []
-    while left and len(shown) + len(lines_of[left[0]]) < room:
-        shown += lines_of[left.pop(0)]
-    return [*shown, StyledLine(f"and {len(left)} more")]
+    while remaining and len(shown) + len(lines_by_node[remaining[0]]) < height:
+        shown += lines_by_node[remaining.pop(0)]
+    return [*shown, StyledLine(f"and {len(remaining)} more")]
 
 
-def _shards(nodes: Sequence[NodeStatus]) -> list[list[NodeStatus]]:
+def _group_shards(nodes: Sequence[NodeStatus]) -> list[list[NodeStatus]]:
     """Group each primary with its replicas, in slot order, so that a shard keeps its position after a failover."""
     after_all_slots = ((SLOTS, SLOTS),)
     primaries = [node for node in nodes if node.primary is None]
@@ -197,24 +197,24 @@ def _memory_bars(
     shards: Sequence[Sequence[NodeStatus]], loads: Mapping[str, NodeLoad], width: int, block: str
 ) -> dict[str, str]:
     """Return primary -> memory bar, scaled to the largest shard. A replica stands in for an unresponsive primary."""
-    memories = {}
+    used_memory = {}
     for shard in shards:
-        answering = [loads[node.name] for node in shard if node.name in loads]
-        if answering:
-            memories[shard[0].name] = answering[0].memory
-    largest = max([1, *memories.values()])
-    return {name: block * max(1, round(width * memory / largest)) for name, memory in memories.items()}
+        shard_loads = [loads[node.name] for node in shard if node.name in loads]
+        if shard_loads:
+            used_memory[shard[0].name] = shard_loads[0].memory
+    largest = max([1, *used_memory.values()])
+    return {name: block * max(1, round(width * memory / largest)) for name, memory in used_memory.items()}
 
 
 def _node_cells(node: NodeStatus, load: NodeLoad | None) -> tuple[str, ...]:
     name = f"  {node.name}" if node.primary else node.name
-    return (name, node.role or "?", str(count(node.slots) or ""), *_figures(load))
+    return (name, node.role or "?", str(count(node.slots) or ""), *_metric_cells(load))
 
 
 def _total_cells(sample: Sample) -> tuple[str, ...]:
     """Return the totals of the responding primaries. Replicas only duplicate their keys and writes."""
-    leader = sample.status.primary
-    primaries = [node for node in sample.status.nodes if (node.slots or node is leader) and node.name in sample.loads]
+    primary = sample.status.primary
+    primaries = [node for node in sample.status.nodes if (node.slots or node is primary) and node.name in sample.loads]
     loads = [sample.loads[node.name] for node in primaries]
     all_have_limits = all(load.limit for load in loads)
     total = NodeLoad(
@@ -226,19 +226,19 @@ def _total_cells(sample: Sample) -> tuple[str, ...]:
     )
     # For a moment, two nodes may claim the same slots.
     slots = SLOTS - count(gaps(pair for node in primaries for pair in node.slots))
-    return ("total", "", str(slots) if sample.status.discovery.has_slots else "", *_figures(total))
+    return ("total", "", str(slots) if sample.status.discovery.has_slots else "", *_metric_cells(total))
 
 
-def _figures(load: NodeLoad | None) -> tuple[str, ...]:
+def _metric_cells(load: NodeLoad | None) -> tuple[str, ...]:
     """Return the cells from CMD/S to MEMORY."""
-    texts = ("", "", "", "")
+    cells = ("", "", "", "")
     if load is not None:
         memory = _short_bytes(load.memory)
         if load.limit:
             memory += f"/{_short_bytes(load.limit)}"
         lag = "" if load.lag is None else _short_bytes(load.lag)
-        texts = (_short_number(load.commands_per_second), _short_number(load.keys), lag, memory)
-    return tuple(text.ljust(width) for text, width in zip(texts, _FIGURE_WIDTHS, strict=True))
+        cells = (_short_number(load.commands_per_second), _short_number(load.keys), lag, memory)
+    return tuple(cell.ljust(width) for cell, width in zip(cells, _METRIC_WIDTHS, strict=True))
 
 
 def _short_number(number: float, base: int = 1000, units: Sequence[str] = ("", "k", "M", "G", "T")) -> str:

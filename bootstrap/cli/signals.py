@@ -12,23 +12,23 @@ from typing import TypeVar
 
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import Progress
-from valkey_bootstrap.cli.style import Style, in_this_program, stderr
+from valkey_bootstrap.cli.style import Style, adapt_commands, stderr
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError
 from valkey_bootstrap.planning.spec import SPEC_FLAGS
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.redaction import guarded
+from valkey_bootstrap.redaction import redact
 
 T = TypeVar("T")
 
-CARRY_ON = "run the same command again to continue"
+RERUN_HINT = "run the same command again to continue"
 
-_FLAGS = {**SPEC_FLAGS, "password": "--password-file", "generate": "--generate-password", "acl": "--acl-file"}
+_FIELD_FLAGS = {**SPEC_FLAGS, "password": "--password-file", "generate": "--generate-password", "acl": "--acl-file"}
 """Field of `ClusterSpec` or `Login` -> its flag, for error messages."""
 
 _STDERR_DESCRIPTOR = 2
 
 
-def exit_code_of(signum: int) -> int:
+def signal_exit_code(signum: int) -> int:
     """Return the exit code that a shell reports for a process killed by this signal."""
     return 128 + signum
 
@@ -38,7 +38,7 @@ class Interrupted(BaseException):
 
     def __init__(self, signum: int) -> None:
         super().__init__(signum)
-        self.code = exit_code_of(signum)
+        self.code = signal_exit_code(signum)
 
 
 @contextmanager
@@ -47,11 +47,11 @@ def until_ctrl_c() -> Iterator[None]:
     try:
         yield
     except Interrupted as interrupted:
-        if interrupted.code != exit_code_of(signal.SIGINT):
+        if interrupted.code != signal_exit_code(signal.SIGINT):
             raise
 
 
-def run_async(work: Callable[[], Awaitable[T]], interruption: SignalHandler) -> T:
+def run_async(work: Callable[[], Awaitable[T]], signal_handler: SignalHandler) -> T:
     """Run `work` in an event loop. The first signal cancels it, and lets it clean up.
 
     Raises:
@@ -60,23 +60,23 @@ def run_async(work: Callable[[], Awaitable[T]], interruption: SignalHandler) -> 
     import anyio
 
     async def main() -> T:
-        with _signals_wake_the_loop(), anyio.CancelScope() as scope:
-            interruption.first_calls(scope.cancel)
+        with _wake_loop_on_signals(), anyio.CancelScope() as scope:
+            signal_handler.on_first_signal(scope.cancel)
             return await work()
-        raise Interrupted(interruption.signum)
+        raise Interrupted(signal_handler.signum)
 
     # Install process-level handlers, not event loop handlers. The loop removes its own before it has closed, so a
     # second signal at that moment would cause a traceback.
-    before = {signum: signal.signal(signum, interruption) for signum in interruption.signals}
+    previous_handlers = {signum: signal.signal(signum, signal_handler) for signum in signal_handler.signals}
     try:
         return anyio.run(main)
     finally:
-        for signum, handler in before.items():
+        for signum, handler in previous_handlers.items():
             signal.signal(signum, handler)
 
 
 @contextmanager
-def _signals_wake_the_loop() -> Iterator[None]:
+def _wake_loop_on_signals() -> Iterator[None]:
     """Wake the running event loop on every signal received during the block.
 
     Python runs a handler when the main thread next executes code. If a signal reaches another thread, or arrives just
@@ -89,13 +89,13 @@ def _signals_wake_the_loop() -> Iterator[None]:
     reader, writer = socket.socketpair()
     with reader, writer:
         writer.setblocking(False)
-        before = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+        previous_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
         loop.add_reader(reader, reader.recv, 1)
         try:
             yield
         finally:
             loop.remove_reader(reader)
-            signal.set_wakeup_fd(before)
+            signal.set_wakeup_fd(previous_fd)
 
 
 class SignalHandler:
@@ -108,12 +108,12 @@ class SignalHandler:
     def __init__(self, progress: Progress) -> None:
         self.signum = 0
         self.signals: tuple[signal.Signals, ...] = (signal.SIGINT, signal.SIGTERM)
-        self.leave_hint = ""
+        self.abort_hint = ""
         self._progress = progress
-        self._first: Callable[[], object] = lambda: None
+        self._first_callback: Callable[[], object] = lambda: None
         self._receiver: Callable[[int], object] | None = None
 
-    def first_calls(self, function: Callable[[], object]) -> None:
+    def on_first_signal(self, callback: Callable[[], object]) -> None:
         """Set the callback that the first signal runs in the event loop. Call it now if the signal already arrived."""
         import asyncio
 
@@ -122,14 +122,14 @@ class SignalHandler:
         def call_in_loop() -> None:
             # A signal may arrive after the loop has closed, when there is nothing left to cancel.
             if not loop.is_closed():
-                loop.call_soon_threadsafe(function)
+                loop.call_soon_threadsafe(callback)
 
-        self._first = call_in_loop
+        self._first_callback = call_in_loop
         if self.signum:
-            function()
+            callback()
 
     @contextmanager
-    def given_to(self, receiver: Callable[[int], object]) -> Iterator[None]:
+    def forward_to(self, receiver: Callable[[int], object]) -> Iterator[None]:
         """Forward signals to `receiver` during the block, instead of cancelling. It runs in the signal handler."""
         self._receiver = receiver
         try:
@@ -142,23 +142,23 @@ class SignalHandler:
             self._receiver(signum)
             return
         if self.signum:
-            self._end_process(signum)
+            self._force_exit(signum)
         self.signum = signum
-        self._first()
+        self._first_callback()
 
-    def _end_process(self, signum: int) -> None:
+    def _force_exit(self, signum: int) -> None:
         message = "\nStopped\n"
-        if self.leave_hint:
-            message = f"\nStopped without cleaning up; {guarded(self.leave_hint)}\n"
+        if self.abort_hint:
+            message = f"\nStopped without cleaning up; {redact(self.abort_hint)}\n"
         # The signal may have interrupted a write to stderr. Python rejects a reentrant write with a RuntimeError.
         with suppress(RuntimeError, OSError):
             self._progress.close()
         with suppress(OSError):
             os.write(_STDERR_DESCRIPTOR, message.encode(errors="replace"))
-        os._exit(exit_code_of(signum))
+        os._exit(signal_exit_code(signum))
 
 
-def report(error: BootstrapError, output: OutputOptions) -> int:
+def print_error(error: BootstrapError, output: OutputOptions) -> int:
     """Print an error, and return its exit code."""
     style = stderr(output.color)
     if output.progress == "json":
@@ -177,12 +177,12 @@ def error_lines(error: BootstrapError, style: Style, state_root: str | None = No
     problems = error.problems if isinstance(error, SpecError) else ()
     message = error.message
     if len(problems) == 1:
-        message = _problem_text(problems[0])
+        message = _format_problem(problems[0])
     elif problems:
         message = f"{len(problems)} problems with the given options"
     lines = [f"{style.paint('error:', fg='red', bold=True)} {message} ({error.code})"]
     if len(problems) > 1:
-        lines += ["", *(f"  {_problem_text(problem)}" for problem in problems)]
+        lines += ["", *(f"  {_format_problem(problem)}" for problem in problems)]
     elif error.nodes and not _repeats_message(error.nodes, message):
         lines += ["", *_node_lines(error.nodes)]
     hints = [problem.hint for problem in problems if problem.hint]
@@ -191,29 +191,29 @@ def error_lines(error: BootstrapError, style: Style, state_root: str | None = No
     if hints:
         label = style.paint("hint:", fg="cyan")
         lines.append("")
-        lines += [f"{label} {in_this_program(hint, state_root, ended=True)}" for hint in dict.fromkeys(hints)]
+        lines += [f"{label} {adapt_commands(hint, state_root, after_exit=True)}" for hint in dict.fromkeys(hints)]
     return lines
 
 
 def _repeats_message(nodes: Mapping[str, str], message: str) -> bool:
     """Return whether there is only one node, and the message already contains its details."""
-    texts = list(nodes.values())
-    return len(texts) == 1 and texts[0] in message
+    details = list(nodes.values())
+    return len(details) == 1 and details[0] in message
 
 
 def _node_lines(nodes: Mapping[str, str]) -> Iterator[str]:
     """Yield the details for each node. Nodes with identical details share a line; a log goes below its node."""
-    alike: dict[str, list[str]] = {}
-    for node, text in nodes.items():
-        alike.setdefault(text, []).append(node)
-    for text, names in alike.items():
-        first, *rest = text.splitlines() or [""]
+    by_detail: dict[str, list[str]] = {}
+    for node, detail in nodes.items():
+        by_detail.setdefault(detail, []).append(node)
+    for detail, names in by_detail.items():
+        first, *rest = detail.splitlines() or [""]
         if rest:
-            yield f"  {listing(names, most=8)}:"
+            yield f"  {listing(names, limit=8)}:"
             yield from (f"    {line}".rstrip() for line in (first, *rest) if line.strip())
         else:
-            yield f"  {listing(names, most=8)}: {first}"
+            yield f"  {listing(names, limit=8)}: {first}"
 
 
-def _problem_text(problem: Problem) -> str:
-    return f"{_FLAGS.get(problem.field, problem.field)}: {problem.message}"
+def _format_problem(problem: Problem) -> str:
+    return f"{_FIELD_FLAGS.get(problem.field, problem.field)}: {problem.message}"

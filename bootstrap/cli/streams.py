@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 
-def prepare() -> None:
+def wrap_std_streams() -> None:
     """Replace `sys.stdout` and `sys.stderr` with streams that never abort a command midway.
 
     - stderr is informational. If a write fails, the output is dropped and the command continues.
@@ -25,14 +25,14 @@ def prepare() -> None:
     - Characters that a stream cannot encode are escaped.
     """
     # The order matters, since a new file gets the lowest free descriptor.
-    _occupy_descriptor(sys.stdin)
-    out = _occupy_descriptor(sys.stdout)
-    err = _occupy_descriptor(sys.stderr)
-    sys.stdout = _text_stream(sys.stdout, _Output(out, _result_lost))
-    sys.stderr = _text_stream(sys.stderr, _Output(err, lambda _: None))
+    _reserve_descriptor(sys.stdin)
+    stdout_fd = _reserve_descriptor(sys.stdout)
+    stderr_fd = _reserve_descriptor(sys.stderr)
+    sys.stdout = _text_stream(sys.stdout, _FailSafeFile(stdout_fd, _on_stdout_error))
+    sys.stderr = _text_stream(sys.stderr, _FailSafeFile(stderr_fd, lambda _: None))
 
 
-def _occupy_descriptor(stream: TextIO | None) -> int:
+def _reserve_descriptor(stream: TextIO | None) -> int:
     """Return the descriptor of a standard stream, and open it if it is closed."""
     if stream is not None:
         return stream.fileno()
@@ -42,7 +42,7 @@ def _occupy_descriptor(stream: TextIO | None) -> int:
     return os.open(os.devnull, os.O_RDONLY)
 
 
-class _Output(io.FileIO):
+class _FailSafeFile(io.FileIO):
     """A file that discards all output after a write has failed.
 
     Python flushes both streams again at exit. If that failed too, it would change the exit code.
@@ -51,32 +51,32 @@ class _Output(io.FileIO):
         on_error: called with the error of the failed write. It may raise an exception to abort the command.
     """
 
-    def __init__(self, descriptor: int, failed: Callable[[OSError], None]) -> None:
+    def __init__(self, descriptor: int, on_error: Callable[[OSError], None]) -> None:
         super().__init__(descriptor, "w", closefd=False)
-        self._failed = failed
-        self._lost = False
+        self._on_error = on_error
+        self._broken = False
 
     def write(self, data: ReadableBuffer, /) -> int:
-        if not self._lost:
+        if not self._broken:
             try:
                 return super().write(data)
             except OSError as error:
-                self._lost = True
-                self._failed(error)
+                self._broken = True
+                self._on_error(error)
         return memoryview(data).nbytes
 
 
-def _text_stream(before: TextIO | None, output: _Output) -> TextIO:
+def _text_stream(original: TextIO | None, output: _FailSafeFile) -> TextIO:
     """Return a text stream with the encoding and buffering of the one that it replaces."""
     return io.TextIOWrapper(
         io.BufferedWriter(output),
-        encoding=getattr(before, "encoding", None),
+        encoding=getattr(original, "encoding", None),
         errors="backslashreplace",
-        line_buffering=getattr(before, "line_buffering", False),
+        line_buffering=getattr(original, "line_buffering", False),
     )
 
 
-def _result_lost(error: OSError) -> None:
+def _on_stdout_error(error: OSError) -> None:
     if isinstance(error, BrokenPipeError):
         # The reader has read enough, as in `| head`.
         raise Exit(0)

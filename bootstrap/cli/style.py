@@ -15,9 +15,9 @@ from typing import TextIO
 
 import click
 
-from valkey_bootstrap.redaction import guarded, guarded_result
+from valkey_bootstrap.redaction import redact, redact_result
 
-_PAINT = r"\x1b\[(?:[012]|3[1-6])m"
+_ANSI_STYLE = r"\x1b\[(?:[012]|3[1-6])m"
 """The ANSI codes for plain, bold and dim text, and for the colours that are legible on every background."""
 
 
@@ -27,23 +27,23 @@ class Style:
     `should_use_color` decides on colours. Non-ASCII symbols are used if the stream has a Unicode encoding.
     """
 
-    def __init__(self, stream: TextIO, choice: str = "auto") -> None:
+    def __init__(self, stream: TextIO, color_mode: str = "auto") -> None:
         self.stream = stream
-        self.color = wants_color(stream, choice)
+        self.color = should_use_color(stream, color_mode)
         encoding = (getattr(stream, "encoding", None) or "ascii").lower().replace("-", "")
         if encoding.startswith("utf"):
-            self.done, self.failed, self.bullet, self.block = "✓", "✗", "•", "█"
+            self.ok_mark, self.fail_mark, self.bullet, self.block = "✓", "✗", "•", "█"
         else:
-            self.done, self.failed, self.bullet, self.block = "ok", "x", "*", "#"
+            self.ok_mark, self.fail_mark, self.bullet, self.block = "ok", "x", "*", "#"
 
     def paint(self, text: str, **styles: object) -> str:
-        return click.style(guarded_result(text), **styles) if self.color else text  # type: ignore[arg-type]
+        return click.style(redact_result(text), **styles) if self.color else text  # type: ignore[arg-type]
 
     def write(self, text: str = "") -> None:
-        self.stream.write(for_terminal(text, color=self.color, guard=guarded) + "\n")
+        self.stream.write(sanitize_for_terminal(text, color=self.color, sanitizer=redact) + "\n")
         self.stream.flush()
 
-    def folded(self, text: str) -> list[str]:
+    def wrap(self, text: str) -> list[str]:
         """Word-wrap text to the terminal width. If the stream is not a terminal, return it as one line.
 
         A command in backticks stays on one line, so that it can be copied.
@@ -51,23 +51,23 @@ class Style:
         if not self.stream.isatty():
             return [text]
         width = shutil.get_terminal_size().columns
-        whole = re.sub(r"`[^`]*`", lambda match: match[0].replace(" ", "\0"), text)
-        lines = textwrap.wrap(whole, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+        protected = re.sub(r"`[^`]*`", lambda match: match[0].replace(" ", "\0"), text)
+        lines = textwrap.wrap(protected, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
         return [line.replace("\0", " ") for line in lines]
 
 
-def for_terminal(text: str, *, color: bool, guard: Callable[[str], str] = guarded_result) -> str:
+def sanitize_for_terminal(text: str, *, color: bool, sanitizer: Callable[[str], str] = redact_result) -> str:
     """Pass text through `sanitizer`. With `color`, the colour codes of `Style.paint` are preserved."""
     if not color:
-        return guard(text)
-    pieces = re.split(f"({_PAINT})", text)
-    return "".join(piece if re.fullmatch(_PAINT, piece) else guard(piece) for piece in pieces)
+        return sanitizer(text)
+    pieces = re.split(f"({_ANSI_STYLE})", text)
+    return "".join(piece if re.fullmatch(_ANSI_STYLE, piece) else sanitizer(piece) for piece in pieces)
 
 
-def wants_color(stream: TextIO, choice: str) -> bool:
+def should_use_color(stream: TextIO, color_mode: str) -> bool:
     """Return whether to use colours on a stream; see no-color.org and force-color.org."""
-    if choice != "auto":
-        return choice == "always"
+    if color_mode != "auto":
+        return color_mode == "always"
     if os.environ.get("NO_COLOR"):
         return False
     if os.environ.get("FORCE_COLOR"):
@@ -75,31 +75,31 @@ def wants_color(stream: TextIO, choice: str) -> bool:
     return stream.isatty() and os.environ.get("TERM") != "dumb"
 
 
-def stdout(choice: str = "auto") -> Style:
-    return Style(sys.stdout, choice)
+def stdout(color_mode: str = "auto") -> Style:
+    return Style(sys.stdout, color_mode)
 
 
-def stderr(choice: str = "auto") -> Style:
-    return Style(sys.stderr, choice)
+def stderr(color_mode: str = "auto") -> Style:
+    return Style(sys.stderr, color_mode)
 
 
-def program(*, ended: bool = False) -> str:
+def program_name(*, after_exit: bool = False) -> str:
     """Return the command that invokes this tool, for use in commands that users copy.
 
     Args:
         after_exit: whether this process will have exited by the time the command is used.
     """
-    named = os.environ.get("VALKEY_BOOTSTRAP_PROGRAM")
-    if named:
-        return named
+    override = os.environ.get("VALKEY_BOOTSTRAP_PROGRAM")
+    if override:
+        return override
     container = _own_container_id()
     if container:
-        if ended:
+        if after_exit:
             return f"docker run --rm --volumes-from {container} --entrypoint valkey-bootstrap IMAGE"
         return f"docker exec {container} valkey-bootstrap"
-    started = Path(sys.argv[0])
-    if started.name == "__main__.py":
-        return f"python -m {started.parent.name}"
+    script = Path(sys.argv[0])
+    if script.name == "__main__.py":
+        return f"python -m {script.parent.name}"
     return "valkey-bootstrap"
 
 
@@ -112,29 +112,29 @@ def _own_container_id() -> str:
     return name if re.fullmatch("[0-9a-f]{12}", name) else ""
 
 
-def in_this_program(hint: str, state_root: str | None = None, *, ended: bool = False) -> str:
+def adapt_commands(hint: str, state_root: str | None = None, *, after_exit: bool = False) -> str:
     """Adapt the commands in a hint to how this tool was invoked, and add ``--state-root`` if it was passed.
 
     See `program_name` for `after_exit`.
     """
 
-    def adapted(match: re.Match[str]) -> str:
-        verb, rest = match.groups()
+    def adapt_match(match: re.Match[str]) -> str:
+        subcommand, rest = match.groups()
         # The flag goes right after the subcommand, since `run` and `call` end with forwarded arguments. `form` does not
         # have this flag.
-        if state_root and verb != " form" and "--state-root" not in rest:
+        if state_root and subcommand != " form" and "--state-root" not in rest:
             rest = f" --state-root {shlex.quote(state_root)}{rest}"
-        return f"`{program(ended=ended)}{verb}{rest}`"
+        return f"`{program_name(after_exit=after_exit)}{subcommand}{rest}`"
 
-    return re.sub(r"`valkey-bootstrap((?: [a-z][a-z-]*)?)( [^`]*|)`", adapted, hint)
+    return re.sub(r"`valkey-bootstrap((?: [a-z][a-z-]*)?)( [^`]*|)`", adapt_match, hint)
 
 
-def columns(rows: Sequence[Sequence[str]], *, indent: str = "", headed: bool = True) -> list[str]:
+def format_table(rows: Sequence[Sequence[str]], *, indent: str = "", has_header: bool = True) -> list[str]:
     """Return rows with aligned columns, two spaces apart. Columns that are empty below their heading are omitted.
 
     Lines are never wrapped, since they may be copied from a terminal or piped to a program.
     """
-    body = rows[1:] if headed else rows
+    body = rows[1:] if has_header else rows
     kept = [column for column in range(len(rows[0])) if any(row[column] for row in body)]
     widths = {column: max(len(row[column]) for row in rows) for column in kept}
     lines = ("  ".join(row[column].ljust(widths[column]) for column in kept) for row in rows)

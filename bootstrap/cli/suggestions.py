@@ -9,76 +9,80 @@ from itertools import pairwise, takewhile
 import click
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import is_address, quoted
+from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, is_address
 
-_LEAST_SIMILARITY = 0.8
+_MIN_SIMILARITY = 0.8
 """How closely an argument must match a command. It may be a cluster name: "shop" is not a typo for `stop`."""
 
 
-def explain(error: click.ClickException, typed: Sequence[str], verbs: Collection[str]) -> UsageError:
+def explain_click_error(error: click.ClickException, argv: Sequence[str], commands: Collection[str]) -> UsageError:
     """Convert a click parsing error into a `UsageError` with a hint."""
-    late = late_verb(typed, verbs)
-    if late:
-        return late
+    order_error = misplaced_command_error(argv, commands)
+    if order_error:
+        return order_error
     if isinstance(error, click.NoSuchOption):
-        meant = _changing_command(typed, error.option_name)
-        if meant:
-            return UsageError(f"`{typed[0]}` has no flag {error.option_name}", hint=f"use {meant}")
+        suggestion = _command_for_flag(argv, error.option_name)
+        if suggestion:
+            return UsageError(f"`{argv[0]}` has no flag {error.option_name}", hint=f"use {suggestion}")
     context = getattr(error, "ctx", None)
     hint = f"see `{context.command_path} --help`" if context is not None else ""
     return UsageError(error.format_message().rstrip("."), hint=hint)
 
 
-def _changing_command(typed: Sequence[str], flag: str) -> str:
+def _command_for_flag(argv: Sequence[str], flag: str) -> str:
     """Return the command that makes a change wrongly requested from `start`, `restart` or `set`, or ""."""
-    if typed[0] not in ("start", "restart", "set"):
+    if argv[0] not in ("start", "restart", "set"):
         return ""
     if flag in ("--image", "--server"):
-        return quoted("upgrade", *typed[1:])
+        return format_command_hint("upgrade", *argv[1:])
     if flag in ("--set", "--password-file", "--acl-file", "--keep-users"):
-        words = [word.removeprefix("--set=") for word in typed[1:] if word != "--set"]
-        return quoted("set", *words)
+        args = [arg.removeprefix("--set=") for arg in argv[1:] if arg != "--set"]
+        return format_command_hint("set", *args)
     return ""
 
 
-def late_verb(typed: Sequence[str], verbs: Collection[str]) -> UsageError | None:
+def misplaced_command_error(argv: Sequence[str], commands: Collection[str]) -> UsageError | None:
     """Return the error for a subcommand that follows its flags, such as ``--replicas 1 create``."""
-    verb = next((word for word in typed if word in verbs), "")
-    if not verb or typed[0] == verb or not typed[0].startswith("-"):
+    command = next((arg for arg in argv if arg in commands), "")
+    if not command or argv[0] == command or not argv[0].startswith("-"):
         return None
-    at = typed.index(verb)
-    right = quoted(verb, *typed[:at], *typed[at + 1 :])
-    return UsageError(f"`{verb}` comes before its flags", hint=f"use {right}")
+    index = argv.index(command)
+    suggestion = format_command_hint(command, *argv[:index], *argv[index + 1 :])
+    return UsageError(f"`{command}` comes before its flags", hint=f"use {suggestion}")
 
 
-def unknown_verb(typed: Sequence[str], verbs: Collection[str]) -> UsageError:
+def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> UsageError:
     """Return the error for a first argument that is not a command."""
-    word, *rest = typed
-    alike = get_close_matches(word, verbs, n=1, cutoff=_LEAST_SIMILARITY)
-    if rest and rest[0] in verbs:
-        hint = f"use {quoted(rest[0], '-c', word, *rest[1:])}"
-    elif alike:
-        hint = f"did you mean {quoted(alike[0], *rest)}?"
+    name, *rest = argv
+    matches = get_close_matches(name, commands, n=1, cutoff=_MIN_SIMILARITY)
+    if rest and rest[0] in commands:
+        hint = f"use {format_command_hint(rest[0], '-c', name, *rest[1:])}"
+    elif matches:
+        hint = f"did you mean {format_command_hint(matches[0], *rest)}?"
     else:
         hint = "see `valkey-bootstrap --help`"
-    return UsageError(f"there is no command {word!r}", hint=hint)
+    return UsageError(f"there is no command {name!r}", hint=hint)
 
 
-def late_options(sent: Sequence[str], typed: Sequence[str], flags: Collection[str]) -> UsageError | None:
+def misplaced_options_error(
+    server_args: Sequence[str], argv: Sequence[str], flags: Collection[str]
+) -> UsageError | None:
     """Return the error for options after the command that `call` sends, such as ``call PING --name shop``.
 
     Args:
         server_args: the trailing arguments, which would be sent to the nodes.
     """
-    at = next((index for index, word in enumerate(sent) if word.partition("=")[0] in flags), None)
-    if at is None or "--" in typed:
+    position = next((index for index, arg in enumerate(server_args) if arg.partition("=")[0] in flags), None)
+    if position is None or "--" in argv:
         return None
-    right = quoted(*typed[: len(typed) - len(sent)], *sent[at:], *sent[:at])
-    hint = f"use {right}, or put `--` before the command to send it as it is"
-    return UsageError(f"{sent[at]} belongs before the command that is sent", hint=hint)
+    suggestion = format_command_hint(
+        *argv[: len(argv) - len(server_args)], *server_args[position:], *server_args[:position]
+    )
+    hint = f"use {suggestion}, or put `--` before the command to send it as it is"
+    return UsageError(f"{server_args[position]} belongs before the command that is sent", hint=hint)
 
 
-_COMMANDS_HERE: Mapping[str, tuple[str, ...]] = {
+_VALKEY_CLI_COMMANDS: Mapping[str, tuple[str, ...]] = {
     # `valkey-cli --cluster` subcommand -> this tool's equivalent arguments, up to the address.
     "create": ("form",),
     "check": ("doctor",),
@@ -94,7 +98,7 @@ _COMMANDS_HERE: Mapping[str, tuple[str, ...]] = {
     "restore": (),
     "backup": (),
 }
-_FLAGS_HERE: Mapping[str, str] = {
+_VALKEY_CLI_FLAGS: Mapping[str, str] = {
     # `valkey-cli` option -> this tool's flag. No other option that begins with --cluster- is needed.
     "--cluster-replicas": "--replicas",
     "--cluster-from": "--from",
@@ -113,91 +117,94 @@ _FLAGS_HERE: Mapping[str, str] = {
     "--cert": "--tls-cert",
     "--key": "--tls-key",
 }
-_PASSWORDS = {"-a", "--pass", "--cluster-from-pass"}
+_PASSWORD_FLAGS = {"-a", "--pass", "--cluster-from-pass"}
 
 
-def from_valkey_cli(typed: Sequence[str], verbs: Collection[str]) -> UsageError | None:
+def valkey_cli_syntax_error(argv: Sequence[str], commands: Collection[str]) -> UsageError | None:
     """Return the error for a command line in `valkey-cli --cluster` syntax. Its hint is this tool's equivalent.
 
     Args:
         commands: all commands of this tool. If the line may be meant for one of them, the result is None.
     """
-    named = typed[:1] == ["--cluster"]
-    line = typed[1:] if named else typed
-    verb, *rest = line or [""]
-    if verb not in _COMMANDS_HERE:
+    has_prefix = argv[:1] == ["--cluster"]
+    args = argv[1:] if has_prefix else argv
+    name, *rest = args or [""]
+    if name not in _VALKEY_CLI_COMMANDS:
         return None
-    only_there = verb not in verbs and not named
-    if not (only_there or _has_words_of_valkey_cli(verb, rest, named=named)):
+    valkey_cli_only = name not in commands and not has_prefix
+    if not (valkey_cli_only or _is_valkey_cli_syntax(name, rest, has_prefix=has_prefix)):
         return None
     # A password in the hint would stay on the screen.
-    rest = [word for before, word in pairwise(["", *rest]) if not {before, word} & _PASSWORDS]
-    if not _COMMANDS_HERE[verb]:
-        return UsageError(f"there is no command {verb!r}", hint=f"here use {quoted(*_data_command(verb, rest))}")
-    command = quoted(*_COMMANDS_HERE[verb], *_arguments_here(verb, rest))
+    rest = [arg for previous, arg in pairwise(["", *rest]) if not {previous, arg} & _PASSWORD_FLAGS]
+    if not _VALKEY_CLI_COMMANDS[name]:
+        return UsageError(
+            f"there is no command {name!r}",
+            hint=f"here use {format_command_hint(*_translate_data_command(name, rest))}",
+        )
+    command = format_command_hint(*_VALKEY_CLI_COMMANDS[name], *_translate_arguments(name, rest))
     return UsageError("this is a command line for `valkey-cli --cluster`", hint=f"here use {command}")
 
 
-def _arguments_here(verb: str, typed: Sequence[str]) -> list[str]:
+def _translate_arguments(subcommand: str, argv: Sequence[str]) -> list[str]:
     """Translate the arguments of a `valkey-cli --cluster` subcommand."""
-    words = list(_flags_here(typed))
-    if verb == "add-node":
-        while len(words) < 2:
-            words.append("HOST:PORT")
-        new, known, *more = words
-        as_replica = {"--cluster-replica", "--cluster-slave", "--replica-of"} & {*typed, *more}
+    args = list(_translate_flags(argv))
+    if subcommand == "add-node":
+        while len(args) < 2:
+            args.append("HOST:PORT")
+        new, existing, *extra = args
+        as_replica = {"--cluster-replica", "--cluster-slave", "--replica-of"} & {*argv, *extra}
         if as_replica:
-            return ["-c", known, new, *more]
-        return ["-c", known, new, "--primary", *more]
-    address, rest = words[:1], words[1:]
-    if verb == "set-timeout":
+            return ["-c", existing, new, *extra]
+        return ["-c", existing, new, "--primary", *extra]
+    address, rest = args[:1], args[1:]
+    if subcommand == "set-timeout":
         return [*address, "CONFIG", "SET", "cluster-node-timeout", *rest]
-    if verb == "call":
-        flags = [word for word in rest if word in _FLAGS_HERE.values()]
-        command = [word for word in rest if word not in flags]
+    if subcommand == "call":
+        flags = [arg for arg in rest if arg in _VALKEY_CLI_FLAGS.values()]
+        command = [arg for arg in rest if arg not in flags]
         return [*address, *flags, *command]
-    return words
+    return args
 
 
-def _has_words_of_valkey_cli(verb: str, words: Sequence[str], *, named: bool) -> bool:
+def _is_valkey_cli_syntax(subcommand: str, args: Sequence[str], *, has_prefix: bool) -> bool:
     """Return whether the arguments use valkey-cli syntax. `has_prefix` is whether the line began with ``--cluster``."""
-    own = list(takewhile(lambda word: word != "--", words))
-    addresses = [word for word in own if is_address(word) and not word.startswith("-")]
-    if named and addresses:
+    own_args = list(takewhile(lambda arg: arg != "--", args))
+    addresses = [arg for arg in own_args if is_address(arg) and not arg.startswith("-")]
+    if has_prefix and addresses:
         return True
     # Further on, a flag value may look like an address: `create --image redis:8`.
-    begins_with_address = bool(addresses) and addresses[0] == own[0]
-    if verb == "create":
+    begins_with_address = bool(addresses) and addresses[0] == own_args[0]
+    if subcommand == "create":
         return begins_with_address
-    if verb == "call" and not (named or begins_with_address):
+    if subcommand == "call" and not (has_prefix or begins_with_address):
         return False  # the remaining arguments are for the servers
-    return any(word.startswith("--cluster-") for word in own)
+    return any(arg.startswith("--cluster-") for arg in own_args)
 
 
-def _data_command(verb: str, words: Sequence[str]) -> list[str]:
+def _translate_data_command(subcommand: str, args: Sequence[str]) -> list[str]:
     """Translate ``backup CLUSTER DIR`` and ``import CLUSTER --cluster-from SOURCE``, and their shorter forms."""
-    plain = [word for word in words if not word.startswith("--cluster-")]
+    positionals = [arg for arg in args if not arg.startswith("--cluster-")]
     cluster = []
-    if len(plain) >= 2 and is_address(plain[0]):
-        cluster = ["-c", plain[0]]
-        plain = plain[1:]
-    if verb == "backup":
-        if plain and is_address(plain[0]):
-            return ["save", *cluster, "-c", *plain, "FOLDER"]
-        return ["save", *cluster, *(plain or ["FOLDER"])]
-    command = ["load", *cluster, *(plain or ["SOURCE"])]
-    if "--cluster-replace" in words:
+    if len(positionals) >= 2 and is_address(positionals[0]):
+        cluster = ["-c", positionals[0]]
+        positionals = positionals[1:]
+    if subcommand == "backup":
+        if positionals and is_address(positionals[0]):
+            return ["save", *cluster, "-c", *positionals, "FOLDER"]
+        return ["save", *cluster, *(positionals or ["FOLDER"])]
+    command = ["load", *cluster, *(positionals or ["SOURCE"])]
+    if "--cluster-replace" in args:
         command.append("--replace")
     return command
 
 
-def _flags_here(words: Sequence[str]) -> Iterator[str]:
+def _translate_flags(args: Sequence[str]) -> Iterator[str]:
     """Translate `valkey-cli --cluster` options, dropping unneeded ones along with their numeric values."""
-    for before, word in pairwise(["", *words]):
-        of_valkey_cli = "--cluster-" in before or "--cluster-" in word
-        if word in _FLAGS_HERE:
-            yield _FLAGS_HERE[word]
-        elif "=" in word and before != "--cluster-weight":
-            yield from ("--weight", word)
-        elif is_address(word) or before in _FLAGS_HERE or not of_valkey_cli:
-            yield word
+    for previous, arg in pairwise(["", *args]):
+        is_cluster_option = "--cluster-" in previous or "--cluster-" in arg
+        if arg in _VALKEY_CLI_FLAGS:
+            yield _VALKEY_CLI_FLAGS[arg]
+        elif "=" in arg and previous != "--cluster-weight":
+            yield from ("--weight", arg)
+        elif is_address(arg) or previous in _VALKEY_CLI_FLAGS or not is_cluster_option:
+            yield arg

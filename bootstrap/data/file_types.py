@@ -16,8 +16,8 @@ from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
 from typing import IO
 
-from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE, PIECE, unusable
-from valkey_bootstrap.data.rdb_format import format_of
+from valkey_bootstrap.data.mapped_file import AOF_HINT, CHUNK_SIZE, source_error
+from valkey_bootstrap.data.rdb_format import parse_rdb_version
 from valkey_bootstrap.data.resp_script import RespScript
 from valkey_bootstrap.data.script import Script
 from valkey_bootstrap.data.snapshot import Snapshot
@@ -27,20 +27,20 @@ COMMAND_SUFFIXES = (".txt", ".valkey", ".redis")
 """The suffixes of the files in a directory that are loaded as command files."""
 
 _GZIP_MAGIC = b"\x1f\x8b"
-_BEGINNING_BYTES = 1 << 16
-_LARGEST_COPIED_FILE = 4 * PIECE
+_PREFIX_BYTES = 1 << 16
+_MAX_COPY_BYTES = 4 * CHUNK_SIZE
 
-_UNPACK = "unpack it first, or send it through a pipe to the source `-`; only gzip is unpacked here"
-_OTHER_KINDS = (
+_UNPACK_HINT = "unpack it first, or send it through a pipe to the source `-`; only gzip is unpacked here"
+_UNSUPPORTED_TYPES = (
     # (signature, description, hint)
     (re.escape(_GZIP_MAGIC), "packed with gzip twice", "unpack it once"),
-    (rb"PK\x03\x04", "a zip archive", _UNPACK),
-    (rb"BZh\d1AY&SY", "compressed with bzip2", _UNPACK),
-    (rb"\xfd7zXZ\x00", "compressed with xz", _UNPACK),
-    (rb"\x28\xb5\x2f\xfd", "compressed with zstd", _UNPACK),
-    (rb"\x04\x22\x4d\x18", "compressed with lz4", _UNPACK),
+    (rb"PK\x03\x04", "a zip archive", _UNPACK_HINT),
+    (rb"BZh\d1AY&SY", "compressed with bzip2", _UNPACK_HINT),
+    (rb"\xfd7zXZ\x00", "compressed with xz", _UNPACK_HINT),
+    (rb"\x28\xb5\x2f\xfd", "compressed with zstd", _UNPACK_HINT),
+    (rb"\x04\x22\x4d\x18", "compressed with lz4", _UNPACK_HINT),
     (rb".{257}ustar[ \x00]", "a tar archive", "unpack it, and name its folder"),
-    (rb"file \S+ seq \d+ type [bih]", "the list of a server's append-only files", APPEND_ONLY_ADVICE),
+    (rb"file \S+ seq \d+ type [bih]", "the list of a server's append-only files", AOF_HINT),
     (
         rb"#!lua\b",
         "a Lua program",
@@ -66,73 +66,73 @@ def may_have_commands(source: str) -> bool:
         if not path.is_file():
             return False
         with path.open("rb") as file:
-            beginning = _beginning(file)
-        if beginning.startswith(_GZIP_MAGIC):
-            with gzip.open(path) as packed:
-                beginning = packed.read(_BEGINNING_BYTES)
+            prefix = _read_prefix(file)
+        if prefix.startswith(_GZIP_MAGIC):
+            with gzip.open(path) as gzip_file:
+                prefix = gzip_file.read(_PREFIX_BYTES)
     except (OSError, EOFError, zlib.error):
         return False
-    return not format_of(beginning)
+    return not parse_rdb_version(prefix)
 
 
 def open_standard_input() -> Snapshot | Script:
     name = "standard input"
     if sys.stdin is None or sys.stdin.isatty():
-        raise unusable(name, "has no data", "send some through a pipe, or name a file instead of `-`")
-    return open_stream(name, sys.stdin.buffer, copying=True)
+        raise source_error(name, "has no data", "send some through a pipe, or name a file instead of `-`")
+    return open_stream(name, sys.stdin.buffer, always_copy=True)
 
 
-def open_stream(name: str, file: IO[bytes], *, copying: bool = False) -> Snapshot | Script:
+def open_stream(name: str, file: IO[bytes], *, always_copy: bool = False) -> Snapshot | Script:
     with ExitStack() as stack:
 
-        def copy_of(pieces: Iterable[bytes]) -> IO[bytes]:
+        def spool(chunks: Iterable[bytes]) -> IO[bytes]:
             copy = stack.enter_context(temporary_file(name))
-            _write_all(name, pieces, copy)
+            _write_all(name, chunks, copy)
             return copy
 
         # A pipe cannot be read twice, and a small file may be edited while tests run.
-        if copying or os.fstat(file.fileno()).st_size <= _LARGEST_COPIED_FILE:
-            file = copy_of(_pieces(file))
-        if _beginning(file).startswith(_GZIP_MAGIC):
-            file = copy_of(_unpacked(name, file))
+        if always_copy or os.fstat(file.fileno()).st_size <= _MAX_COPY_BYTES:
+            file = spool(_read_chunks(file))
+        if _read_prefix(file).startswith(_GZIP_MAGIC):
+            file = spool(_decompress_gzip(name, file))
         # PowerShell writes UTF-16.
-        if _beginning(file).startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-            file = copy_of(_from_utf16(name, file))
-        return _reader_for(name, _beginning(file))(name, file)
+        if _read_prefix(file).startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
+            file = spool(_utf16_to_utf8(name, file))
+        return _detect_reader(name, _read_prefix(file))(name, file)
 
 
-def _reader_for(name: str, beginning: bytes) -> type[Snapshot | Script]:
-    if format_of(beginning):
+def _detect_reader(name: str, prefix: bytes) -> type[Snapshot | Script]:
+    if parse_rdb_version(prefix):
         return Snapshot
-    text = beginning.removeprefix(BOM_UTF8)
-    for magic, kind, hint in _OTHER_KINDS:
+    text = prefix.removeprefix(BOM_UTF8)
+    for magic, kind, hint in _UNSUPPORTED_TYPES:
         if re.match(magic, text, re.DOTALL):
-            raise unusable(name, f"cannot be loaded: it is {kind}", hint)
+            raise source_error(name, f"cannot be loaded: it is {kind}", hint)
     # Comments and inline commands may precede the first RESP command.
     return RespScript if re.search(rb"^\*\d+\r?\n\$", text, re.MULTILINE) else Script
 
 
-def _beginning(file: IO[bytes]) -> bytes:
-    return os.pread(file.fileno(), _BEGINNING_BYTES, 0)
+def _read_prefix(file: IO[bytes]) -> bytes:
+    return os.pread(file.fileno(), _PREFIX_BYTES, 0)
 
 
-def _pieces(file: IO[bytes] | gzip.GzipFile) -> Iterator[bytes]:
-    return iter(partial(file.read, PIECE), b"")
+def _read_chunks(file: IO[bytes] | gzip.GzipFile) -> Iterator[bytes]:
+    return iter(partial(file.read, CHUNK_SIZE), b"")
 
 
-def _unpacked(name: str, file: IO[bytes]) -> Iterator[bytes]:
+def _decompress_gzip(name: str, file: IO[bytes]) -> Iterator[bytes]:
     try:
-        with gzip.GzipFile(fileobj=file, mode="rb") as packed:
-            yield from _pieces(packed)
+        with gzip.GzipFile(fileobj=file, mode="rb") as gzip_file:
+            yield from _read_chunks(gzip_file)
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise unusable(name, "is cut off or damaged: gzip cannot unpack it", "copy it again") from error
+        raise source_error(name, "is cut off or damaged: gzip cannot unpack it", "copy it again") from error
 
 
-def _from_utf16(name: str, file: IO[bytes]) -> Iterator[bytes]:
+def _utf16_to_utf8(name: str, file: IO[bytes]) -> Iterator[bytes]:
     try:
-        yield from (text.encode() for text in iterdecode(_pieces(file), "utf-16"))
+        yield from (text.encode() for text in iterdecode(_read_chunks(file), "utf-16"))
     except UnicodeError as error:
-        raise unusable(name, f"cannot be read as UTF-16: {error}", "save it as UTF-8") from error
+        raise source_error(name, f"cannot be read as UTF-16: {error}", "save it as UTF-8") from error
 
 
 def temporary_file(name: str) -> IO[bytes]:
@@ -140,27 +140,27 @@ def temporary_file(name: str) -> IO[bytes]:
     try:
         return TemporaryFile(buffering=0)
     except OSError as error:
-        raise no_room(name, error) from error
+        raise temp_file_error(name, error) from error
 
 
-def _write_all(name: str, pieces: Iterable[bytes], copy: IO[bytes]) -> None:
-    for piece in pieces:
-        write_piece(name, copy, piece)
+def _write_all(name: str, chunks: Iterable[bytes], copy: IO[bytes]) -> None:
+    for chunk in chunks:
+        write_chunk(name, copy, chunk)
     copy.seek(0)
 
 
-def write_piece(name: str, copy: IO[bytes], piece: bytes) -> None:
+def write_chunk(name: str, copy: IO[bytes], chunk: bytes) -> None:
     """Append to a `temporary_file`."""
-    rest = memoryview(piece)
+    rest = memoryview(chunk)
     try:
         while rest:
             rest = rest[copy.write(rest) :]
     except OSError as error:
-        raise no_room(name, error) from error
+        raise temp_file_error(name, error) from error
 
 
-def no_room(name: str, error: OSError) -> UsageError:
+def temp_file_error(name: str, error: OSError) -> UsageError:
     # If there is no writable temporary directory, the error came from `gettempdir` itself.
-    folder = "a temporary folder" if error.errno == errno.ENOENT else f"`{gettempdir()}`"
-    reason = f"cannot be copied to {folder}: {error.strerror}"
-    return unusable(name, reason, "free some space there, or name another folder in the variable TMPDIR")
+    directory = "a temporary folder" if error.errno == errno.ENOENT else f"`{gettempdir()}`"
+    reason = f"cannot be copied to {directory}: {error.strerror}"
+    return source_error(name, reason, "free some space there, or name another folder in the variable TMPDIR")

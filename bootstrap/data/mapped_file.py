@@ -8,10 +8,10 @@ from typing import IO
 
 from valkey_bootstrap.errors import UsageError
 
-PIECE = 1 << 22
+CHUNK_SIZE = 1 << 22
 """The number of bytes processed at a time."""
 
-APPEND_ONLY_ADVICE = "start a server on the append-only files, and load its HOST:PORT"
+AOF_HINT = "start a server on the append-only files, and load its HOST:PORT"
 
 
 class MappedFile:
@@ -22,23 +22,23 @@ class MappedFile:
         try:
             self.content = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
         except ValueError as error:
-            raise self.unusable("is empty") from error
-        self._release_at = PIECE
+            raise self.source_error("is empty") from error
+        self._release_at = CHUNK_SIZE
 
-    def passed(self, position: int) -> None:
+    def release_pages(self, position: int) -> None:
         """Drop the mapped pages as reading advances to `position`. Until then they count as this process's memory."""
-        if not self._release_at - PIECE <= position < self._release_at:
+        if not self._release_at - CHUNK_SIZE <= position < self._release_at:
             self.content.madvise(mmap.MADV_DONTNEED)
-            self._release_at = position + PIECE
+            self._release_at = position + CHUNK_SIZE
 
-    def pieces(self, start: int, end: int) -> Iterator[bytes]:
-        for position in range(start, end, PIECE):
-            self.passed(position)
-            yield self.content[position : min(position + PIECE, end)]
+    def iter_chunks(self, start: int, end: int) -> Iterator[bytes]:
+        for position in range(start, end, CHUNK_SIZE):
+            self.release_pages(position)
+            yield self.content[position : min(position + CHUNK_SIZE, end)]
 
-    def unusable(self, reason: str, hint: str = "") -> UsageError:
-        return unusable(self.name, reason, hint)
+    def source_error(self, reason: str, hint: str = "") -> UsageError:
+        return source_error(self.name, reason, hint)
 
 
-def unusable(source: str, reason: str, hint: str = "") -> UsageError:
+def source_error(source: str, reason: str, hint: str = "") -> UsageError:
     return UsageError(f"`{source}` {reason}", code="bad-source", hint=hint)

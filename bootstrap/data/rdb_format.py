@@ -19,19 +19,19 @@ VERSION_BYTES = 2
 FOOTER_BYTES = VERSION_BYTES + CHECKSUM_BYTES
 """The size of the footer of a `DUMP` or `RESTORE` payload: the RDB version and a checksum."""
 
-FIRST_FORMAT_WITH_CHECKSUM = 5
+FIRST_VERSION_WITH_CHECKSUM = 5
 
 COMPRESSED_MAGIC = b"VCS"
 """The signature of an RDB file that is compressed as a whole (`rdbcompression lz4` in Valkey 9.2)."""
 
-_FIRST_COMPRESSED_FORMAT = 81
+_FIRST_COMPRESSED_VERSION = 81
 
 
-def format_of(beginning: bytes) -> int:
+def parse_rdb_version(prefix: bytes) -> int:
     """Return the RDB version from a file's first bytes: 0 if it is not an RDB file, a lower bound if compressed."""
-    if beginning.startswith(COMPRESSED_MAGIC):
-        return _FIRST_COMPRESSED_FORMAT
-    magic = MAGIC.match(beginning)
+    if prefix.startswith(COMPRESSED_MAGIC):
+        return _FIRST_COMPRESSED_VERSION
+    magic = MAGIC.match(prefix)
     return int(magic[1]) if magic else 0
 
 
@@ -44,7 +44,7 @@ class ValueType:
     ZSET = 3
     HASH = 4
     ZSET_2 = 5
-    EARLY_MODULE = 6
+    MODULE_PRE_GA = 6
     MODULE = 7
     HASH_ZIPMAP = 9
     LIST_ZIPLIST = 10
@@ -71,29 +71,29 @@ class Opcode:
     """The record types other than keys: `RDB_OPCODE_...`."""
 
     SLOT_IMPORT_OR_KEY_METADATA = 243
-    SLOT_SIZES = 244
+    SLOT_INFO = 244
     FUNCTION = 245
-    EARLY_FUNCTION = 246
-    MODULE_STATE = 247
-    IDLE_TIME = 248
-    USE_FREQUENCY = 249
+    FUNCTION_PRE_GA = 246
+    MODULE_AUX = 247
+    IDLE = 248
+    FREQ = 249
     AUX = 250
     RESIZEDB = 251
-    EXPIRY_MILLISECONDS = 252
-    EXPIRY_SECONDS = 253
-    DATABASE = 254
-    END = 255
+    EXPIRETIME_MS = 252
+    EXPIRETIME = 253
+    SELECTDB = 254
+    EOF = 255
 
 
 EXPIRING_FIELDS = frozenset({ValueType.HASH_2, ValueType.HASH_METADATA, ValueType.HASH_LISTPACK_EX})
 """The hash types whose fields have expiry times. Such a key disappears when its last field expires."""
 
-Shape: TypeAlias = "tuple[str | int | Shape, ...]"
+RecordLayout: TypeAlias = "tuple[str | int | RecordLayout, ...]"
 """The fields of a record. Each is one of the five constants below, a size in bytes, or a `_repeated` layout."""
 
-TEXT = "text"
+STRING = "text"
 NUMBER = "number"
-SCORE_AS_TEXT = "score"
+SCORE_AS_STRING = "score"
 MODULE_DATA = "module"
 ARRAY_ELEMENTS = "array"
 
@@ -104,62 +104,62 @@ _TIME = 8
 _STREAM_ID = 16
 
 
-def _repeated(*parts: str | int | Shape) -> Shape:
+def _repeated(*parts: str | int | RecordLayout) -> RecordLayout:
     """Return the layout of a count followed by that many repetitions of `parts`."""
     return parts
 
 
-def _stream(*, numbers: int, group_numbers: int, consumer_times: int, released: bool = False) -> Shape:
+def _stream_layout(*, numbers: int, group_numbers: int, consumer_times: int, released: bool = False) -> RecordLayout:
     """Return the layout of a stream. Stream versions differ in how many numbers and timestamps they store.
 
     With `released`, each consumer group also lists the entries released by `XNACK`.
     """
-    entries = _repeated(TEXT, TEXT)
+    entries = _repeated(STRING, STRING)
     pending = _repeated(_STREAM_ID + _TIME, NUMBER)
-    consumers = _repeated(TEXT, consumer_times * _TIME, _repeated(_STREAM_ID))
-    group = _repeated(TEXT, *[NUMBER] * group_numbers, pending, consumers)
+    consumers = _repeated(STRING, consumer_times * _TIME, _repeated(_STREAM_ID))
+    group = _repeated(STRING, *[NUMBER] * group_numbers, pending, consumers)
     if released:
         group += (_repeated(_STREAM_ID),)
     return (entries, *[NUMBER] * numbers, group)
 
 
-_PRODUCERS: Shape = (NUMBER, NUMBER, _repeated(TEXT, _repeated(TEXT, NUMBER, NUMBER)), NUMBER, NUMBER)
+_PRODUCERS: RecordLayout = (NUMBER, NUMBER, _repeated(STRING, _repeated(STRING, NUMBER, NUMBER)), NUMBER, NUMBER)
 """The state that a stream stores for `XADD IDMP`: two limits, each producer's entries, and two counters."""
 
-_STREAM_4: Shape = (*_stream(numbers=8, group_numbers=3, consumer_times=2), *_PRODUCERS)
-_STREAM_5: Shape = (*_stream(numbers=8, group_numbers=3, consumer_times=2, released=True), *_PRODUCERS)
+_STREAM_4: RecordLayout = (*_stream_layout(numbers=8, group_numbers=3, consumer_times=2), *_PRODUCERS)
+_STREAM_5: RecordLayout = (*_stream_layout(numbers=8, group_numbers=3, consumer_times=2, released=True), *_PRODUCERS)
 
 
 class ValueFormat(NamedTuple):
     """A value's type name as reported by `TYPE` ("" for a module value), and its layout."""
 
     type_name: str
-    shape: Shape
+    layout: RecordLayout
 
 
 VALUE_FORMATS: dict[int, ValueFormat] = {
-    ValueType.STRING: ValueFormat("string", (TEXT,)),
-    ValueType.LIST: ValueFormat("list", (_repeated(TEXT),)),
-    ValueType.LIST_ZIPLIST: ValueFormat("list", (TEXT,)),
-    ValueType.LIST_QUICKLIST: ValueFormat("list", (_repeated(TEXT),)),
-    ValueType.LIST_QUICKLIST_2: ValueFormat("list", (_repeated(NUMBER, TEXT),)),
-    ValueType.SET: ValueFormat("set", (_repeated(TEXT),)),
-    ValueType.SET_INTSET: ValueFormat("set", (TEXT,)),
-    ValueType.SET_LISTPACK: ValueFormat("set", (TEXT,)),
-    ValueType.ZSET: ValueFormat("zset", (_repeated(TEXT, SCORE_AS_TEXT),)),
-    ValueType.ZSET_2: ValueFormat("zset", (_repeated(TEXT, _DOUBLE),)),
-    ValueType.ZSET_ZIPLIST: ValueFormat("zset", (TEXT,)),
-    ValueType.ZSET_LISTPACK: ValueFormat("zset", (TEXT,)),
-    ValueType.HASH: ValueFormat("hash", (_repeated(TEXT, TEXT),)),
-    ValueType.HASH_ZIPMAP: ValueFormat("hash", (TEXT,)),
-    ValueType.HASH_ZIPLIST: ValueFormat("hash", (TEXT,)),
-    ValueType.HASH_LISTPACK: ValueFormat("hash", (TEXT,)),
-    ValueType.HASH_2: ValueFormat("hash", (_repeated(TEXT, TEXT, _TIME),)),
-    ValueType.HASH_METADATA: ValueFormat("hash", (_TIME, _repeated(NUMBER, TEXT, TEXT))),
-    ValueType.HASH_LISTPACK_EX: ValueFormat("hash", (_TIME, TEXT)),
-    ValueType.STREAM_LISTPACKS: ValueFormat("stream", _stream(numbers=3, group_numbers=2, consumer_times=1)),
-    ValueType.STREAM_LISTPACKS_2: ValueFormat("stream", _stream(numbers=8, group_numbers=3, consumer_times=1)),
-    ValueType.STREAM_LISTPACKS_3: ValueFormat("stream", _stream(numbers=8, group_numbers=3, consumer_times=2)),
+    ValueType.STRING: ValueFormat("string", (STRING,)),
+    ValueType.LIST: ValueFormat("list", (_repeated(STRING),)),
+    ValueType.LIST_ZIPLIST: ValueFormat("list", (STRING,)),
+    ValueType.LIST_QUICKLIST: ValueFormat("list", (_repeated(STRING),)),
+    ValueType.LIST_QUICKLIST_2: ValueFormat("list", (_repeated(NUMBER, STRING),)),
+    ValueType.SET: ValueFormat("set", (_repeated(STRING),)),
+    ValueType.SET_INTSET: ValueFormat("set", (STRING,)),
+    ValueType.SET_LISTPACK: ValueFormat("set", (STRING,)),
+    ValueType.ZSET: ValueFormat("zset", (_repeated(STRING, SCORE_AS_STRING),)),
+    ValueType.ZSET_2: ValueFormat("zset", (_repeated(STRING, _DOUBLE),)),
+    ValueType.ZSET_ZIPLIST: ValueFormat("zset", (STRING,)),
+    ValueType.ZSET_LISTPACK: ValueFormat("zset", (STRING,)),
+    ValueType.HASH: ValueFormat("hash", (_repeated(STRING, STRING),)),
+    ValueType.HASH_ZIPMAP: ValueFormat("hash", (STRING,)),
+    ValueType.HASH_ZIPLIST: ValueFormat("hash", (STRING,)),
+    ValueType.HASH_LISTPACK: ValueFormat("hash", (STRING,)),
+    ValueType.HASH_2: ValueFormat("hash", (_repeated(STRING, STRING, _TIME),)),
+    ValueType.HASH_METADATA: ValueFormat("hash", (_TIME, _repeated(NUMBER, STRING, STRING))),
+    ValueType.HASH_LISTPACK_EX: ValueFormat("hash", (_TIME, STRING)),
+    ValueType.STREAM_LISTPACKS: ValueFormat("stream", _stream_layout(numbers=3, group_numbers=2, consumer_times=1)),
+    ValueType.STREAM_LISTPACKS_2: ValueFormat("stream", _stream_layout(numbers=8, group_numbers=3, consumer_times=1)),
+    ValueType.STREAM_LISTPACKS_3: ValueFormat("stream", _stream_layout(numbers=8, group_numbers=3, consumer_times=2)),
     ValueType.STREAM_LISTPACKS_4: ValueFormat("stream", _STREAM_4),
     ValueType.STREAM_LISTPACKS_5: ValueFormat("stream", _STREAM_5),
     ValueType.ARRAY: ValueFormat("array", (ARRAY_ELEMENTS,)),
@@ -169,22 +169,22 @@ VALUE_FORMATS: dict[int, ValueFormat] = {
 _FIRST_UNSHARED_TYPE = 22
 """Starting at this type number, Valkey and Redis assign their numbers independently."""
 
-_TYPES_OF_VALKEY = frozenset({ValueType.HASH_2})
+_VALKEY_TYPES = frozenset({ValueType.HASH_2})
 
-FULLY_KNOWN_FORMATS = frozenset({*range(13), 80})
+FULLY_KNOWN_VERSIONS = frozenset({*range(13), 80})
 """The RDB versions for which this module knows every value type."""
 
 
-def value_formats(*, of_valkey: bool) -> dict[int, ValueFormat]:
+def value_formats(*, is_valkey: bool) -> dict[int, ValueFormat]:
     """Return the types with a known layout, for a file with the ``VALKEY`` or the ``REDIS`` signature."""
     return {
-        kind: layout
-        for kind, layout in VALUE_FORMATS.items()
-        if kind < _FIRST_UNSHARED_TYPE or (kind in _TYPES_OF_VALKEY) == of_valkey
+        kind: value_format
+        for kind, value_format in VALUE_FORMATS.items()
+        if kind < _FIRST_UNSHARED_TYPE or (kind in _VALKEY_TYPES) == is_valkey
     }
 
 
-_FIRST_FORMATS = {
+_MIN_VERSIONS = {
     ValueType.HASH_LISTPACK: 10,
     ValueType.ZSET_LISTPACK: 10,
     ValueType.LIST_QUICKLIST_2: 10,
@@ -198,41 +198,41 @@ _FIRST_FORMATS = {
     ValueType.STREAM_LISTPACKS_5: 14,
     ValueType.ARRAY: 14,
 }
-_FORMAT_OF_ALL_SERVERS = 9
+_BASELINE_VERSION = 9
 
 
-def first_format(kind: int) -> int:
+def min_rdb_version(kind: int) -> int:
     """Return the oldest RDB version that supports a type. Its encoding is the same in all later versions."""
-    return _FIRST_FORMATS.get(kind, _FORMAT_OF_ALL_SERVERS)
+    return _MIN_VERSIONS.get(kind, _BASELINE_VERSION)
 
 
-NAMED_RECORDS = {
-    ValueType.EARLY_MODULE: "a module's value from a release candidate of Redis 4.0",
-    Opcode.EARLY_FUNCTION: "a function from a release candidate of Redis 7.0",
+UNSUPPORTED_RECORDS = {
+    ValueType.MODULE_PRE_GA: "a module's value from a release candidate of Redis 4.0",
+    Opcode.FUNCTION_PRE_GA: "a function from a release candidate of Redis 7.0",
     Opcode.SLOT_IMPORT_OR_KEY_METADATA: "metadata of a module for a key",
 }
 """Descriptions of records whose length only the server that wrote them can determine."""
 
 
-def name_unknown(kind: int, *, of_valkey: bool) -> str:
+def describe_record(kind: int, *, is_valkey: bool) -> str:
     """Describe a record whose layout is unknown, for an error message."""
-    server = "Valkey" if of_valkey else "Redis"
-    return NAMED_RECORDS.get(kind, f"data of {server}'s type {kind}")
+    server = "Valkey" if is_valkey else "Redis"
+    return UNSUPPORTED_RECORDS.get(kind, f"data of {server}'s type {kind}")
 
 
 VECTOR_SET = "vectorset"
 """The module type of a vector set, which is built into Redis 8."""
-_NAME_LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+_NAME_CHARSET = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 _MODULE_VERSION_BITS = 10
 _MODULE_NAME_LENGTH = 9
-_LETTER_BITS = 6
+_CHAR_BITS = 6
 
 
-def module_type_name(number: int) -> str:
+def module_type_name(module_id: int) -> str:
     """Decode the type name from the id at the start of a module value (`moduleTypeNameByID`)."""
-    letters = number >> _MODULE_VERSION_BITS
-    shifts = reversed(range(0, _MODULE_NAME_LENGTH * _LETTER_BITS, _LETTER_BITS))
-    return "".join(_NAME_LETTERS[(letters >> shift) % len(_NAME_LETTERS)] for shift in shifts)
+    name_bits = module_id >> _MODULE_VERSION_BITS
+    shifts = reversed(range(0, _MODULE_NAME_LENGTH * _CHAR_BITS, _CHAR_BITS))
+    return "".join(_NAME_CHARSET[(name_bits >> shift) % len(_NAME_CHARSET)] for shift in shifts)
 
 
 _NO_ITEMS = b"\x00"
@@ -246,18 +246,18 @@ EMPTY_VALUES: dict[int, tuple[bytes, ...]] = {
     ValueType.LIST_QUICKLIST_2: (_NO_ITEMS, b"\x01\x02" + _EMPTY_LISTPACK),
 }
 """Empty collections, which old servers wrote by mistake. Servers skip them at startup, but `RESTORE` rejects them."""
-LONGEST_EMPTY_VALUE = 1 + len(_EMPTY_ZIPLIST)
+MAX_EMPTY_VALUE_BYTES = 1 + len(_EMPTY_ZIPLIST)
 
-SKIPPED_RECORDS: dict[int, Shape] = {
-    Opcode.SLOT_SIZES: (NUMBER, NUMBER, NUMBER),
-    Opcode.MODULE_STATE: (NUMBER, MODULE_DATA),
-    Opcode.IDLE_TIME: (NUMBER,),
-    Opcode.USE_FREQUENCY: (1,),
+SKIPPED_RECORDS: dict[int, RecordLayout] = {
+    Opcode.SLOT_INFO: (NUMBER, NUMBER, NUMBER),
+    Opcode.MODULE_AUX: (NUMBER, MODULE_DATA),
+    Opcode.IDLE: (NUMBER,),
+    Opcode.FREQ: (1,),
     Opcode.RESIZEDB: (NUMBER, NUMBER),
 }
 """The records that are not loaded."""
 
-ARRAY_VALUES: dict[int, Shape] = {0: (TEXT,), 1: (8,), 2: (_DOUBLE,), 3: (TEXT,)}
+ARRAY_VALUES: dict[int, RecordLayout] = {0: (STRING,), 1: (8,), 2: (_DOUBLE,), 3: (STRING,)}
 """The layouts of array values by tag: long string, integer, float and short string.
 
 `ARRAY_ELEMENTS` starts with a count, a flag and, if the flag is set, the next index. Each element consists of its
@@ -265,7 +265,7 @@ index, a tag and its value.
 """
 
 MODULE_END = 0
-MODULE_PARTS: dict[int, Shape] = {1: (NUMBER,), 2: (NUMBER,), 3: (_FLOAT,), 4: (_DOUBLE,), 5: (TEXT,)}
+MODULE_FIELDS: dict[int, RecordLayout] = {1: (NUMBER,), 2: (NUMBER,), 3: (_FLOAT,), 4: (_DOUBLE,), 5: (STRING,)}
 """`MODULE_DATA` is a sequence of these fields, each prefixed with its `RDB_MODULE_OPCODE_...`, up to `MODULE_END`."""
 
 

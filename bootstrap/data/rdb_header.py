@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from valkey_bootstrap.data.rdb_format import COMPRESSED_MAGIC, HEADER_BYTES, MAGIC, Opcode
 from valkey_bootstrap.data.rdb_reader import RdbReader
 
-HEAD_BYTES = 4096
+HEADER_READ_BYTES = 4096
 """The number of bytes that `parse_rdb_header` needs. Servers write about 200 bytes before the data."""
 
 
@@ -28,7 +28,7 @@ class RdbHeader:
     has_data: bool
 
 
-UNKNOWN_MOMENT = RdbHeader(repl_id="", offset=0, saved_at=0, has_data=True)
+UNKNOWN_HEADER = RdbHeader(repl_id="", offset=0, saved_at=0, has_data=True)
 """The placeholder header for an RDB file that is compressed as a whole."""
 
 
@@ -37,26 +37,26 @@ class _HeaderReader(RdbReader[bytes]):
         self.content = content
 
     def read(self) -> RdbHeader:
-        facts: dict[bytes, bytes] = {}
-        at = HEADER_BYTES
-        while self.content[at] == Opcode.AUX:
-            name, at = self._read_text(at + 1)
-            facts[name], at = self._read_text(at)
+        aux_fields: dict[bytes, bytes] = {}
+        pos = HEADER_BYTES
+        while self.content[pos] == Opcode.AUX:
+            name, pos = self._read_string(pos + 1)
+            aux_fields[name], pos = self._read_string(pos)
         return RdbHeader(
-            repl_id=facts.get(b"repl-id", b"").decode(),
-            offset=int(facts.get(b"repl-offset", 0)),
-            saved_at=int(facts.get(b"ctime", 0)),
-            has_data=self.content[at] != Opcode.END,
+            repl_id=aux_fields.get(b"repl-id", b"").decode(),
+            offset=int(aux_fields.get(b"repl-offset", 0)),
+            saved_at=int(aux_fields.get(b"ctime", 0)),
+            has_data=self.content[pos] != Opcode.EOF,
         )
 
 
-def read_head(beginning: bytes) -> RdbHeader | None:
+def parse_rdb_header(prefix: bytes) -> RdbHeader | None:
     """Parse the header of an RDB file. Return None if the file is missing or corrupt, which its server will report."""
-    if beginning.startswith(COMPRESSED_MAGIC):
-        return UNKNOWN_MOMENT
-    if not MAGIC.match(beginning):
+    if prefix.startswith(COMPRESSED_MAGIC):
+        return UNKNOWN_HEADER
+    if not MAGIC.match(prefix):
         return None
     try:
-        return _HeaderReader(beginning).read()
+        return _HeaderReader(prefix).read()
     except (LookupError, ValueError):
         return None

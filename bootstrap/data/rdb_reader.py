@@ -25,37 +25,37 @@ class RdbReader(Generic[Content]):
 
     content: Content
 
-    def _read_number(self, at: int) -> tuple[int, int]:
+    def _read_number(self, pos: int) -> tuple[int, int]:
         """Return a number (`rdbLoadLen`), and the position after it."""
-        first = self.content[at]
+        first = self.content[pos]
         if first < FOURTEEN_BITS:
-            return first, at + 1
+            return first, pos + 1
         if first < _32_BITS:
             high_bits = first - FOURTEEN_BITS
-            return high_bits << 8 | self.content[at + 1], at + 2
-        end = at + 1 + _NUMBER_BYTES[first]
-        return int.from_bytes(self.content[at + 1 : end]), end
+            return high_bits << 8 | self.content[pos + 1], pos + 2
+        end = pos + 1 + _NUMBER_BYTES[first]
+        return int.from_bytes(self.content[pos + 1 : end]), end
 
-    def _text_bounds(self, at: int) -> tuple[int, int]:
+    def _string_bounds(self, pos: int) -> tuple[int, int]:
         """Return the start and end of a string's stored bytes, which may be integer-encoded or compressed."""
-        first = self.content[at]
+        first = self.content[pos]
         if first in INTEGER_BYTES:
             size = INTEGER_BYTES[first]
-            start = at + 1
+            start = pos + 1
         elif first == COMPRESSED:
-            size, after_size = self._read_number(at + 1)
+            size, after_size = self._read_number(pos + 1)
             _uncompressed_size, start = self._read_number(after_size)
         else:
-            size, start = self._read_number(at)
+            size, start = self._read_number(pos)
         return start, start + size
 
-    def _read_text(self, at: int) -> tuple[bytes, int]:
+    def _read_string(self, pos: int) -> tuple[bytes, int]:
         """Return a string, and the position after it."""
-        first = self.content[at]
+        first = self.content[pos]
         if first < FOURTEEN_BITS:
-            end = at + 1 + first
-            return self.content[at + 1 : end], end
-        start, end = self._text_bounds(at)
+            end = pos + 1 + first
+            return self.content[pos + 1 : end], end
+        start, end = self._string_bounds(pos)
         stored = self.content[start:end]
         if first in INTEGER_BYTES:
             return b"%d" % int.from_bytes(stored, "little", signed=True), end
@@ -69,28 +69,28 @@ _LZF_LONG_REFERENCE = 7
 _LZF_LENGTH_BIAS = 2
 
 
-def _decompress_lzf(stored: bytes) -> bytes:
+def _decompress_lzf(compressed: bytes) -> bytes:
     """Decompress an LZF string, which consists of literal runs and back-references.
 
     Each starts with a control byte. Its upper three bits are the length of a back-reference, or 0 for a literal run.
     The lower five are the length of the run, or the upper bits of the back-reference's distance.
     """
-    text = bytearray()
-    at = 0
-    while at < len(stored):
-        length = stored[at] >> 5
-        lower_bits = stored[at] & 0b11111
-        at += 1
+    output = bytearray()
+    pos = 0
+    while pos < len(compressed):
+        length = compressed[pos] >> 5
+        lower_bits = compressed[pos] & 0b11111
+        pos += 1
         if length == 0:
-            run_end = at + lower_bits + 1
-            text += stored[at:run_end]
-            at = run_end
+            run_end = pos + lower_bits + 1
+            output += compressed[pos:run_end]
+            pos = run_end
             continue
         if length == _LZF_LONG_REFERENCE:
-            length += stored[at]
-            at += 1
-        distance = (lower_bits << 8) + stored[at] + 1
-        at += 1
+            length += compressed[pos]
+            pos += 1
+        distance = (lower_bits << 8) + compressed[pos] + 1
+        pos += 1
         for _ in range(length + _LZF_LENGTH_BIAS):
-            text.append(text[-distance])
-    return bytes(text)
+            output.append(output[-distance])
+    return bytes(output)

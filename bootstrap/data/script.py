@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import IO
 
-from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE, PIECE, MappedFile
-from valkey_bootstrap.data.script_errors import doubts_about, misplaced_quote, wrong_command
-from valkey_bootstrap.planning.quoting import split_words
+from valkey_bootstrap.data.mapped_file import AOF_HINT, CHUNK_SIZE, MappedFile
+from valkey_bootstrap.data.script_errors import check_command_name, explain_misplaced_quote, lint_line
+from valkey_bootstrap.planning.quoting import split_args
 
 ANY_TYPE = b""
 """The `safe_key_type` of a command that works on keys of any type."""
 
-LINES_AT_ONCE = 2000
+BATCH_LINES = 2000
 
 # For speed: `in` searches bytes much faster for an int than for a bytes object.
 _DOUBLE_QUOTE = ord('"')
@@ -24,12 +24,12 @@ _SINGLE_QUOTE = ord("'")
 _HASH = ord("#")
 _SEMICOLON = ord(";")
 
-_NAMED_LINES = 5
+_MAX_LISTED_LINES = 5
 _EXAMPLE_BYTES = 200
 
 _SECONDS = re.compile(rb"[1-9]\d{0,8}")
 _SCORE = re.compile(rb"-?\d{1,18}(\.\d+)?")
-_TYPE_ADDED_TO = {b"LPUSH": b"list", b"RPUSH": b"list", b"SADD": b"set"}
+_KEY_TYPE_BY_COMMAND = {b"LPUSH": b"list", b"RPUSH": b"list", b"SADD": b"set"}
 
 
 # One instance is created per line, and a frozen class or `NamedTuple` is slower to construct.
@@ -38,7 +38,7 @@ class ScriptLine:
     """A command, with the numbers of its first and its last line in the file."""
 
     number: int
-    words: Sequence[bytes]
+    args: Sequence[bytes]
     last: int
 
 
@@ -55,19 +55,19 @@ class ScriptSummary:
 
     total: int = 0
     examples: list[ScriptLine] = field(default_factory=list)
-    largest_word: int = 0
+    largest_arg: int = 0
     largest_line: int = 0
     largest_command: int = 0
 
     @property
     def commands(self) -> set[bytes]:
-        return {line.words[0].upper() for line in self.examples}
+        return {line.args[0].upper() for line in self.examples}
 
 
 class Script(MappedFile):
     """A command file. Blank lines and lines starting with `#` are skipped."""
 
-    many_at_once = False
+    pipelined = False
     """Whether files of this type are meant to be pipelined, so that commands do not wait for earlier replies."""
 
     def __init__(self, name: str, file: IO[bytes]) -> None:
@@ -75,104 +75,104 @@ class Script(MappedFile):
         self._start = len(BOM_UTF8) if self.content[: len(BOM_UTF8)] == BOM_UTF8 else 0
         # Classic Mac applications end lines with a bare CR.
         self._line_end = b"\n" if self.content.find(b"\n") >= 0 else b"\r"
-        self._doubtful: dict[str, list[int]] = {}
+        self._lines_by_warning: dict[str, list[int]] = {}
 
     def lines(self) -> Iterator[ScriptLine]:
-        at = self._start
+        pos = self._start
         number = 0
-        while at < len(self.content):
-            self.passed(at)
-            text, at = self._text_at(at)
+        while pos < len(self.content):
+            self.release_pages(pos)
+            text, pos = self._read_line(pos)
             number += 1
-            line = self._plain_line(number, text)
-            if line.words:
+            line = self._parse_inline(number, text)
+            if line.args:
                 yield line
 
-    def _text_at(self, at: int) -> tuple[bytes, int]:
+    def _read_line(self, pos: int) -> tuple[bytes, int]:
         """Return the line that starts at `pos`, and the position after it."""
-        end = self.content.find(self._line_end, at)
+        end = self.content.find(self._line_end, pos)
         if end < 0:
             end = len(self.content)
-        return self.content[at:end].strip(), end + 1
+        return self.content[pos:end].strip(), end + 1
 
-    def _plain_line(self, number: int, text: bytes) -> ScriptLine:
+    def _parse_inline(self, number: int, text: bytes) -> ScriptLine:
         if not text or text[0] == _HASH:
             return ScriptLine(number, (), number)
         if _HASH in text or _SEMICOLON in text or not text.isascii():
-            self._note_doubts(number, text)
+            self._record_warnings(number, text)
         if _DOUBLE_QUOTE in text or _SINGLE_QUOTE in text:
             return ScriptLine(number, self._split_quoted(number, text), number)
         return ScriptLine(number, text.split(), number)
 
-    def _note_doubts(self, number: int, text: bytes) -> None:
-        for doubt in doubts_about(text):
-            numbers = self._doubtful.setdefault(doubt, [])
-            if len(numbers) <= _NAMED_LINES and number not in numbers:
+    def _record_warnings(self, number: int, text: bytes) -> None:
+        for warning in lint_line(text):
+            numbers = self._lines_by_warning.setdefault(warning, [])
+            if len(numbers) <= _MAX_LISTED_LINES and number not in numbers:
                 numbers.append(number)
 
     def _split_quoted(self, number: int, text: bytes) -> list[bytes]:
         try:
-            return split_words(text)
+            return split_args(text)
         except ValueError:
-            raise self.unusable(*misplaced_quote(number, text)) from None
+            raise self.source_error(*explain_misplaced_quote(number, text)) from None
 
-    def survey(self) -> ScriptSummary:
+    def scan(self) -> ScriptSummary:
         """Check the syntax of all lines, and return a summary."""
-        outline = ScriptSummary()
+        summary = ScriptSummary()
         seen = set()
         for line in self.lines():
-            words = line.words
-            outline.total += 1
-            if (words[0], len(words)) not in seen:
-                mistake = wrong_command(line.number, words[0], in_protocol=self.many_at_once)
-                if mistake is not None:
-                    raise self.unusable(*mistake)
-                seen.add((words[0], len(words)))
-                outline.examples.append(ScriptLine(line.number, [word[:_EXAMPLE_BYTES] for word in words], line.last))
-            size = sum(map(len, words))
-            if size > outline.largest_word:
-                _note_size(outline, line, size)
-        return outline
+            args = line.args
+            summary.total += 1
+            if (args[0], len(args)) not in seen:
+                problem = check_command_name(line.number, args[0], is_resp=self.pipelined)
+                if problem is not None:
+                    raise self.source_error(*problem)
+                seen.add((args[0], len(args)))
+                summary.examples.append(ScriptLine(line.number, [arg[:_EXAMPLE_BYTES] for arg in args], line.last))
+            size = sum(map(len, args))
+            if size > summary.largest_arg:
+                _record_size(summary, line, size)
+        return summary
 
     def warnings(self) -> Iterator[str]:
         """Yield warnings about input seen by `scan` that will load, but probably not as intended."""
-        for doubt, numbers in self._doubtful.items():
-            where = ", ".join(map(str, numbers[:_NAMED_LINES]))
-            if len(numbers) > _NAMED_LINES:
-                where += " and more"
-            yield f"`{self.name}`, {'line' if len(numbers) == 1 else 'lines'} {where}: taken as data: {doubt}"
+        for warning, numbers in self._lines_by_warning.items():
+            listed = ", ".join(map(str, numbers[:_MAX_LISTED_LINES]))
+            if len(numbers) > _MAX_LISTED_LINES:
+                listed += " and more"
+            yield f"`{self.name}`, {'line' if len(numbers) == 1 else 'lines'} {listed}: taken as data: {warning}"
         if re.search(r"\.\d+\.(base|incr)\.aof", self.name):
-            yield f"`{self.name}` is only one of a server's append-only files; to get all, {APPEND_ONLY_ADVICE}"
+            yield f"`{self.name}` is only one of a server's append-only files; to get all, {AOF_HINT}"
 
 
-def _note_size(outline: ScriptSummary, line: ScriptLine, size: int) -> None:
-    outline.largest_command = max(outline.largest_command, size)
-    longest = max(map(len, line.words))
-    if longest > outline.largest_word:
-        outline.largest_word = longest
-        outline.largest_line = line.number
+def _record_size(summary: ScriptSummary, line: ScriptLine, size: int) -> None:
+    summary.largest_command = max(summary.largest_command, size)
+    longest = max(map(len, line.args))
+    if longest > summary.largest_arg:
+        summary.largest_arg = longest
+        summary.largest_line = line.number
 
 
-def next_lines(remaining: Iterator[ScriptLine]) -> list[ScriptLine]:
+def read_line_batch(remaining: Iterator[ScriptLine]) -> list[ScriptLine]:
     """Read `BATCH_LINES` lines, or fewer if they are long."""
     lines = []
     size = 0
-    for line in islice(remaining, LINES_AT_ONCE):
+    for line in islice(remaining, BATCH_LINES):
         lines.append(line)
-        size += sum(map(len, line.words))
-        if size > PIECE:
+        size += sum(map(len, line.args))
+        if size > CHUNK_SIZE:
             break
     return lines
 
 
-def sure_type(words: Sequence[bytes]) -> bytes | None:
+def safe_key_type(args: Sequence[bytes]) -> bytes | None:
     """Return the key type on which a command cannot fail, possibly `ANY_TYPE`. It cannot fail on a missing key either.
 
     Later commands need not wait for its reply. Only the usual commands for populating a server are recognised; for all
     others the result is None.
     """
-    command = words[0].upper()
-    values = words[2:]
+    command = args[0].upper()
+    values = args[2:]
     if not values:
         return None
     if command == b"SET" and (len(values) == 1 or _is_value_with_expiry(values)):
@@ -184,7 +184,7 @@ def sure_type(words: Sequence[bytes]) -> bytes | None:
         return b"hash"
     if command == b"EXPIRE" and len(values) == 1 and _SECONDS.fullmatch(values[0]):
         return ANY_TYPE
-    return _TYPE_ADDED_TO.get(command)
+    return _KEY_TYPE_BY_COMMAND.get(command)
 
 
 def _is_value_with_expiry(values: Sequence[bytes]) -> bool:

@@ -5,17 +5,17 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE
+from valkey_bootstrap.data.mapped_file import AOF_HINT
 
 _COMMAND = re.compile(rb"[A-Za-z][\w.-]*")
-_FOR_ONE_CONNECTION = re.compile(
+_CONNECTION_COMMAND = re.compile(
     rb"MULTI|EXEC|DISCARD|WATCH|[PS]?SUBSCRIBE|MONITOR|AUTH|HELLO|RESET|QUIT", re.IGNORECASE
 )
 _PROMPT = re.compile(rb"[\w.:\[\]()/-]{0,100}>|\$|(redis|valkey)(-cli(\.exe)?)?", re.IGNORECASE)
-_CODE = re.compile(rb"(EVAL(_RO)?|SCRIPT\s+LOAD|FUNCTION\s+LOAD)\s", re.IGNORECASE)
+_LUA_COMMAND = re.compile(rb"(EVAL(_RO)?|SCRIPT\s+LOAD|FUNCTION\s+LOAD)\s", re.IGNORECASE)
 _QUOTED = re.compile(rb'"(?:[^"\\]++|\\.)*+"|' + rb"'[^']*+'")
 
-_DOUBTS = {
+_SUSPICIOUS_PATTERNS = {
     # A pattern outside quotes -> why it is probably not meant as data.
     rb"(?i)(?<!\sGET)\s#(\s|$)|\s\s#|\s#[a-z]+\s+[a-z]": "`#` and what follows: a comment needs its own line",
     rb";(\s|$)": "a `;`: a command ends with its line, and without one",
@@ -31,17 +31,17 @@ class ScriptProblem(NamedTuple):
     hint: str
 
 
-def doubts_about(text: bytes) -> list[str]:
+def lint_line(text: bytes) -> list[str]:
     """Return warnings about the parts of a line that are treated as data, probably unintentionally."""
     unquoted = _QUOTED.sub(b"x", text)
-    return [doubt for pattern, doubt in _DOUBTS.items() if re.search(pattern, unquoted)]
+    return [warning for pattern, warning in _SUSPICIOUS_PATTERNS.items() if re.search(pattern, unquoted)]
 
 
-def misplaced_quote(number: int, text: bytes) -> ScriptProblem:
+def explain_misplaced_quote(number: int, text: bytes) -> ScriptProblem:
     """Explain why a line cannot be split into arguments."""
     unquoted = _QUOTED.sub(b"x", text)
     is_open = b'"' in unquoted or b"'" in unquoted
-    if is_open and _CODE.match(text):
+    if is_open and _LUA_COMMAND.match(text):
         hint = r"write it on one line, in double quotation marks, with \n between its lines"
         return ScriptProblem(f"has a Lua script over several lines, from line {number} on", hint)
     hint = """write a value with quotation marks in the other kind: '{"a": 1}'"""
@@ -52,24 +52,24 @@ def misplaced_quote(number: int, text: bytes) -> ScriptProblem:
     return ScriptProblem(f"has a misplaced quotation mark in line {number}", hint)
 
 
-def wrong_command(number: int, command: bytes, *, in_protocol: bool) -> ScriptProblem | None:
+def check_command_name(number: int, command: bytes, *, is_resp: bool) -> ScriptProblem | None:
     """Return a problem if no cluster could run this command. Whether the server knows it is checked later."""
     if _PROMPT.fullmatch(command):
         hint = "keep only the commands: remove that from each line, and remove the replies"
         return ScriptProblem(f"has the prompt `{command.decode()}` in line {number}", hint)
     if not _COMMAND.fullmatch(command):
-        return ScriptProblem(f"is no snapshot, and its line {number} is no command", _instead_of(command))
-    if _FOR_ONE_CONNECTION.fullmatch(command):
+        return ScriptProblem(f"is no snapshot, and its line {number} is no command", _invalid_command_hint(command))
+    if _CONNECTION_COMMAND.fullmatch(command):
         hint = "remove this line"
-        if in_protocol:
-            hint += f"; if this is an append-only file, {APPEND_ONLY_ADVICE}"
+        if is_resp:
+            hint += f"; if this is an append-only file, {AOF_HINT}"
         return ScriptProblem(f"has {command.decode()} in line {number}, but its commands go to several nodes", hint)
     return None
 
 
-def _instead_of(word: bytes) -> str:
-    if word.startswith((b"//", b"--", b"/*")):
+def _invalid_command_hint(command: bytes) -> str:
+    if command.startswith((b"//", b"--", b"/*")):
         return "begin a comment with `#`"
-    if word.endswith(b";"):
+    if command.endswith(b";"):
         return "remove the `;`: commands end without one"
     return "give a snapshot (dump.rdb), a folder of `save`, HOST:PORT, or one command on each line"

@@ -16,37 +16,37 @@ from typing import IO
 
 import anycrc  # type: ignore[import-untyped]
 
-from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE, MappedFile
+from valkey_bootstrap.data.mapped_file import AOF_HINT, MappedFile
 from valkey_bootstrap.data.rdb_format import (
     ARRAY_ELEMENTS,
     ARRAY_VALUES,
     CHECKSUM_BYTES,
     COMPRESSED_MAGIC,
     EMPTY_VALUES,
-    FIRST_FORMAT_WITH_CHECKSUM,
+    FIRST_VERSION_WITH_CHECKSUM,
     FOOTER_BYTES,
-    FULLY_KNOWN_FORMATS,
+    FULLY_KNOWN_VERSIONS,
     HEADER_BYTES,
-    LONGEST_EMPTY_VALUE,
+    MAX_EMPTY_VALUE_BYTES,
     MODULE_END,
-    MODULE_PARTS,
-    NAMED_RECORDS,
+    MODULE_FIELDS,
     NUMBER,
-    SCORE_AS_TEXT,
+    SCORE_AS_STRING,
     SKIPPED_RECORDS,
-    TEXT,
+    STRING,
+    UNSUPPORTED_RECORDS,
     VALUE_FORMATS,
     VERSION_BYTES,
     Opcode,
-    Shape,
-    first_format,
-    format_of,
+    RecordLayout,
+    describe_record,
+    min_rdb_version,
     module_type_name,
-    name_unknown,
+    parse_rdb_version,
     value_formats,
 )
 from valkey_bootstrap.data.rdb_reader import FOURTEEN_BITS, RdbReader
-from valkey_bootstrap.data.small_keys import WORTH_FROM_BYTES, SmallKeys
+from valkey_bootstrap.data.small_keys import FAST_PATH_MIN_BYTES, SmallKeys
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.slots import SLOTS, key_slot
 
@@ -59,21 +59,21 @@ _NO_CHECKSUM = bytes(CHECKSUM_BYTES)
 DUMP_OVERHEAD = 1 + FOOTER_BYTES
 """The bytes that `RESTORE` needs around a value: its type before it, and the footer after it."""
 
-_VERSIONS = {kind: first_format(kind).to_bytes(VERSION_BYTES, "little") for kind in VALUE_FORMATS}
+_DUMP_VERSIONS = {kind: min_rdb_version(kind).to_bytes(VERSION_BYTES, "little") for kind in VALUE_FORMATS}
 """The oldest RDB version of each type, so that servers also accept values from snapshots in an unsupported version."""
 
-_EXPIRY_FORMS = {Opcode.EXPIRY_MILLISECONDS: (8, 1), Opcode.EXPIRY_SECONDS: (4, 1000)}
+_EXPIRY_ENCODINGS = {Opcode.EXPIRETIME_MS: (8, 1), Opcode.EXPIRETIME: (4, 1000)}
 """Opcode -> the size of the expiry time in bytes, and its unit in milliseconds."""
 
 _LONG_RUN_BYTES = 10_000
-_ONE_TEXT = (TEXT,)
-_BASE_FACTS = (b"aof-base", b"aof-preamble")
+_SINGLE_STRING = (STRING,)
+_AOF_BASE_FIELDS = (b"aof-base", b"aof-preamble")
 """The aux fields that are 1 if the snapshot is the base of an AOF."""
 
 _FIRST_SPECIAL_SCORE = 253
 """A score length of this value or more means NaN or an infinity, and no string follows."""
 
-_LONG_AGO = 1
+_MIN_EXPIRY = 1
 """Replaces an expiry time of 0 or less, which `RESTORE` would not treat as being in the past."""
 
 
@@ -97,18 +97,18 @@ class Key:
     end: int
 
 
-def expiry_of(stored: bytes, unit: int = 1) -> int:
+def decode_expiry(stored: bytes, unit: int = 1) -> int:
     """Decode an expiry time to Unix time in milliseconds. `unit` is the stored number's unit, in milliseconds."""
-    return max(int.from_bytes(stored, "little", signed=True) * unit, _LONG_AGO)
+    return max(int.from_bytes(stored, "little", signed=True) * unit, _MIN_EXPIRY)
 
 
-def dump_of(kind: int, value: bytes) -> bytes:
+def encode_dump(kind: int, value: bytes) -> bytes:
     """Return the `RESTORE` payload for a value."""
-    body = b"%c%b%b" % (kind, value, _VERSIONS[kind])
+    body = b"%c%b%b" % (kind, value, _DUMP_VERSIONS[kind])
     return body + _crc64(body).to_bytes(CHECKSUM_BYTES, "little")
 
 
-class UnknownData(UsageError):
+class UnsupportedData(UsageError):
     """A snapshot is intact, but contains data with an unknown layout. The server that wrote it can read it."""
 
 
@@ -126,76 +126,76 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
 
     def __init__(self, name: str, file: IO[bytes], *, only_database: int | None = None) -> None:
         super().__init__(name, file)
-        beginning = self.content[:HEADER_BYTES]
-        if beginning.startswith(COMPRESSED_MAGIC):
+        header = self.content[:HEADER_BYTES]
+        if header.startswith(COMPRESSED_MAGIC):
             hint = "let its server save with `rdbcompression yes`, or give HOST:PORT of that server"
-            raise self._unknown("is compressed as a whole, which this tool cannot unpack", hint)
-        self.format = format_of(beginning)
-        if not self.format:
-            raise self.unusable("is no snapshot of a server")
+            raise self._unsupported_error("is compressed as a whole, which this tool cannot unpack", hint)
+        self.rdb_version = parse_rdb_version(header)
+        if not self.rdb_version:
+            raise self.source_error("is no snapshot of a server")
         self.only_database = only_database
         self.functions: set[bytes] = set()
-        self.is_append_only_base = False
-        self.bytes_behind = 0
+        self.is_aof_base = False
+        self.trailing_bytes = 0
         self.other_databases: Counter[int] = Counter()
-        self._of_valkey = beginning.startswith(b"VALKEY")
-        self._types = value_formats(of_valkey=self._of_valkey)
-        self._checksum_bytes = CHECKSUM_BYTES if self.format >= FIRST_FORMAT_WITH_CHECKSUM else 0
+        self._is_valkey = header.startswith(b"VALKEY")
+        self._types = value_formats(is_valkey=self._is_valkey)
+        self._checksum_bytes = CHECKSUM_BYTES if self.rdb_version >= FIRST_VERSION_WITH_CHECKSUM else 0
         self._importing: set[int] = set()
         self._checked_end = 0
         self._long_runs: dict[int, int] = {}
 
-    def _unknown(self, reason: str, hint: str) -> UnknownData:
-        return UnknownData(f"`{self.name}` {reason}", code="bad-source", hint=hint)
+    def _unsupported_error(self, reason: str, hint: str) -> UnsupportedData:
+        return UnsupportedData(f"`{self.name}` {reason}", code="bad-source", hint=hint)
 
-    def _damaged(self, at: int) -> UsageError:
+    def _corruption_error(self, pos: int) -> UsageError:
         """Return the error for a file that cannot be read beyond `pos`."""
-        if self.is_whole():
-            return self.unusable(f"is damaged at byte {at}", "copy it again")
+        if self.is_intact():
+            return self.source_error(f"is damaged at byte {pos}", "copy it again")
         reason = "its checksum is wrong" if self._checksum_bytes else "its end is missing"
-        return self.unusable(f"is cut off or damaged: {reason}", "copy it again, after the server has saved")
+        return self.source_error(f"is cut off or damaged: {reason}", "copy it again, after the server has saved")
 
-    def is_whole(self) -> bool:
+    def is_intact(self) -> bool:
         """Return whether the file ends with the EOF opcode and a valid checksum. This does not parse any keys."""
         return self._ends_at(len(self.content) - self._checksum_bytes - 1)
 
-    def _ends_at(self, at: int) -> bool:
+    def _ends_at(self, pos: int) -> bool:
         """Return whether the EOF opcode is at `pos`, followed by a valid checksum."""
-        if at == self._checked_end:
+        if pos == self._checked_end:
             return True
-        stored = self.content[at + 1 : at + 1 + self._checksum_bytes]
-        if at < HEADER_BYTES or self.content[at] != Opcode.END or len(stored) < self._checksum_bytes:
+        stored = self.content[pos + 1 : pos + 1 + self._checksum_bytes]
+        if pos < HEADER_BYTES or self.content[pos] != Opcode.EOF or len(stored) < self._checksum_bytes:
             return False
-        if stored not in (b"", _NO_CHECKSUM) and stored != self._checksum(0, at + 1):
+        if stored not in (b"", _NO_CHECKSUM) and stored != self._checksum(0, pos + 1):
             return False
-        self._checked_end = at
+        self._checked_end = pos
         return True
 
     def _checksum(self, start: int, end: int, before: bytes = b"", after: bytes = b"") -> bytes:
         checksum = _crc64(before)
-        for piece in self.pieces(start, end):
-            checksum = _crc64(piece, checksum)
+        for chunk in self.iter_chunks(start, end):
+            checksum = _crc64(chunk, checksum)
         return _crc64(after, checksum).to_bytes(CHECKSUM_BYTES, "little")
 
-    def dump_in_pieces(self, key: Key) -> Iterator[bytes]:
+    def iter_dump_chunks(self, key: Key) -> Iterator[bytes]:
         """Yield the same bytes as `encode_dump`, without holding them all in memory."""
         kind = bytes([key.kind])
-        version = _VERSIONS[key.kind]
+        version = _DUMP_VERSIONS[key.kind]
         yield kind
-        yield from self.pieces(key.start, key.end)
+        yield from self.iter_chunks(key.start, key.end)
         yield version + self._checksum(key.start, key.end, before=kind, after=version)
 
     def module_type(self, key: Key) -> str:
         """Return the type name of a module value."""
-        number, _ = self._read_number(key.start)
-        return module_type_name(number)
+        module_id, _ = self._read_number(key.start)
+        return module_type_name(module_id)
 
     def read_keys(self) -> Iterator[Key | SmallKeys]:
         """Yield the keys to load. Raises `UsageError` on reaching corrupt data."""
         records = self._read_records()
-        return records if self.only_database is None else self._of_one_database(records)
+        return records if self.only_database is None else self._filter_database(records)
 
-    def _of_one_database(self, keys: Iterator[Key | SmallKeys]) -> Iterator[Key | SmallKeys]:
+    def _filter_database(self, keys: Iterator[Key | SmallKeys]) -> Iterator[Key | SmallKeys]:
         self.other_databases.clear()
         for key in keys:
             if key.database == self.only_database:
@@ -209,142 +209,144 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         content = self.content
         known_types = self._types
         importing = self._importing
-        is_large = len(content) >= WORTH_FROM_BYTES
-        at = HEADER_BYTES
+        is_large = len(content) >= FAST_PATH_MIN_BYTES
+        pos = HEADER_BYTES
         database = 0
         expiry = 0
         try:
-            while (kind := content[at]) != Opcode.END:
-                if is_large and not (expiry or importing) and (small := self._small_keys_at(at, database)):
-                    at = small.end
-                    self.passed(at)
+            while (kind := content[pos]) != Opcode.EOF:
+                if is_large and not (expiry or importing) and (small := self._small_keys_at(pos, database)):
+                    pos = small.end
+                    self.release_pages(pos)
                     yield small
                     continue
-                at += 1
+                pos += 1
                 if kind in known_types:
-                    name, start = self._read_text(at)
-                    shape = known_types[kind].shape
+                    name, start = self._read_string(pos)
+                    layout = known_types[kind].layout
                     # Most values are one short string, for which the general path takes a third of the total time.
-                    if shape == _ONE_TEXT and content[start] < FOURTEEN_BITS:
-                        at = start + 1 + content[start]
+                    if layout == _SINGLE_STRING and content[start] < FOURTEEN_BITS:
+                        pos = start + 1 + content[start]
                     else:
-                        at = self._skip(start, shape)
-                    is_empty = at - start <= LONGEST_EMPTY_VALUE and content[start:at] in EMPTY_VALUES.get(kind, ())
-                    if at >= self._release_at:
-                        self.passed(at)
+                        pos = self._skip(start, layout)
+                    is_empty = pos - start <= MAX_EMPTY_VALUE_BYTES and content[start:pos] in EMPTY_VALUES.get(kind, ())
+                    if pos >= self._release_at:
+                        self.release_pages(pos)
                     if not (is_empty or (importing and key_slot(name) in importing)):
-                        yield Key(database, name, expiry, kind, start, at)
+                        yield Key(database, name, expiry, kind, start, pos)
                     expiry = 0
-                elif kind in _EXPIRY_FORMS:
-                    size, unit = _EXPIRY_FORMS[kind]
-                    expiry = expiry_of(content[at : at + size], unit)
-                    at += size
-                elif kind == Opcode.DATABASE:
-                    database, at = self._read_number(at)
-                    self.passed(at)
+                elif kind in _EXPIRY_ENCODINGS:
+                    size, unit = _EXPIRY_ENCODINGS[kind]
+                    expiry = decode_expiry(content[pos : pos + size], unit)
+                    pos += size
+                elif kind == Opcode.SELECTDB:
+                    database, pos = self._read_number(pos)
+                    self.release_pages(pos)
                 else:
-                    at = self._read_other_record(kind, at)
+                    pos = self._read_other_record(kind, pos)
         except LookupError as error:
-            raise self._damaged(at) from error
-        self._check_end(at)
+            raise self._corruption_error(pos) from error
+        self._check_end(pos)
 
-    def _small_keys_at(self, at: int, database: int) -> SmallKeys | None:
+    def _small_keys_at(self, pos: int, database: int) -> SmallKeys | None:
         """Return the run of small keys at `pos`, if any. The ends of long runs are cached for the next pass."""
-        if at in self._long_runs:
-            return SmallKeys(database, self.content, at, self._long_runs[at])
-        small = SmallKeys.at(self.content, at, database)
-        if small is not None and small.end - at >= _LONG_RUN_BYTES:
-            self._long_runs[at] = small.end
+        if pos in self._long_runs:
+            return SmallKeys(database, self.content, pos, self._long_runs[pos])
+        small = SmallKeys.match_at(self.content, pos, database)
+        if small is not None and small.end - pos >= _LONG_RUN_BYTES:
+            self._long_runs[pos] = small.end
         return small
 
-    def _read_other_record(self, kind: int, at: int) -> int:
+    def _read_other_record(self, kind: int, pos: int) -> int:
         """Return the position after a non-key record. An unknown layout is reported rather than guessed."""
         if kind in SKIPPED_RECORDS:
-            return self._skip(at, SKIPPED_RECORDS[kind])
+            return self._skip(pos, SKIPPED_RECORDS[kind])
         if kind == Opcode.FUNCTION:
-            code, at = self._read_text(at)
+            code, pos = self._read_string(pos)
             self.functions.add(code)
-            return at
+            return pos
         if kind == Opcode.AUX:
-            return self._read_fact(at)
-        if kind == Opcode.SLOT_IMPORT_OR_KEY_METADATA and self._of_valkey:
-            return self._read_import(at)
+            return self._read_aux_field(pos)
+        if kind == Opcode.SLOT_IMPORT_OR_KEY_METADATA and self._is_valkey:
+            return self._read_slot_import(pos)
         has_checksum = self.content[-CHECKSUM_BYTES:] != _NO_CHECKSUM and self._checksum_bytes
-        may_be_intact = has_checksum or kind in NAMED_RECORDS or self.format not in FULLY_KNOWN_FORMATS
-        if not (may_be_intact and self.is_whole()):
+        may_be_intact = has_checksum or kind in UNSUPPORTED_RECORDS or self.rdb_version not in FULLY_KNOWN_VERSIONS
+        if not (may_be_intact and self.is_intact()):
             raise KeyError(kind)
-        reason = f"has {name_unknown(kind, of_valkey=self._of_valkey)} at byte {at - 1}, which this tool cannot read"
-        raise self._unknown(reason, "start a server of the same version on this file, and load its HOST:PORT")
+        reason = (
+            f"has {describe_record(kind, is_valkey=self._is_valkey)} at byte {pos - 1}, which this tool cannot read"
+        )
+        raise self._unsupported_error(reason, "start a server of the same version on this file, and load its HOST:PORT")
 
-    def _read_fact(self, at: int) -> int:
-        name, at = self._read_text(at)
-        value, at = self._read_text(at)
-        if name in _BASE_FACTS and value == b"1":
-            self.is_append_only_base = True
-        return at
+    def _read_aux_field(self, pos: int) -> int:
+        name, pos = self._read_string(pos)
+        value, pos = self._read_string(pos)
+        if name in _AOF_BASE_FIELDS and value == b"1":
+            self.is_aof_base = True
+        return pos
 
-    def _read_import(self, at: int) -> int:
+    def _read_slot_import(self, pos: int) -> int:
         """Record the slots that the server was importing. It has only some of their keys; the old owner has all."""
-        _job, at = self._read_text(at)
-        ranges, at = self._read_number(at)
+        _job, pos = self._read_string(pos)
+        ranges, pos = self._read_number(pos)
         for _ in range(ranges):
-            first, at = self._read_number(at)
-            last, at = self._read_number(at)
+            first, pos = self._read_number(pos)
+            last, pos = self._read_number(pos)
             self._importing.update(range(first, min(last + 1, SLOTS)))
-        return at
+        return pos
 
-    def _check_end(self, at: int) -> None:
-        if not self._ends_at(at):
-            raise self._damaged(at)
-        end = at + 1 + self._checksum_bytes
-        self.bytes_behind = len(self.content) - end
+    def _check_end(self, pos: int) -> None:
+        if not self._ends_at(pos):
+            raise self._corruption_error(pos)
+        end = pos + 1 + self._checksum_bytes
+        self.trailing_bytes = len(self.content) - end
         if re.match(rb"\*\d+\r\n\$|#TS:\d", self.content[end : end + HEADER_BYTES * 2]):
-            raise self.unusable("is an append-only file: a snapshot with commands behind it", APPEND_ONLY_ADVICE)
+            raise self.source_error("is an append-only file: a snapshot with commands behind it", AOF_HINT)
 
-    def _skip(self, at: int, shape: Shape) -> int:
+    def _skip(self, pos: int, layout: RecordLayout) -> int:
         """Skip the fields of a layout, and return the position after them."""
-        for part in shape:
-            if part == TEXT:
-                _, at = self._text_bounds(at)
+        for part in layout:
+            if part == STRING:
+                _, pos = self._string_bounds(pos)
             elif part == NUMBER:
-                _, at = self._read_number(at)
+                _, pos = self._read_number(pos)
             elif isinstance(part, int):
-                at += part
+                pos += part
             elif isinstance(part, tuple):
-                count, at = self._read_number(at)
+                count, pos = self._read_number(pos)
                 for _ in range(count):
-                    at = self._skip(at, part)
-                    self.passed(at)
-            elif part == SCORE_AS_TEXT:
-                at = self._skip_score(at)
+                    pos = self._skip(pos, part)
+                    self.release_pages(pos)
+            elif part == SCORE_AS_STRING:
+                pos = self._skip_score(pos)
             elif part == ARRAY_ELEMENTS:
-                at = self._skip_array(at)
+                pos = self._skip_array(pos)
             else:
-                at = self._skip_module_data(at)
-        if at > len(self.content):
-            raise IndexError(at)
-        return at
+                pos = self._skip_module_data(pos)
+        if pos > len(self.content):
+            raise IndexError(pos)
+        return pos
 
-    def _skip_score(self, at: int) -> int:
-        length = self.content[at]
+    def _skip_score(self, pos: int) -> int:
+        length = self.content[pos]
         if length >= _FIRST_SPECIAL_SCORE:
-            return at + 1
-        return at + 1 + length
+            return pos + 1
+        return pos + 1 + length
 
-    def _skip_array(self, at: int) -> int:
-        count, at = self._read_number(at)
-        has_next_index, at = self._read_number(at)
+    def _skip_array(self, pos: int) -> int:
+        count, pos = self._read_number(pos)
+        has_next_index, pos = self._read_number(pos)
         if has_next_index:
-            _, at = self._read_number(at)
+            _, pos = self._read_number(pos)
         for _ in range(count):
-            _index, at = self._read_number(at)
-            kind, at = self._read_number(at)
-            at = self._skip(at, ARRAY_VALUES[kind])
-            self.passed(at)
-        return at
+            _index, pos = self._read_number(pos)
+            kind, pos = self._read_number(pos)
+            pos = self._skip(pos, ARRAY_VALUES[kind])
+            self.release_pages(pos)
+        return pos
 
-    def _skip_module_data(self, at: int) -> int:
-        while self.content[at] != MODULE_END:
-            at = self._skip(at + 1, MODULE_PARTS[self.content[at]])
-            self.passed(at)
-        return at + 1
+    def _skip_module_data(self, pos: int) -> int:
+        while self.content[pos] != MODULE_END:
+            pos = self._skip(pos + 1, MODULE_FIELDS[self.content[pos]])
+            self.release_pages(pos)
+        return pos + 1

@@ -11,11 +11,11 @@ from valkey_bootstrap.data.small_keys import SmallKeys
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.planning.slots import key_slot, key_slots
 
-_NAMED_KEYS = 5
+_SAMPLE_SIZE = 5
 
 
 @dataclass(slots=True)
-class KeyNames:
+class KeySample:
     """The number of keys of one type, and the names of the first few."""
 
     count: int = 0
@@ -23,7 +23,7 @@ class KeyNames:
 
     def add(self, name: bytes) -> None:
         self.count += 1
-        if self.count <= _NAMED_KEYS:
+        if self.count <= _SAMPLE_SIZE:
             self.first.append(name)
 
 
@@ -43,45 +43,45 @@ class SnapshotSummary:
     slots: set[int] = field(default_factory=set)
     largest: int = 0
     largest_name: bytes = b""
-    kinds: defaultdict[int, KeyNames] = field(default_factory=lambda: defaultdict(KeyNames))
-    module_types: defaultdict[str, KeyNames] = field(default_factory=lambda: defaultdict(KeyNames))
+    kinds: defaultdict[int, KeySample] = field(default_factory=lambda: defaultdict(KeySample))
+    module_types: defaultdict[str, KeySample] = field(default_factory=lambda: defaultdict(KeySample))
 
 
-def survey_snapshot(snapshot: Snapshot, *, enough_slots: int = 0) -> SnapshotSummary:
+def scan_snapshot(snapshot: Snapshot, *, enough_slots: int = 0) -> SnapshotSummary:
     """Read all keys and return a summary. To save time, stop collecting slots once there are `enough_slots`."""
-    contents = SnapshotSummary()
-    slots = contents.slots
+    summary = SnapshotSummary()
+    slots = summary.slots
     # Counting in a `Counter` is slower.
     key_counts: defaultdict[int, int] = defaultdict(int)
     for key in snapshot.read_keys():
         if isinstance(key, SmallKeys):
-            key_counts[key.database] += _note_kinds(key, contents)
+            key_counts[key.database] += _count_kinds(key, summary)
             if len(slots) < enough_slots:
                 slots.update(key_slots(key.names()))
             continue
         key_counts[key.database] += 1
         if len(slots) < enough_slots:
             slots.add(key_slot(key.name))
-        if key.end - key.start > contents.largest:
-            contents.largest = key.end - key.start
-            contents.largest_name = key.name
+        if key.end - key.start > summary.largest:
+            summary.largest = key.end - key.start
+            summary.largest_name = key.name
         if key.kind == ValueType.STRING:
             continue
         if key.kind == ValueType.MODULE:
-            contents.module_types[snapshot.module_type(key)].add(key.name)
+            summary.module_types[snapshot.module_type(key)].add(key.name)
         else:
-            contents.kinds[key.kind].add(key.name)
-    contents.keys.update(key_counts)
-    return contents
+            summary.kinds[key.kind].add(key.name)
+    summary.keys.update(key_counts)
+    return summary
 
 
-def _note_kinds(keys: SmallKeys, contents: SnapshotSummary) -> int:
+def _count_kinds(keys: SmallKeys, summary: SnapshotSummary) -> int:
     """Add the types of a run of keys to the summary, and return the number of keys."""
     kinds = keys.kinds()
     for kind in set(kinds) - {ValueType.STRING}:
-        known = contents.kinds[kind]
-        if known.count < _NAMED_KEYS:
-            names = (name for name, each in zip(keys.names(), kinds, strict=True) if each == kind)
-            known.first += islice(names, _NAMED_KEYS - known.count)
-        known.count += kinds.count(kind)
+        sample = summary.kinds[kind]
+        if sample.count < _SAMPLE_SIZE:
+            names = (name for name, key_kind in zip(keys.names(), kinds, strict=True) if key_kind == kind)
+            sample.first += islice(names, _SAMPLE_SIZE - sample.count)
+        sample.count += kinds.count(kind)
     return len(kinds)

@@ -11,24 +11,24 @@ from itertools import islice
 import anyio
 
 from valkey_bootstrap.concurrency import run_concurrently
-from valkey_bootstrap.doctor.evidence import Port, PortProbe
+from valkey_bootstrap.doctor.evidence import PortKind, PortProbe
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.spec import BUS_OFFSET
-from valkey_bootstrap.reconcile.rules.views import NO_NAME, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import UNKNOWN_HOST, Views, responding_servers
 from valkey_bootstrap.runtimes.base import ProbeOrigin, ProbeTransport
 
-DIAL_SECONDS = 1.0
+PROBE_TIMEOUT = 1.0
 """How long a port may take to respond, in seconds. A port on the same machine responds within a millisecond."""
 
-DIALS_AT_ONCE = 64
+MAX_CONCURRENT_PROBES = 64
 
-SLOW_DIALS = 24
+MAX_SLOW_PROBES = 24
 """The maximum number of probes from slow origins. Each of them takes about a second."""
 
-PAIRS_UP_TO = 16
+FULL_MESH_MAX_NODES = 16
 """Up to this many nodes, every node is probed from every other node. Larger clusters use `ORIGINS_PER_NODE`."""
 
-PLACES_EACH = 3
+ORIGINS_PER_NODE = 3
 """The number of origins from which each node of a larger cluster is probed."""
 
 
@@ -37,116 +37,118 @@ class ProbeTarget:
     """A node address that is announced to other nodes or to clients."""
 
     node: str
-    port: Port
+    port: PortKind
     address: Address
     for_nodes: bool  # False if it is announced to clients
 
 
-def targets(nodes: Mapping[str, NodeAddresses], views: Views) -> tuple[ProbeTarget, ...]:
+def list_probe_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> tuple[ProbeTarget, ...]:
     """Return every address that is announced to nodes or clients, without duplicates and in node order."""
-    found = list(_reported_targets(nodes, views))
-    known = {target.node for target in found}
-    for name, where in nodes.items():
+    targets = list(_reported_targets(nodes, views))
+    known = {target.node for target in targets}
+    for name, addresses in nodes.items():
         # No node reports an address for this node yet. `CLUSTER MEET` will use the known address.
         if name not in known:
-            found += _data_and_bus(name, where.meet, where.bus)
-    found += _client_targets(nodes, views)
+            targets += _data_and_bus_targets(name, addresses.meet, addresses.bus)
+    targets += _client_targets(nodes, views)
     order = {name: index for index, name in enumerate(nodes)}
-    return tuple(sorted(dict.fromkeys(found), key=lambda target: order.get(target.node, len(order))))
+    return tuple(sorted(dict.fromkeys(targets), key=lambda target: order.get(target.node, len(order))))
 
 
 def _reported_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterator[ProbeTarget]:
     """Yield the addresses at which the nodes know each other (CLUSTER NODES)."""
-    answered = responding_servers(views)
-    names = {view.id: name for name, view in answered.items()}
+    responding = responding_servers(views)
+    names = {view.id: name for name, view in responding.items()}
     # Identical CLUSTER NODES lines share one object across all views, so each is processed only once.
-    peers = {id(peer): peer for view in answered.values() for peer in view.peers.values()}
+    peers = {id(peer): peer for view in responding.values() for peer in view.peers.values()}
     for peer in peers.values():
         # A node's id is unknown until the handshake completes. Until then its address serves as its name.
         name = str(peer.address) if peer.handshake else names.get(peer.id, "")
         if not name or not peer.address.host:
             continue
-        if name in nodes and _for_clients(peer.address, nodes[name]):
-            yield from _data_and_bus(name, nodes[name].meet, nodes[name].bus)
+        if name in nodes and _is_client_address(peer.address, nodes[name]):
+            yield from _data_and_bus_targets(name, nodes[name].meet, nodes[name].bus)
         else:
             bus = Address(peer.address.host, peer.bus_port or peer.address.port + BUS_OFFSET)
-            yield from _data_and_bus(name, peer.address, bus)
+            yield from _data_and_bus_targets(name, peer.address, bus)
 
 
 def _client_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterator[ProbeTarget]:
     """Yield the addresses to which the nodes redirect clients, without duplicates."""
-    answered = responding_servers(views)
-    names = {view.id: name for name, view in answered.items()}
-    listed = dict.fromkeys(entry for view in answered.values() for entry in view.listed.items())
+    responding = responding_servers(views)
+    names = {view.id: name for name, view in responding.items()}
+    listed = dict.fromkeys(entry for view in responding.values() for entry in view.listed.items())
     for node_id, address in listed:
-        if node_id not in names or address.host in ("", NO_NAME):
+        if node_id not in names or address.host in ("", UNKNOWN_HOST):
             continue
         # Addresses meant for remote clients need not be reachable from this machine.
-        where = nodes.get(names[node_id])
-        if not (where and where.outward):
+        addresses = nodes.get(names[node_id])
+        if not (addresses and addresses.outward):
             yield ProbeTarget(names[node_id], "data", address, for_nodes=False)
 
 
-def _data_and_bus(name: str, data: Address, bus: Address) -> tuple[ProbeTarget, ...]:
+def _data_and_bus_targets(name: str, data: Address, bus: Address) -> tuple[ProbeTarget, ...]:
     return ProbeTarget(name, "data", data, for_nodes=True), ProbeTarget(name, "bus", bus, for_nodes=True)
 
 
-def _for_clients(address: Address, where: NodeAddresses) -> bool:
+def _is_client_address(address: Address, addresses: NodeAddresses) -> bool:
     """Return whether CLUSTER NODES shows the client address (`cluster-announce-client-ipv4`), not the internal one."""
-    return where.outward is not None or (where.announced is not None and address == where.announced != where.meet)
+    return addresses.outward is not None or (
+        addresses.announced is not None and address == addresses.announced != addresses.meet
+    )
 
 
-def choose_dials(
-    found: Sequence[ProbeTarget], vantages: Sequence[ProbeOrigin], unlinked: Iterable[tuple[str, str]]
+def choose_probes(
+    targets: Sequence[ProbeTarget], origins: Sequence[ProbeOrigin], unlinked: Iterable[tuple[str, str]]
 ) -> Iterator[tuple[ProbeOrigin, ProbeTarget]]:
     """Choose which targets to probe from which origins.
 
     In an `unlinked` pair, the first node has no link to the second, does not know it, or reports it as failing. These
     pairs are probed even in large clusters. Slow origins probe only these pairs.
     """
-    among = [each for each in vantages if each.among_servers and not each.slow]
+    internal_origins = [origin for origin in origins if origin.among_servers and not origin.slow]
     suspects = set(unlinked)
-    slow = (
-        (vantage, target)
-        for vantage in vantages
-        for target in found
-        if vantage.slow and target.for_nodes and (vantage.node, target.node) in suspects
+    slow_probes = (
+        (origin, target)
+        for origin in origins
+        for target in targets
+        if origin.slow and target.for_nodes and (origin.node, target.node) in suspects
     )
-    yield from islice(slow, SLOW_DIALS)
-    nodes = {name: index for index, name in enumerate(dict.fromkeys(target.node for target in found))}
+    yield from islice(slow_probes, MAX_SLOW_PROBES)
+    node_index = {name: index for index, name in enumerate(dict.fromkeys(target.node for target in targets))}
     # If every origin is in the servers' network, so are the clients. All origins then probe the client addresses.
-    everywhere = all(each.among_servers for each in vantages)
-    for vantage in vantages:
-        yield from ((vantage, target) for target in found if not target.for_nodes and not vantage.among_servers)
-    for index, vantage in enumerate(among):
-        for target in found:
-            if vantage.node == target.node and len(nodes) > 1:
+    all_internal = all(origin.among_servers for origin in origins)
+    for origin in origins:
+        yield from ((origin, target) for target in targets if not target.for_nodes and not origin.among_servers)
+    for index, origin in enumerate(internal_origins):
+        for target in targets:
+            if origin.node == target.node and len(node_index) > 1:
                 continue
-            far = (nodes[target.node] - index) % max(len(among), 1) > PLACES_EACH
-            if len(nodes) > PAIRS_UP_TO and far and (vantage.node, target.node) not in suspects:
+            is_distant = (node_index[target.node] - index) % max(len(internal_origins), 1) > ORIGINS_PER_NODE
+            if len(node_index) > FULL_MESH_MAX_NODES and is_distant and (origin.node, target.node) not in suspects:
                 continue
-            if target.for_nodes or everywhere:
-                yield vantage, target
+            if target.for_nodes or all_internal:
+                yield origin, target
 
 
-async def dial_all(
+async def run_probes(
     pairs: Iterable[tuple[ProbeOrigin, ProbeTarget]], encryption: ssl.SSLContext | None = None
 ) -> tuple[PortProbe, ...]:
     """Probe the targets concurrently. The results are in the order of `pairs`, without duplicates."""
     # An address that is announced to both clients and nodes is probed only once.
-    distinct = {(id(vantage), target.node, target.port, target.address): (vantage, target) for vantage, target in pairs}
-    limit = anyio.CapacityLimiter(DIALS_AT_ONCE)
-    question: ProbeTransport = encryption or "plain"
+    distinct = {(id(origin), target.node, target.port, target.address): (origin, target) for origin, target in pairs}
+    limiter = anyio.CapacityLimiter(MAX_CONCURRENT_PROBES)
+    data_transport: ProbeTransport = encryption or "plain"
     results: dict[int, PortProbe] = {}
 
-    async def dial(index: int, vantage: ProbeOrigin, target: ProbeTarget) -> None:
-        where = target.address
-        ask = question if target.port == "data" else None
-        async with limit:
-            contact = await vantage.dial(where.host, where.port, timeout=DIAL_SECONDS, ask=ask)
+    async def run_probe(index: int, origin: ProbeOrigin, target: ProbeTarget) -> None:
+        address = target.address
+        transport = data_transport if target.port == "data" else None
+        async with limiter:
+            result = await origin.dial(address.host, address.port, timeout=PROBE_TIMEOUT, ask=transport)
         results[index] = PortProbe(
-            target.node, target.port, where, vantage.name, contact, vantage.node, vantage.among_servers
+            target.node, target.port, address, origin.name, result, origin.node, origin.among_servers
         )
 
-    await run_concurrently(partial(dial, index, *pair) for index, pair in enumerate(distinct.values()))
+    await run_concurrently(partial(run_probe, index, *pair) for index, pair in enumerate(distinct.values()))
     return tuple(results[index] for index in sorted(results))

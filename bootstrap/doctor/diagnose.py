@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.planner import with_advice
+from valkey_bootstrap.doctor.planner import with_repair_plan
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.rules import error_replies, full_sync, server_health
@@ -24,134 +24,136 @@ from valkey_bootstrap.doctor.rules.cluster import (
     slot_owners,
 )
 from valkey_bootstrap.doctor.rules.cluster import processes as cluster_processes
-from valkey_bootstrap.doctor.rules.cluster.unexplained import unexplained
-from valkey_bootstrap.doctor.rules.not_running import not_running, unusable_binary
+from valkey_bootstrap.doctor.rules.cluster.unexplained import report_unexplained_issues
+from valkey_bootstrap.doctor.rules.not_running import check_not_running, check_server_binary
 from valkey_bootstrap.doctor.rules.replication import addresses, authentication, permissions, roles, sentinels
 from valkey_bootstrap.doctor.rules.replication import data_loss as replicated_copies
 from valkey_bootstrap.doctor.rules.replication import processes as replicated_processes
-from valkey_bootstrap.doctor.rules.users import differing_users
-from valkey_bootstrap.reconcile.rules.placeholder_primary import never_met
+from valkey_bootstrap.doctor.rules.users import check_user_consistency
+from valkey_bootstrap.reconcile.rules.placeholder_primary import is_unformed
 
-EVIDENCE_LINES = 3
+MAX_EVIDENCE_LINES = 3
 """How many lines of evidence a finding shows. The rest are only counted."""
 
 
 def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
     """Return all findings, errors first. Problems that the repair of another finding resolves are omitted."""
-    found = _replicated_findings(evidence) if isinstance(evidence, ReplicationEvidence) else _cluster_findings(evidence)
-    advised = [with_advice(finding, evidence) for finding in _merge(found)]
-    return tuple(sorted(advised, key=lambda finding: (finding.level == "warning", finding.turn)))
+    findings = (
+        _replication_findings(evidence) if isinstance(evidence, ReplicationEvidence) else _cluster_findings(evidence)
+    )
+    with_repairs = [with_repair_plan(finding, evidence) for finding in _merge_duplicates(findings)]
+    return tuple(sorted(with_repairs, key=lambda finding: (finding.level == "warning", finding.turn)))
 
 
-def _shared_findings(evidence: Evidence, found: Sequence[Finding]) -> Iterator[Finding]:
+def _shared_findings(evidence: Evidence, findings: Sequence[Finding]) -> Iterator[Finding]:
     """Apply the rules that are common to all modes. `findings` holds the findings so far."""
-    yield from unusable_binary(evidence)
-    yield from server_health.early_timeouts(evidence)
-    yield from server_health.saving(evidence)
-    yield from server_health.versions(evidence)
-    if not any(finding.setting == "ACL" for finding in found):
+    yield from check_server_binary(evidence)
+    yield from server_health.check_repl_timeouts(evidence)
+    yield from server_health.check_persistence(evidence)
+    yield from server_health.check_versions(evidence)
+    if not any(finding.setting == "ACL" for finding in findings):
         # An ACL finding means that the difference is known to be harmful, and has its own repair.
-        yield from differing_users(evidence)
+        yield from check_user_consistency(evidence)
 
 
 def _cluster_findings(evidence: Evidence) -> list[Finding]:
-    agreement = evidence.judge()
+    report = evidence.check_health()
 
     # 1. Check the individual servers and their connectivity. Three root causes end the diagnosis early.
-    found = [
-        *cluster_processes.deleted_directories(evidence),
-        *not_running(evidence, partial(cluster_processes.bring_back, evidence)),
-        *cluster_processes.silence(evidence),
-        *membership.identities(evidence),
+    findings = [
+        *cluster_processes.check_deleted_directories(evidence),
+        *check_not_running(evidence, partial(cluster_processes.recovery_actions, evidence)),
+        *cluster_processes.check_unresponsive_nodes(evidence),
+        *membership.check_duplicate_ids(evidence),
     ]
-    not_formed = membership.not_formed(evidence)
+    not_formed = membership.check_not_formed(evidence)
     if not_formed:
-        return [*found, not_formed]
-    found += [*reachability.connections(evidence, agreement), *reachability.met_themselves(evidence)]
-    found += settings.encryption(evidence)
-    if evidence.cluster and evidence.finishing and never_met(evidence.views):
+        return [*findings, not_formed]
+    findings += [*reachability.check_connectivity(evidence, report), *reachability.check_self_meet(evidence)]
+    findings += settings.check_tls_settings(evidence)
+    if evidence.cluster and evidence.resume_command and is_unformed(evidence.views):
         # All other faults of these servers are consequences of this one.
-        words = "the creation of this cluster was interrupted"
-        return [*found, Finding("", "unfinished", words, needs=(CompleteFormation("finish it"),))]
-    two_clusters = membership.other_cluster(evidence, agreement)
+        message = "the creation of this cluster was interrupted"
+        return [*findings, Finding("", "unfinished", message, needs=(CompleteFormation("finish it"),))]
+    two_clusters = membership.check_separate_clusters(evidence, report)
     if two_clusters:
         # Nodes of separate clusters are not expected to know each other.
-        return [*found, two_clusters]
+        return [*findings, two_clusters]
 
     # 2. Check the cluster that these servers form.
-    found += membership.handshakes(evidence, {finding.node for finding in found})
-    found += slot_owners.without_identity(evidence)
-    apart = _blamed(found)
-    explained = {finding.node for finding in found if finding.cause not in ("silent", "no-answer")}
-    failing = list(full_sync.failing_copies(evidence))
-    stuck = {finding.node for finding in failing}
-    found = [finding for finding in found if not (finding.cause == "loading" and finding.node in stuck)]
-    found += [
-        *failing,
-        *replica_sync.differing_copies(evidence),
-        *replica_sync.last_copies(evidence, agreement),
-        *error_replies.refused_writes(evidence),
-        *membership.strangers(evidence),
-        *slot_owners.slots(evidence, agreement, explained),
-        *membership.epochs(evidence),
-        *replica_sync.unlinked_replicas(evidence, agreement, stuck),
-        *settings.host_names(evidence),
-        *settings.settings(evidence),
-        *settings.no_failover(evidence),
-        *redundancy.topology(evidence, agreement),
-        *redundancy.redundancy(evidence, agreement, stuck),
-        *membership.unknown(evidence, agreement, apart),
+    findings += membership.check_handshakes(evidence, {finding.node for finding in findings})
+    findings += slot_owners.check_lost_identities(evidence)
+    faulty = _faulty_nodes(findings)
+    explained = {finding.node for finding in findings if finding.cause not in ("silent", "no-answer")}
+    failing_syncs = list(full_sync.check_full_syncs(evidence))
+    stuck = {finding.node for finding in failing_syncs}
+    findings = [finding for finding in findings if not (finding.cause == "loading" and finding.node in stuck)]
+    findings += [
+        *failing_syncs,
+        *replica_sync.check_diverged_replicas(evidence),
+        *replica_sync.check_last_copies(evidence, report),
+        *error_replies.check_refused_writes(evidence),
+        *membership.check_foreign_nodes(evidence),
+        *slot_owners.check_slots(evidence, report, explained),
+        *membership.check_config_epochs(evidence),
+        *replica_sync.check_replication_links(evidence, report, stuck),
+        *settings.check_hostnames(evidence),
+        *settings.check_settings(evidence),
+        *settings.check_failover_disabled(evidence),
+        *redundancy.check_topology(evidence, report),
+        *redundancy.check_redundancy(evidence, report, stuck),
+        *membership.check_unknown_nodes(evidence, report, faulty),
     ]
-    found = [*found, *_shared_findings(evidence, found)]
+    findings = [*findings, *_shared_findings(evidence, findings)]
 
     # 3. Report the health issues that no rule has explained.
-    return [*found, *unexplained(evidence, agreement, found)]
+    return [*findings, *report_unexplained_issues(evidence, report, findings)]
 
 
-def _replicated_findings(evidence: ReplicationEvidence) -> list[Finding]:
+def _replication_findings(evidence: ReplicationEvidence) -> list[Finding]:
     # 1. Check the individual nodes and their connectivity.
-    found = [*addresses.unusable_addresses(evidence), *addresses.vanished_names(evidence)]
-    found += [
-        *not_running(evidence, partial(replicated_processes.bring_back, evidence)),
-        *replicated_processes.silence(evidence, explained={finding.node for finding in found}),
-        *replicated_processes.deleted_files(evidence),
-        *authentication.refused_logins(evidence),
+    findings = [*addresses.check_advertised_addresses(evidence), *addresses.check_vanished_hostnames(evidence)]
+    findings += [
+        *check_not_running(evidence, partial(replicated_processes.recovery_actions, evidence)),
+        *replicated_processes.check_unresponsive_nodes(evidence, explained={finding.node for finding in findings}),
+        *replicated_processes.check_deleted_files(evidence),
+        *authentication.check_credentials(evidence),
     ]
-    if any(finding.cause == "leads-elsewhere" for finding in found):
+    if any(finding.cause == "leads-elsewhere" for finding in findings):
         # The servers at these addresses are not part of the deployment, so their reports are irrelevant.
-        return found
+        return findings
 
     # 2. Check roles, replication and writes.
-    found += [*roles.wrong_roles(evidence), *full_sync.failing_copies(evidence)]
-    found += roles.unlinked_replicas(evidence, _blamed(found))
-    found += roles.later_logins(evidence, _blamed(found))
-    found += [*roles.refused_writes(evidence), *replicated_copies.last_copies(evidence)]
+    findings += [*roles.check_roles(evidence), *full_sync.check_full_syncs(evidence)]
+    findings += roles.check_replication_links(evidence, _faulty_nodes(findings))
+    findings += roles.check_latent_auth_failures(evidence, _faulty_nodes(findings))
+    findings += [*roles.check_refused_writes(evidence), *replicated_copies.check_last_copies(evidence)]
 
     # 3. Check that the Sentinels can fail over. Their reports about a faulty node are only symptoms of its fault.
-    found += [*addresses.other_announcements(evidence), *addresses.unreachable_announcements(evidence)]
-    found += authentication.refused_sentinels(evidence)
-    found += [*sentinels.same_ids(evidence), *permissions.forbidden_sentinels(evidence)]
-    found += permissions.renamed_commands(evidence)
-    found += sentinels.faulty_sentinels(evidence, _blamed(found))
-    found += sentinels.strangers(evidence)
+    findings += [*addresses.check_managed_announcements(evidence), *addresses.check_external_announcements(evidence)]
+    findings += authentication.check_sentinel_auth(evidence)
+    findings += [*sentinels.check_duplicate_ids(evidence), *permissions.check_sentinel_permissions(evidence)]
+    findings += permissions.check_renamed_commands(evidence)
+    findings += sentinels.check_sentinels(evidence, _faulty_nodes(findings))
+    findings += sentinels.check_stale_entries(evidence)
     # A Sentinel discovers replicas and peers through the primary. Until it has, their counts are meaningless.
-    if not any(finding.cause in sentinels.UNINFORMED for finding in found):
-        found += [*sentinels.too_few(evidence), *sentinels.without_successor(evidence)]
-    return [*found, *_shared_findings(evidence, found)]
+    if not any(finding.cause in sentinels.INCOMPLETE_DISCOVERY_CAUSES for finding in findings):
+        findings += [*sentinels.check_quorum(evidence), *sentinels.check_promotable_replicas(evidence)]
+    return [*findings, *_shared_findings(evidence, findings)]
 
 
-def _blamed(found: Iterable[Finding]) -> set[str]:
-    return {finding.node for finding in found if finding.level == "error"}
+def _faulty_nodes(findings: Iterable[Finding]) -> set[str]:
+    return {finding.node for finding in findings if finding.level == "error"}
 
 
-def _merge(found: Iterable[Finding]) -> Iterator[Finding]:
+def _merge_duplicates(findings: Iterable[Finding]) -> Iterator[Finding]:
     """Merge findings with the same node, cause and text, combining their evidence."""
-    alike: dict[tuple[str, str, str], list[Finding]] = {}
-    for finding in found:
-        alike.setdefault((finding.node, finding.cause, finding.text), []).append(finding)
-    for findings in alike.values():
-        lines = tuple(dict.fromkeys(line for finding in findings for line in finding.evidence))
-        more = len(lines) - EVIDENCE_LINES
-        if more > 1:
-            lines = (*lines[:EVIDENCE_LINES], f"and {more} more like that")
-        yield replace(findings[0], evidence=lines)
+    groups: dict[tuple[str, str, str], list[Finding]] = {}
+    for finding in findings:
+        groups.setdefault((finding.node, finding.cause, finding.text), []).append(finding)
+    for group in groups.values():
+        lines = tuple(dict.fromkeys(line for finding in group for line in finding.evidence))
+        omitted = len(lines) - MAX_EVIDENCE_LINES
+        if omitted > 1:
+            lines = (*lines[:MAX_EVIDENCE_LINES], f"and {omitted} more like that")
+        yield replace(group[0], evidence=lines)

@@ -7,22 +7,22 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
-from valkey_bootstrap._compat_arguments import takes_old
+from valkey_bootstrap._compat_arguments import accepts_legacy_kwargs
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, RepairAction, Restart, Turn
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.cluster_health import judge
+from valkey_bootstrap.reconcile.rules.cluster_health import evaluate_cluster_health
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged
-from valkey_bootstrap.reconcile.rules.topology import is_at
+from valkey_bootstrap.reconcile.rules.topology import is_peer_at
 from valkey_bootstrap.reconcile.rules.users import Users
 from valkey_bootstrap.reconcile.rules.views import Peer, Views, responding_nodes, responding_servers
-from valkey_bootstrap.redaction import guarded
-from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, ProbeOutcome, ProbeResult, Server
+from valkey_bootstrap.redaction import redact
+from valkey_bootstrap.runtimes.servers import OUTCOME_PHRASES, ProbeOutcome, ProbeResult, Server
 
-Port = Literal["data", "bus"]
+PortKind = Literal["data", "bus"]
 
 AuthFailure = Literal["refused", "needless", "no-user"]
 """Why a replica cannot authenticate to its primary.
@@ -41,19 +41,19 @@ class PortProbe:
     """One attempt to connect to a port of a node, and its result."""
 
     node: str
-    port: Port
+    port: PortKind
     address: Address  # as the node announces it, or as other nodes know it
-    vantage: str  # a description of where the probe ran
-    contact: ProbeResult
+    origin: str  # a description of where the probe ran
+    result: ProbeResult
     source: str = ""  # the node in whose network the probe ran, if any
     among_servers: bool = True  # whether the origin has the servers' view of the network, not the clients'
 
     @property
     def outcome(self) -> ProbeOutcome:
-        return self.contact.outcome
+        return self.result.outcome
 
     def __str__(self) -> str:
-        return f"{self.address} {OUTCOME_WORDS[self.outcome]}, tested from {self.vantage}"
+        return f"{self.address} {OUTCOME_PHRASES[self.outcome]}, tested from {self.origin}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +65,10 @@ class NodeDetails:
     links: Mapping[str, frozenset[str]] | None = None  # node id -> bus links (``to``, ``from``); None if refused
     refused: Mapping[str, str] = field(default_factory=dict)  # command -> the error reply
 
-    def number(self, name: str) -> int:
+    def info_int(self, name: str) -> int:
         """Return a numeric INFO field, or 0 if the server omits it or reports -1 for "none"."""
-        text = self.info.get(name, "")
-        return int(text) if text.isdecimal() else 0
+        value = self.info.get(name, "")
+        return int(value) if value.isdecimal() else 0
 
 
 class SyncSample(NamedTuple):
@@ -96,41 +96,41 @@ class Evidence:
     cluster_mode: ClassVar[bool] = True
 
     views: Views = field(default_factory=dict)
-    dials: tuple[PortProbe, ...] = ()
-    before: Views = field(default_factory=dict)  # an earlier poll; a fault in both is persistent
+    probes: tuple[PortProbe, ...] = ()
+    previous_views: Views = field(default_factory=dict)  # an earlier poll; a fault in both is persistent
     nodes: Mapping[str, NodeAddresses] = field(default_factory=dict)
     refusals: Mapping[str, str] = field(default_factory=dict)  # the error replies to writes
-    holders: Mapping[int, str] = field(default_factory=dict)  # unowned slot -> the primary with its keys
-    barred: Mapping[str, str] = field(default_factory=dict)  # replica -> its user, if denied PSYNC
-    wrong_logins: Mapping[str, AuthFailure] = field(default_factory=dict)
+    key_holders: Mapping[int, str] = field(default_factory=dict)  # unowned slot -> the primary with its keys
+    denied_replicas: Mapping[str, str] = field(default_factory=dict)  # replica -> its user, if denied PSYNC
+    auth_failures: Mapping[str, AuthFailure] = field(default_factory=dict)
     details: Mapping[str, NodeDetails] = field(default_factory=dict)
     servers: Mapping[str, Server] = field(default_factory=dict)  # only those known to the runtime
-    places: Mapping[str, FailureDomain] = field(default_factory=dict)  # as declared by the user
-    untried: tuple[str, ...] = ()  # descriptions of the checks that could not run
+    failure_domains: Mapping[str, FailureDomain] = field(default_factory=dict)  # as declared by the user
+    skipped_checks: tuple[str, ...] = ()  # descriptions of the checks that could not run
     announced: Mapping[str, Address] = field(default_factory=dict)  # where clients should be sent, if known
-    expected: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    expected_settings: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """The correct values, where known, of the settings that are overridden during cluster formation."""
     cluster: str = ""  # the name of a managed deployment, "" for external servers
-    finishing: str = ""  # completes an interrupted formation or change, if known
+    resume_command: str = ""  # completes an interrupted formation or change, if known
     credentials: Credentials = field(default_factory=Credentials)  # used to query the nodes
     watcher: str = ""  # see `Deployment`
-    saves_nothing: bool = False
+    persistence_disabled: bool = False
     users: Mapping[str, Users] = field(default_factory=dict, repr=False)  # from the nodes that report them
-    copies: Mapping[str, SyncObservation] = field(default_factory=dict)  # by replica
+    syncs: Mapping[str, SyncObservation] = field(default_factory=dict)  # by replica
     stray_keys: Mapping[str, Mapping[int, int]] = field(default_factory=dict)  # primary -> foreign slot -> key count
     logs: Mapping[str, str] = field(default_factory=dict, repr=False)  # of external servers not in `servers`
     lost_files: Mapping[str, LostFiles] = field(default_factory=dict)  # as far as detectable before a start
-    file_repairs: Mapping[str, str] = field(default_factory=dict)  # server -> its `aof_repair_command`
+    aof_repairs: Mapping[str, str] = field(default_factory=dict)  # server -> its `aof_repair_command`
     stored_shards: Sequence[Sequence[str]] = ()  # read from the files of a stopped cluster with corrupt data
     start_error: BootstrapError | None = None  # the error with which `start` would reject the server binary
-    recorded: Mapping[str, str] = field(default_factory=dict, repr=False)  # from the cluster's record
+    recorded_settings: Mapping[str, str] = field(default_factory=dict, repr=False)  # from the cluster's record
 
     @property
     def user(self) -> str:
         return self.credentials.user or DEFAULT_USER
 
     @property
-    def has_commands(self) -> bool:
+    def supports_commands(self) -> bool:
         """Whether this tool's other commands support these nodes. They do not support external Sentinels."""
         return self.cluster_mode or bool(self.cluster)
 
@@ -139,41 +139,41 @@ class Evidence:
         """Information for clients that does not indicate a fault."""
         return ()
 
-    def judge(self) -> HealthReport:
+    def check_health(self) -> HealthReport:
         """Check the health as `status` does, ignoring transient issues."""
-        return judge(self.views, self.announced, self.refusals, self.before)
+        return evaluate_cluster_health(self.views, self.announced, self.refusals, self.previous_views)
 
-    def agree(self) -> HealthReport:
+    def check_converged(self) -> HealthReport:
         """Check strictly for convergence, as the commands that wait for the nodes do."""
         return check_converged(self.views)
 
-    def kind_of(self, node: str) -> str:
+    def node_kind(self, node: str) -> str:
         """Return the noun that findings use for this node."""
         del node
         return "server"
 
     @property
-    def unlinked(self) -> dict[str, str]:
+    def unlinked_replicas(self) -> dict[str, str]:
         """Maps each replica whose replication link is down to its primary, provided that both respond."""
         nodes = responding_servers(self.views)
         names = {view.id: name for name, view in nodes.items()}
-        followed = {name: view.primary for name, view in nodes.items() if view.link != "up"}
-        return {name: names[primary] for name, primary in followed.items() if primary in names}
+        primary_ids = {name: view.primary for name, view in nodes.items() if view.link != "up"}
+        return {name: names[primary] for name, primary in primary_ids.items() if primary in names}
 
     @property
     def refused_replicas(self) -> list[str]:
         """The replicas that fail to authenticate or may not replicate. Their retries look like a full sync."""
-        return list({**self.barred, **self.wrong_logins})
+        return list({**self.denied_replicas, **self.auth_failures})
 
     @property
-    def logins_to_check(self) -> dict[str, str]:
+    def auth_pairs(self) -> dict[str, str]:
         """Maps each server whose `masterauth` matters to a server that must accept it."""
-        return self.unlinked
+        return self.unlinked_replicas
 
     @property
     def not_running(self) -> set[str]:
         """The nodes that the runtime reports as not running or as detached from their network."""
-        return {name for name, server in self.servers.items() if server.state != "running"} | self.off_network
+        return {name for name, server in self.servers.items() if server.state != "running"} | self.detached_containers
 
     @property
     def without_directory(self) -> list[str]:
@@ -181,7 +181,7 @@ class Evidence:
         missing = [name for name, server in self.servers.items() if server.state == "missing" and not server.container]
         return [name for name in missing if name in responding_nodes(self.views)]
 
-    def start_again(self, node: str) -> RepairAction:
+    def start_action(self, node: str) -> RepairAction:
         """Return the action that starts a stopped server. For an external one, only a container gets a command."""
         if self.cluster:
             return CompleteFormation("start it again")
@@ -190,9 +190,9 @@ class Evidence:
             return ManualAction(f"start it again: `docker start {server.container}`")
         return ManualAction("start it again")
 
-    def if_managed(self, turn: Turn) -> Turn:
+    def phase_if_managed(self, phase: Turn) -> Turn:
         """Return `phase` for a managed deployment, or `Turn.FIRST` for external servers, whose repair is manual."""
-        return turn if self.cluster else Turn.FIRST
+        return phase if self.cluster else Turn.FIRST
 
     def setting(self, node: str, key: str) -> str:
         """Return the value of one of `query_nodes.SETTINGS`, or "" if it is unknown."""
@@ -204,7 +204,7 @@ class Evidence:
             return self.servers[node].log
         return self.logs.get(node, "")
 
-    def alike(self, node: str, key: str) -> tuple[str, ...]:
+    def nodes_with_same_setting(self, node: str, key: str) -> tuple[str, ...]:
         """Return this node and all others with the same value for a setting. They are prone to the same fault."""
         value = self.setting(node, key)
         others = (name for name in self.details if value and self.setting(name, key) == value)
@@ -222,24 +222,24 @@ class Evidence:
 
         The command performs the missing steps, as it does after an interruption.
         """
-        if self.cluster or self.finishing:
-            words = shlex.split(self.finishing or f"valkey-bootstrap start {self.cluster}")
-            return f"`{shlex.join([*words, *flags])}`"
-        return self.form_command(*map(self.address_to_meet, self.views), *flags)
+        if self.cluster or self.resume_command:
+            argv = shlex.split(self.resume_command or f"valkey-bootstrap start {self.cluster}")
+            return f"`{shlex.join([*argv, *flags])}`"
+        return self.form_command(*map(self.meet_address, self.views), *flags)
 
-    def form_command(self, *words: str) -> str:
-        return f"`{shlex.join(['valkey-bootstrap', 'form', *self.credentials.flags, *words])}`"
+    def form_command(self, *args: str) -> str:
+        return f"`{shlex.join(['valkey-bootstrap', 'form', *self.credentials.flags, *args])}`"
 
-    def address_to_meet(self, node: str) -> str:
+    def meet_address(self, node: str) -> str:
         """Return the `CLUSTER MEET` address of an external server. Its name is the address that the user passed."""
         view = responding_servers(self.views).get(node)
         # Containers cannot reach each other through the ports published on this machine.
-        hosts = self.addresses_now(node)
+        hosts = self.current_addresses(node)
         if view is None or not hosts:
             return node
         return str(Address(hosts[0], view.myself.address.port))
 
-    def addresses_now(self, node: str) -> tuple[str, ...]:
+    def current_addresses(self, node: str) -> tuple[str, ...]:
         """Return the addresses at which other nodes should reach a node: the announced one, or its container's."""
         announced = self.setting(node, "cluster-announce-ip")
         if announced:
@@ -249,87 +249,89 @@ class Evidence:
         return ()
 
     @property
-    def off_network(self) -> set[str]:
+    def detached_containers(self) -> set[str]:
         """The containers of a managed deployment that are running without a network."""
         running = {name: server for name, server in self.servers.items() if server.state == "running"}
         return {name for name, server in running.items() if self.cluster and server.container and not server.addresses}
 
     @property
-    def keeps_users(self) -> bool:
+    def may_persist_users(self) -> bool:
         """Whether `ACL SAVE` may have persisted users and passwords, in which case a restart does not reset them."""
         return any(details.settings.get("aclfile") for details in self.details.values()) or not self.details
 
-    def silent_at(self, peer: Peer) -> str:
+    def unresponsive_name(self, peer: Peer) -> str:
         """Return the name of the unresponsive node that a CLUSTER NODES line describes, or "" if there is none."""
-        silent = self.nodes.keys() - responding_servers(self.views).keys()
-        return next((name for name in sorted(silent) if is_at(peer, self.nodes[name])), "")
+        unresponsive = self.nodes.keys() - responding_servers(self.views).keys()
+        return next((name for name in sorted(unresponsive) if is_peer_at(peer, self.nodes[name])), "")
 
-    def call(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
+    def call_command(self, command: str, *arguments: str, nodes: Sequence[str] = (), raw_arg: str = "") -> str:
         """Return the command line that sends a server command to `nodes` or to all responding nodes, in backticks.
 
         `command` is split on whitespace; `arguments` are not. `raw_arg` is a final argument in shell syntax, appended
         without quoting. A placeholder for the user to fill in is written as ``<NAME>``, which a shell rejects.
         """
-        answering = responding_servers(self.views)
-        if not nodes and len(answering) < len(self.views):
+        responding = responding_servers(self.views)
+        if not nodes and len(responding) < len(self.views):
             # `valkey-bootstrap call` fails if any node is unresponsive.
-            nodes = list(answering)
+            nodes = list(responding)
         elif len(nodes) > 1 and self.views.keys() == set(nodes):
             nodes = ()
-        line = self.command("call", *_node_flags(nodes), *command.split(), *arguments, at=next(iter(nodes), ""))
-        if last:
-            return f"{line.removesuffix('`')} {last}`"
+        line = self.cli_command(
+            "call", *_node_flags(nodes), *command.split(), *arguments, seed_node=next(iter(nodes), "")
+        )
+        if raw_arg:
+            return f"{line.removesuffix('`')} {raw_arg}`"
         return line
 
-    def change(self, command: str, *arguments: str, nodes: Sequence[str] = (), last: str = "") -> str:
+    def config_command(self, command: str, *arguments: str, nodes: Sequence[str] = (), raw_arg: str = "") -> str:
         """Return a `call_command` for a change to a setting or user that is not made through `set`.
 
         Such a change is lost on restart. Managed servers then get the same value from this tool. For external servers,
         the result includes a reminder to update the configuration file.
         """
-        return self.call(command, *arguments, nodes=nodes, last=last) + self.in_file
+        return self.call_command(command, *arguments, nodes=nodes, raw_arg=raw_arg) + self.config_file_hint
 
     @property
-    def in_file(self) -> str:
+    def config_file_hint(self) -> str:
         """The suffix for advice that changes a setting permanently; see `config_command`."""
         if self.cluster:
             return ""
         return ", and change the configuration file, too"
 
-    def command(self, verb: str, *words: str, at: str = "") -> str:
+    def cli_command(self, subcommand: str, *args: str, seed_node: str = "") -> str:
         """Return a `valkey-bootstrap` command line for this cluster, in backticks.
 
         External clusters have no name, so they are identified by a responding node: `seed_node`, or else the node with
         the most peers.
         """
-        return f"`{shlex.join(['valkey-bootstrap', verb, *self._cluster_flags(at), *words])}`"
+        return f"`{shlex.join(['valkey-bootstrap', subcommand, *self._cluster_flags(seed_node), *args])}`"
 
-    def for_cluster(self, verb: str, *words: str) -> str:
+    def cluster_command(self, subcommand: str, *args: str) -> str:
         """Return a `cli_command` with the cluster as the first positional argument, if the subcommand allows that."""
-        if verb == "add-node" or not self.cluster:
-            return self.command(verb, *words)
-        return f"`{shlex.join(['valkey-bootstrap', verb, self.cluster, *words])}`"
+        if subcommand == "add-node" or not self.cluster:
+            return self.cli_command(subcommand, *args)
+        return f"`{shlex.join(['valkey-bootstrap', subcommand, self.cluster, *args])}`"
 
     @property
     def doctor_command(self) -> str:
-        return self.for_cluster("doctor")
+        return self.cluster_command("doctor")
 
-    def for_nodes(self, verb: str, nodes: Sequence[str]) -> str:
-        return self.for_cluster(verb, *_node_flags(nodes))
+    def node_command(self, subcommand: str, nodes: Sequence[str]) -> str:
+        return self.cluster_command(subcommand, *_node_flags(nodes))
 
-    def _cluster_flags(self, at: str) -> tuple[str, ...]:
+    def _cluster_flags(self, seed_node: str) -> tuple[str, ...]:
         """Return the flags that select this cluster and pass its credentials; see `cli_command`."""
         if self.cluster:
             return ("-c", self.cluster)
         nodes = responding_servers(self.views)
-        widest = max(nodes, key=lambda name: len(nodes[name].peers), default=next(iter(self.views), ""))
-        if at in nodes or not widest:
+        best_connected = max(nodes, key=lambda name: len(nodes[name].peers), default=next(iter(self.views), ""))
+        if seed_node in nodes or not best_connected:
             return self.credentials.flags
-        return ("-c", widest, *self.credentials.flags)
+        return ("-c", best_connected, *self.credentials.flags)
 
-    def restart(self, node: str, effect: str) -> Restart:
+    def restart_action(self, node: str, effect: str) -> Restart:
         """Return the action that restarts a managed server. `effect` describes what the restart achieves."""
-        if self.saves_nothing:
+        if self.persistence_disabled:
             effect += ", but deletes the keys that no running replica has"
         return Restart(f"restart it, which {effect}", node)
 
@@ -337,20 +339,20 @@ class Evidence:
         """Return the finding with its repair replaced by a restart, if the deployment is managed."""
         if not self.cluster:
             return finding
-        return replace(finding, repair="", needs=(self.restart(finding.node, effect),))
+        return replace(finding, repair="", needs=(self.restart_action(finding.node, effect),))
 
 
-AnyEvidence = TypeVar("AnyEvidence", bound=Evidence)
+EvidenceT = TypeVar("EvidenceT", bound=Evidence)
 
 
 def _node_flags(nodes: Sequence[str]) -> list[str]:
-    return [word for node in nodes for word in ("--node", node)]
+    return [arg for node in nodes for arg in ("--node", node)]
 
 
 Level = Literal["error", "warning"]
 
 
-@takes_old("mend", convert=lambda old, _others: {"repair": old["mend"]})
+@accepts_legacy_kwargs("mend", convert=lambda old, _others: {"repair": old["mend"]})
 @dataclass(frozen=True, slots=True)
 class Finding:
     """A problem found in a cluster.
@@ -379,8 +381,8 @@ class Finding:
 
     def __post_init__(self) -> None:
         # These may quote a log.
-        object.__setattr__(self, "text", guarded(self.text))
-        object.__setattr__(self, "evidence", tuple(map(guarded, self.evidence)))
+        object.__setattr__(self, "text", redact(self.text))
+        object.__setattr__(self, "evidence", tuple(map(redact, self.evidence)))
 
     @property
     def mend(self) -> str:

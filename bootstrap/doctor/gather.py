@@ -7,15 +7,15 @@ from dataclasses import replace
 
 import anyio
 
-from valkey_bootstrap.doctor.connectivity import ProbeTarget, choose_dials, dial_all, targets
-from valkey_bootstrap.doctor.evidence import AnyEvidence, Evidence, NodeDetails
-from valkey_bootstrap.doctor.query_nodes import read_barred, read_node_details, read_wrong_logins
-from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, watched_by
-from valkey_bootstrap.doctor.rules.cluster.replica_sync import differences
+from valkey_bootstrap.doctor.connectivity import ProbeTarget, choose_probes, list_probe_targets, run_probes
+from valkey_bootstrap.doctor.evidence import Evidence, EvidenceT, NodeDetails
+from valkey_bootstrap.doctor.query_nodes import find_auth_failures, find_denied_replicas, read_node_details
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, monitored_instances
+from valkey_bootstrap.doctor.rules.cluster.replica_sync import find_key_count_diffs
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.probe import check_health, read_holders
+from valkey_bootstrap.reconcile.probe import check_health, find_key_holders
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, HealthReport
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.runtimes.base import ProbeOrigin
@@ -32,97 +32,102 @@ fault.
 """
 
 
-async def gather(
-    clients: Clients, known: AnyEvidence, vantages: Sequence[ProbeOrigin], reporter: Reporter
-) -> AnyEvidence:
+async def gather_evidence(
+    clients: Clients, initial: EvidenceT, origins: Sequence[ProbeOrigin], reporter: Reporter
+) -> EvidenceT:
     """Query every node and probe its addresses from every origin, without changing anything.
 
     This takes about a second, or longer if a node or port is unresponsive.
     """
-    evidence = await gather_reports(clients, known, reporter, quick=False)
+    evidence = await gather_reports(clients, initial, reporter, quick=False)
     running = {name for name, server in evidence.servers.items() if server.state in ("running", "paused")}
-    places = [each for each in vantages if not each.node or each.node in running]
+    usable_origins = [origin for origin in origins if not origin.node or origin.node in running]
     with reporter.phase("dial", "Testing connections", "Tested connections") as phase:
-        dials = await dial_all(_dials_to_make(evidence, places), evidence.credentials.tls_context())
-        if dials:
-            phase.done_title = f"Tested {plural(len(dials), 'connection')}"
-    stopped = (f"from inside {each.node}: its server does not run" for each in vantages if each not in places)
-    return replace(evidence, dials=dials, untried=(*evidence.untried, *stopped))
+        probes = await run_probes(_plan_probes(evidence, usable_origins), evidence.credentials.tls_context())
+        if probes:
+            phase.done_title = f"Tested {plural(len(probes), 'connection')}"
+    skipped = (
+        f"from inside {origin.node}: its server does not run" for origin in origins if origin not in usable_origins
+    )
+    return replace(evidence, probes=probes, skipped_checks=(*evidence.skipped_checks, *skipped))
 
 
-async def gather_reports(clients: Clients, known: AnyEvidence, reporter: Reporter, *, quick: bool) -> AnyEvidence:
+async def gather_reports(clients: Clients, initial: EvidenceT, reporter: Reporter, *, quick: bool) -> EvidenceT:
     """Query the nodes. With `quick`, the many nodes of a cluster are queried for details only if there is a fault."""
-    nodes = plural(len(known.nodes), "node")
+    nodes = plural(len(initial.nodes), "node")
     with reporter.phase("ask", f"Asking {nodes}", f"Asked {nodes}"):
-        evidence = await _poll_until_settled(clients, known)
-        unlinked = evidence.unlinked
+        evidence = await _poll_until_settled(clients, initial)
+        unlinked = evidence.unlinked_replicas
         if evidence.cluster_mode:
-            evidence = replace(evidence, holders=await read_holders(clients, evidence.views))
-            if quick and not (evidence.refusals or unlinked or differences(evidence.views)):
+            evidence = replace(evidence, key_holders=await find_key_holders(clients, evidence.views))
+            if quick and not (evidence.refusals or unlinked or find_key_count_diffs(evidence.views)):
                 return evidence
         details = await read_node_details(clients, responding_servers(evidence.views), links=evidence.cluster_mode)
         return replace(
             evidence,
             details=details,
-            barred=await read_barred(clients, unlinked, details),
-            wrong_logins=await read_wrong_logins(clients, evidence.logins_to_check),
-            untried=(*evidence.untried, *_refused(details)),
+            denied_replicas=await find_denied_replicas(clients, unlinked, details),
+            auth_failures=await find_auth_failures(clients, evidence.auth_pairs),
+            skipped_checks=(*evidence.skipped_checks, *_describe_refused_commands(details)),
         )
 
 
-async def _poll_until_settled(clients: Clients, known: AnyEvidence) -> AnyEvidence:
+async def _poll_until_settled(clients: Clients, initial: EvidenceT) -> EvidenceT:
     """Add a health check. Unhealthy nodes are polled again after a pause, unless `previous_views` is already set."""
-    began = anyio.current_time()
-    before = known.before
+    started_at = anyio.current_time()
+    previous_views = initial.previous_views
     while True:
-        health = await check_health(clients, known.watcher)
-        evidence = replace(known, views=health.views, before=before, refusals=health.refusals)
-        agreement = evidence.judge()
-        is_fine = agreement.healthy and not (evidence.cluster_mode and differences(health.views))
-        seconds = _seconds_to_keep_asking(agreement) if evidence.cluster_mode else 0
-        if is_fine or known.before or (before and anyio.current_time() - began > seconds):
+        health = await check_health(clients, initial.watcher)
+        evidence = replace(initial, views=health.views, previous_views=previous_views, refusals=health.refusals)
+        report = evidence.check_health()
+        is_healthy = report.healthy and not (evidence.cluster_mode and find_key_count_diffs(health.views))
+        timeout = _settle_timeout(report) if evidence.cluster_mode else 0
+        if is_healthy or initial.previous_views or (previous_views and anyio.current_time() - started_at > timeout):
             break
-        before = health.views
+        previous_views = health.views
         await anyio.sleep(SETTLE_SECONDS)
     if health.read_only:
-        return replace(evidence, untried=(f"to write: {known.watcher} may not write on any primary", *known.untried))
+        return replace(
+            evidence,
+            skipped_checks=(f"to write: {initial.watcher} may not write on any primary", *initial.skipped_checks),
+        )
     return evidence
 
 
-def _seconds_to_keep_asking(agreement: HealthReport) -> float:
-    if agreement.of("silent"):
+def _settle_timeout(report: HealthReport) -> float:
+    if report.of("silent"):
         return SETTLE_SECONDS
-    kinds = {doubt.kind for doubt in agreement.doubts}
-    if not agreement.only(*GOSSIP_SECONDS):
+    kinds = {issue.kind for issue in report.doubts}
+    if not report.only(*GOSSIP_SECONDS):
         # The other issues explain these two.
         kinds -= {"state", "address"}
     gossip_waits = [seconds for kind, seconds in GOSSIP_SECONDS.items() if kind in kinds]
     return min(gossip_waits, default=SETTLE_SECONDS)
 
 
-def _dials_to_make(evidence: Evidence, places: Sequence[ProbeOrigin]) -> Iterable[tuple[ProbeOrigin, ProbeTarget]]:
+def _plan_probes(evidence: Evidence, origins: Sequence[ProbeOrigin]) -> Iterable[tuple[ProbeOrigin, ProbeTarget]]:
     if isinstance(evidence, ReplicationEvidence):
-        return [(place, target) for place in places for target in _handed_out(evidence)]
-    unlinked = [(doubt.node, doubt.about) for doubt in evidence.agree().of("link", "unknown", "flag")]
-    return choose_dials(targets(evidence.nodes, evidence.views), places, unlinked)
+        return [(place, target) for place in origins for target in _advertised_targets(evidence)]
+    unlinked = [(issue.node, issue.about) for issue in evidence.check_converged().of("link", "unknown", "flag")]
+    return choose_probes(list_probe_targets(evidence.nodes, evidence.views), origins, unlinked)
 
 
-def _handed_out(evidence: ReplicationEvidence) -> list[ProbeTarget]:
+def _advertised_targets(evidence: ReplicationEvidence) -> list[ProbeTarget]:
     """Return the addresses that Sentinels advertise to clients."""
     return [
-        ProbeTarget(name, "data", watched.address, for_nodes=False)
-        for sentinel in evidence.answering_sentinels.values()
-        for name, watched in watched_by(sentinel).items()
+        ProbeTarget(name, "data", instance.address, for_nodes=False)
+        for sentinel in evidence.responding_sentinels.values()
+        for name, instance in monitored_instances(sentinel).items()
         # Addresses meant for remote clients need not be reachable from this machine.
         if name in evidence.nodes and not (evidence.cluster and evidence.nodes[name].outward)
     ]
 
 
-def _refused(details: Mapping[str, NodeDetails]) -> Iterator[str]:
+def _describe_refused_commands(details: Mapping[str, NodeDetails]) -> Iterator[str]:
     """Describe the commands that nodes refused. Managed services rename some commands."""
     refusals: dict[tuple[str, str], list[str]] = {}
-    for name, each in details.items():
-        for command, reply in each.refused.items():
+    for name, node_details in details.items():
+        for command, reply in node_details.refused.items():
             reason, _, _ = reply.partition(", with args beginning with")
             refusals.setdefault((command, reason), []).append(name)
     for (command, reply), names in refusals.items():

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Generic
 
-from valkey_bootstrap.doctor.evidence import AnyEvidence, Evidence, Finding
+from valkey_bootstrap.doctor.evidence import Evidence, EvidenceT, Finding
 from valkey_bootstrap.doctor.repair_actions import (
     CompleteFormation,
     Configure,
@@ -26,13 +26,13 @@ from valkey_bootstrap.doctor.repair_actions import (
     RunCommand,
     Turn,
     Wait,
-    turn_of,
+    repair_phase,
 )
-from valkey_bootstrap.doctor.steps import RepairStep, RequestedAction, StepList, grouped
-from valkey_bootstrap.planning.settings import set_command
+from valkey_bootstrap.doctor.steps import RepairStep, RequestedAction, StepList, group_requests
+from valkey_bootstrap.planning.settings import format_set_command
 from valkey_bootstrap.reconcile.rules.views import PollFailure
 
-THEN = "; then "
+STEP_SEPARATOR = "; then "
 
 
 class Preflight:
@@ -52,196 +52,222 @@ class RepairBlocked(Exception):
     """The plan cannot continue. The message gives the reason, or tells the user what to do."""
 
 
-def with_advice(finding: Finding, evidence: Evidence) -> Finding:
+def with_repair_plan(finding: Finding, evidence: Evidence) -> Finding:
     """Return the finding with all its actions in `needs`, and with a plan for this finding alone in `repair`.
 
     A failing command shows that repair as its hint. The doctor replaces it with steps from the plan for all findings.
     """
-    needs = finding.needs
+    actions = finding.needs
     if finding.repair:
-        needs = (ManualAction(finding.repair, finding.turn), *needs)
-    finding = replace(finding, needs=needs, turn=max(map(turn_of, needs), default=finding.turn))
+        actions = (ManualAction(finding.repair, finding.turn), *actions)
+    finding = replace(finding, needs=actions, turn=max(map(repair_phase, actions), default=finding.turn))
     steps = Planner([finding], evidence, Preflight()).plan()
-    return replace(finding, repair=THEN.join(step.text for step in steps))
+    return replace(finding, repair=STEP_SEPARATOR.join(step.text for step in steps))
 
 
-class Planner(Generic[AnyEvidence]):
+class Planner(Generic[EvidenceT]):
     """Builds a repair plan step by step, tracking the state that the steps produce."""
 
-    def __init__(self, findings: Sequence[Finding], evidence: AnyEvidence, preflight: Preflight) -> None:
+    def __init__(self, findings: Sequence[Finding], evidence: EvidenceT, preflight: Preflight) -> None:
         self.steps = StepList(findings)
-        self._evidence: AnyEvidence = evidence
+        self._evidence: EvidenceT = evidence
         self._preflight = preflight
-        self._completing = self.steps.asked(CompleteFormation)
-        self._stopping: list[RequestedAction[Restart]] = []  # nodes to stop just before all are started
-        self._settings_for_later: list[RequestedAction[Configure]] = []
-        self._is_proven = False  # whether the last step ends with a readiness check
+        self._completions = self.steps.requests_for(CompleteFormation)
+        self._pending_stops: list[RequestedAction[Restart]] = []  # nodes to stop just before all are started
+        self._deferred_settings: list[RequestedAction[Configure]] = []
+        self._is_verified = False  # whether the last step ends with a readiness check
 
     def plan(self) -> tuple[RepairStep, ...]:
         """Return the steps that repair all findings, in execution order."""
         try:
             # 1. Rescue the keys that other repairs would delete.
-            self._rescue()
+            self._rescue_data()
             # 2. Get every node to respond, and the primaries to accept writes.
-            self._add_direct(Turn.FIRST)
+            self._add_manual_steps(Turn.FIRST)
             self._repair_nodes()
             # 3. Replace or remove nodes that are gone or do not belong to the deployment.
-            self._add_direct(Turn.STOP)
+            self._add_manual_steps(Turn.STOP)
             self._replace_nodes()
             # 4. Start all nodes and assign their roles.
-            self._complete()
-            self._add_direct(Turn.START)
-            self._regroup()
-            self._wait()
+            self._complete_formation()
+            self._add_manual_steps(Turn.START)
+            self._reassign_replicas()
+            self._add_wait_step()
             # 5. Apply the changes that require a healthy deployment.
-            self._set(self._settings_for_later)
-            self._change()
-            self._add_direct(Turn.GROW)
-        except RepairBlocked as obstacle:
-            self._end_early(str(obstacle))
-        return tuple(self.steps.found)
+            self._persist_settings(self._deferred_settings)
+            self._add_change_commands()
+            self._add_manual_steps(Turn.GROW)
+        except RepairBlocked as error:
+            self._stop_early(str(error))
+        return tuple(self.steps.planned)
 
     # The subclass for each mode overrides these four methods.
 
-    def _rescue(self) -> None:
-        self._add_direct(Turn.RESCUE)
+    def _rescue_data(self) -> None:
+        self._add_manual_steps(Turn.RESCUE)
 
     def _replace_nodes(self) -> None:
         self._refer_to_doctor(
-            [*self.steps.asked(ReplaceDead), *self.steps.asked(ForceFullSync), *self.steps.asked(Promote)]
+            [
+                *self.steps.requests_for(ReplaceDead),
+                *self.steps.requests_for(ForceFullSync),
+                *self.steps.requests_for(Promote),
+            ]
         )
 
-    def _completing_command(self, flags: Sequence[str]) -> str:
+    def _completion_command(self, flags: Sequence[str]) -> str:
         """Return the `start` or `form` command line. Raise `RepairBlocked` if the command would refuse to run."""
         return self._evidence.repair_command(*flags)
 
-    def _regroup(self) -> None:
-        self._refer_to_doctor(self.steps.asked(ReassignReplicas))
+    def _reassign_replicas(self) -> None:
+        self._refer_to_doctor(self.steps.requests_for(ReassignReplicas))
 
     # Steps common to all modes.
 
-    def _refer_to_doctor(self, asked: Sequence[RequestedAction[object]]) -> None:
+    def _refer_to_doctor(self, requests: Sequence[RequestedAction[object]]) -> None:
         """Point to the doctor. Role changes depend on all findings, so the plan for a single finding omits them."""
-        if asked:
-            self.steps.add(f"see which commands repair it: {self._evidence.doctor_command}", asked)
+        if requests:
+            self.steps.add(f"see which commands repair it: {self._evidence.doctor_command}", requests)
 
-    def _end_early(self, reason: str) -> None:
-        findings = range(len(self.steps.findings))
-        served = {position for step in self.steps.found for position in step.findings}
-        left = [position for position in findings if position not in served] or [max(served)]
-        again = "run the doctor again"
-        if not self._evidence.has_commands:
-            again += f", with all addresses: {self._evidence.doctor_command}"
-        self.steps.add(f"{reason}{THEN}{again}", (RequestedAction(None, position) for position in left))
+    def _stop_early(self, reason: str) -> None:
+        positions = range(len(self.steps.findings))
+        covered = {position for step in self.steps.planned for position in step.findings}
+        remaining = [position for position in positions if position not in covered] or [max(covered)]
+        rerun = "run the doctor again"
+        if not self._evidence.supports_commands:
+            rerun += f", with all addresses: {self._evidence.doctor_command}"
+        self.steps.add(f"{reason}{STEP_SEPARATOR}{rerun}", (RequestedAction(None, position) for position in remaining))
 
-    def _add_direct(self, turn: Turn, *, only_cause: str = "") -> None:
-        asked = [each for each in self.steps.asked(ManualAction) if each.need.turn is turn]
+    def _add_manual_steps(self, phase: Turn, *, only_cause: str = "") -> None:
+        requests = [request for request in self.steps.requests_for(ManualAction) if request.action.phase is phase]
         if only_cause:
-            asked = [each for each in asked if self.steps.findings[each.finding].cause == only_cause]
-        for alike in grouped(asked, lambda need: need.words):
-            self.steps.add(alike[0].need.words, alike)
+            requests = [request for request in requests if self.steps.findings[request.finding].cause == only_cause]
+        for group in group_requests(requests, lambda action: action.advice):
+            self.steps.add(group[0].action.advice, group)
 
     def _repair_nodes(self) -> None:
         """Resume and restart nodes, and correct settings."""
-        resumes = self.steps.asked(Resume)
-        restarts = self.steps.asked(Restart)
-        for_nodes = self._evidence.for_nodes
+        resumes = self.steps.requests_for(Resume)
+        restarts = self.steps.requests_for(Restart)
+        command = self._evidence.node_command
 
         # Case 1: a rolling restart, so that each server can recover its unsaved keys from another one.
         if self._evidence.cluster_mode and self._preflight.may_run("start --node"):
             if resumes:
-                self.steps.add_command(for_nodes("start", _nodes_of(resumes)), resumes)
+                self.steps.add_command(command("start", _requested_nodes(resumes)), resumes)
             # `restart` refuses to run until the cluster has converged.
-            for asked in grouped(restarts, lambda need: need.node):
-                nodes = _nodes_of(asked)
-                self.steps.add_command(f"{for_nodes('stop', nodes)}, then {for_nodes('start', nodes)}", asked)
-            self._configure()
+            for requests in group_requests(restarts, lambda action: action.node):
+                nodes = _requested_nodes(requests)
+                self.steps.add_command(f"{command('stop', nodes)}, then {command('start', nodes)}", requests)
+            self._fix_settings()
             return
 
         # Case 2: one later command starts them all. Without cluster mode, it also assigns their roles.
-        self._completing += [RequestedAction(CompleteFormation(each.need.words), each.finding) for each in resumes]
-        self._completing += [RequestedAction(CompleteFormation("start it again"), each.finding) for each in restarts]
-        self._stopping = restarts
-        self._configure()
+        self._completions += [
+            RequestedAction(CompleteFormation(request.action.advice), request.finding) for request in resumes
+        ]
+        self._completions += [
+            RequestedAction(CompleteFormation("start it again"), request.finding) for request in restarts
+        ]
+        self._pending_stops = restarts
+        self._fix_settings()
 
-    def _configure(self) -> None:
+    def _fix_settings(self) -> None:
         """Fix settings. If `set` must wait, use `CONFIG SET` first, because `start` needs writable primaries."""
-        asked = [each for each in self.steps.asked(Configure) if each not in self._settings_for_later]
-        if self._evidence.cluster and asked and not self._may_set(asked):
-            self.steps.add_command(f"for now {self._evidence.call('CONFIG SET', *_config_words(asked))}", asked)
-            self._settings_for_later += asked
+        requests = [request for request in self.steps.requests_for(Configure) if request not in self._deferred_settings]
+        if self._evidence.cluster and requests and not self._may_set(requests):
+            self.steps.add_command(
+                f"for now {self._evidence.call_command('CONFIG SET', *_config_set_args(requests))}", requests
+            )
+            self._deferred_settings += requests
         else:
-            self._set(asked)
+            self._persist_settings(requests)
 
-    def _may_set(self, asked: Sequence[RequestedAction[Configure]]) -> bool:
+    def _may_set(self, requests: Sequence[RequestedAction[Configure]]) -> bool:
         """Return whether `set` can run now. All servers must respond, and no step can cut their loading short."""
         if any(isinstance(view, PollFailure) and view.loading for view in self._evidence.views.values()):
             return False
-        if self._completing and not self._evidence.cluster_mode:
+        if self._completions and not self._evidence.cluster_mode:
             return False
-        return self._preflight.may_set(_settings(asked))
+        return self._preflight.may_set(_requested_settings(requests))
 
-    def _set(self, asked: Sequence[RequestedAction[Configure]]) -> None:
+    def _persist_settings(self, requests: Sequence[RequestedAction[Configure]]) -> None:
         """Add the commands that apply these settings and persist them across restarts."""
         evidence = self._evidence
         if not evidence.cluster:
-            for alike in grouped(asked, lambda need: (need.key, need.value)):
-                nodes = list(dict.fromkeys(node for each in alike for node in each.need.nodes))
-                self.steps.add_command(evidence.change("CONFIG SET", *_config_words(alike), nodes=nodes), alike)
-        elif asked:
-            self.steps.add_command(f"`{set_command(evidence.cluster, _settings(asked))}`", asked)
+            for group in group_requests(requests, lambda action: (action.key, action.value)):
+                nodes = list(dict.fromkeys(node for request in group for node in request.action.nodes))
+                self.steps.add_command(
+                    evidence.config_command("CONFIG SET", *_config_set_args(group), nodes=nodes), group
+                )
+        elif requests:
+            self.steps.add_command(f"`{format_set_command(evidence.cluster, _requested_settings(requests))}`", requests)
 
-    def _complete(self) -> None:
-        self._finish_for_changes()
-        if not self._completing:
+    def _complete_formation(self) -> None:
+        self._finish_interrupted_change()
+        if not self._completions:
             return
-        timeout = max(each.need.timeout for each in self._completing)
-        command = self._completing_command(("--timeout", str(timeout)) if timeout else ())
-        if self._stopping:
-            self.steps.add_command(self._evidence.for_nodes("stop", _nodes_of(self._stopping)), self._stopping)
+        timeout = max(request.action.timeout for request in self._completions)
+        command = self._completion_command(("--timeout", str(timeout)) if timeout else ())
+        if self._pending_stops:
+            self.steps.add_command(
+                self._evidence.node_command("stop", _requested_nodes(self._pending_stops)), self._pending_stops
+            )
         # The command waits until the nodes have converged and all replicas are in sync.
-        self.steps.add_command(command, [*self._completing, *self.steps.asked(Wait)])
-        self._is_proven = True
+        self.steps.add_command(command, [*self._completions, *self.steps.requests_for(Wait)])
+        self._is_verified = True
 
-    def _finish_for_changes(self) -> None:
+    def _finish_interrupted_change(self) -> None:
         """Request that an interrupted change be finished if it would block the commands of the last phase."""
-        refused = [each.finding for each in self.steps.asked(RunCommand) if not self._preflight.may_run(each.need.row)]
-        refused += [each.finding for each in self._settings_for_later if not self._preflight.may_set(_settings([each]))]
-        if refused and not self._completing:
-            self._completing = [RequestedAction(CompleteFormation("finish the interrupted change first"), refused[0])]
+        blocked = [
+            request.finding
+            for request in self.steps.requests_for(RunCommand)
+            if not self._preflight.may_run(request.action.row)
+        ]
+        blocked += [
+            request.finding
+            for request in self._deferred_settings
+            if not self._preflight.may_set(_requested_settings([request]))
+        ]
+        if blocked and not self._completions:
+            self._completions = [RequestedAction(CompleteFormation("finish the interrupted change first"), blocked[0])]
 
-    def _wait(self) -> None:
-        asked = [] if self._completing else self.steps.asked(Wait)
-        changes = [*self.steps.asked(RunCommand), *self._settings_for_later]
+    def _add_wait_step(self) -> None:
+        requests = [] if self._completions else self.steps.requests_for(Wait)
+        changes = [*self.steps.requests_for(RunCommand), *self._deferred_settings]
         has_errors = any(finding.level == "error" for finding in self.steps.findings)
-        if not asked and changes and has_errors and not self._is_proven:
-            asked = [RequestedAction(Wait("wait until the cluster is healthy"), changes[0].finding)]
-        if not self._evidence.has_commands:
-            for alike in grouped(asked, lambda need: need.words):
-                self.steps.add(f"{alike[0].need.words}, and run the doctor again", alike)
-        elif asked:
-            self.steps.add_command(self._evidence.for_cluster("wait"), asked)
+        if not requests and changes and has_errors and not self._is_verified:
+            requests = [RequestedAction(Wait("wait until the cluster is healthy"), changes[0].finding)]
+        if not self._evidence.supports_commands:
+            for group in group_requests(requests, lambda action: action.advice):
+                self.steps.add(f"{group[0].action.advice}, and run the doctor again", group)
+        elif requests:
+            self.steps.add_command(self._evidence.cluster_command("wait"), requests)
 
-    def _change(self) -> None:
-        asked = self.steps.asked(RunCommand)
-        scaling = [each for each in asked if each.need.verb == "scale"]
+    def _add_change_commands(self) -> None:
+        requests = self.steps.requests_for(RunCommand)
+        scaling = [request for request in requests if request.action.subcommand == "scale"]
         if scaling:
             # `scale` gives every primary its replicas, so it replaces `add-node`.
-            asked = [
-                RequestedAction(scaling[0].need, each.finding) if each.need.verb == "add-node" else each
-                for each in asked
+            requests = [
+                RequestedAction(scaling[0].action, request.finding)
+                if request.action.subcommand == "add-node"
+                else request
+                for request in requests
             ]
-        for alike in grouped(asked, lambda need: (need.verb, need.arguments)):
-            self.steps.add_command(self._evidence.for_cluster(alike[0].need.verb, *alike[0].need.arguments), alike)
+        for group in group_requests(requests, lambda action: (action.subcommand, action.arguments)):
+            self.steps.add_command(
+                self._evidence.cluster_command(group[0].action.subcommand, *group[0].action.arguments), group
+            )
 
 
-def _settings(asked: Iterable[RequestedAction[Configure]]) -> dict[str, str]:
-    return {each.need.key: each.need.value for each in asked}
+def _requested_settings(requests: Iterable[RequestedAction[Configure]]) -> dict[str, str]:
+    return {request.action.key: request.action.value for request in requests}
 
 
-def _config_words(asked: Iterable[RequestedAction[Configure]]) -> list[str]:
-    return [word for pair in _settings(asked).items() for word in pair]
+def _config_set_args(requests: Iterable[RequestedAction[Configure]]) -> list[str]:
+    return [arg for pair in _requested_settings(requests).items() for arg in pair]
 
 
-def _nodes_of(asked: Iterable[RequestedAction[Restart | Resume]]) -> list[str]:
-    return list(dict.fromkeys(each.need.node for each in asked))
+def _requested_nodes(requests: Iterable[RequestedAction[Restart | Resume]]) -> list[str]:
+    return list(dict.fromkeys(request.action.node for request in requests))

@@ -25,56 +25,56 @@ SETTINGS = (
     "dir", "logfile", "maxmemory", "min-replicas-to-write",
 )  # fmt: skip
 
-_QUESTIONS: tuple[Command, ...] = (("INFO",), ("CONFIG", "GET", *SETTINGS), ("CLUSTER", "LINKS"))
+_QUERIES: tuple[Command, ...] = (("INFO",), ("CONFIG", "GET", *SETTINGS), ("CLUSTER", "LINKS"))
 
 
 async def read_node_details(clients: Clients, names: Iterable[str], *, links: bool = False) -> dict[str, NodeDetails]:
     """Query these nodes for their details, including bus links if `links` is set. Unresponsive nodes are omitted."""
-    questions = _QUESTIONS if links else _QUESTIONS[:-1]
-    results, _ = await run_per_node(names, lambda name: clients.run(name, *questions))
-    return {name: make_node_details(replies) for name, replies in results.items()}
+    queries = _QUERIES if links else _QUERIES[:-1]
+    results, _ = await run_per_node(names, lambda name: clients.run(name, *queries))
+    return {name: parse_node_details(replies) for name, replies in results.items()}
 
 
-async def read_barred(
+async def find_denied_replicas(
     clients: Clients, replicas: Mapping[str, str], details: Mapping[str, NodeDetails]
 ) -> dict[str, str]:
     """Return the `replicas` (replica -> primary) that lack permission to replicate, each with its user."""
     users = {name: details[name].settings.get("masteruser") or DEFAULT_USER for name in replicas if name in details}
 
-    async def is_barred(replica: str) -> bool:
+    async def is_denied(replica: str) -> bool:
         # ACL DRYRUN only checks whether the user may run PSYNC. Servers before 7.0 reply with an error.
         (reply,) = await clients.run(replicas[replica], ("ACL", "DRYRUN", users[replica], "PSYNC", "?", "-1"))
         return isinstance(reply, str) and "no permissions" in reply
 
-    results, _ = await run_per_node(users, is_barred)
-    return {name: users[name] for name, barred in results.items() if barred}
+    results, _ = await run_per_node(users, is_denied)
+    return {name: users[name] for name, denied in results.items() if denied}
 
 
-async def read_wrong_logins(clients: Clients, replicas: Mapping[str, str]) -> dict[str, AuthFailure]:
+async def find_auth_failures(clients: Clients, replicas: Mapping[str, str]) -> dict[str, AuthFailure]:
     """Return the `replicas` (replica -> primary) that cannot authenticate to their primary, each with the reason."""
 
-    async def check_login(replica: str) -> AuthFailure | None:
+    async def check_replica(replica: str) -> AuthFailure | None:
         (reply,) = await clients.run(replica, ("CONFIG", "GET", "masteruser", "masterauth"))
-        settings = _table(reply)
+        settings = _parse_string_map(reply)
         if "masterauth" not in settings:
             return None
         user = settings.get("masteruser", "")
         (reply,) = await clients.run(replicas[replica], ("ACL", "GETUSER", user or DEFAULT_USER))
         if isinstance(reply, ServerError):
             return None
-        return judge_login(user, settings["masterauth"], reply)
+        return check_replica_credentials(user, settings["masterauth"], reply)
 
-    results, _ = await run_per_node(replicas, check_login)
-    return {name: wrong for name, wrong in results.items() if wrong is not None}
+    results, _ = await run_per_node(replicas, check_replica)
+    return {name: failure for name, failure in results.items() if failure is not None}
 
 
-def judge_login(user: str, password: str, known: Reply) -> AuthFailure | None:
+def check_replica_credentials(user: str, password: str, acl_user: Reply) -> AuthFailure | None:
     """Return why a primary rejects a replica's credentials, or None if it accepts them.
 
     `acl_user` is the primary's reply to ``ACL GETUSER``, which has the SHA-256 hashes of the passwords. `user` is ""
     for the default user.
     """
-    rules = _pair_up(known or ())
+    rules = _pairs_to_dict(acl_user or ())
     flags = rules.get("flags", ())
     if user and "on" not in flags:
         return "no-user"
@@ -89,40 +89,40 @@ def judge_login(user: str, password: str, known: Reply) -> AuthFailure | None:
     return None
 
 
-def make_node_details(replies: Sequence[Reply]) -> NodeDetails:
+def parse_node_details(replies: Sequence[Reply]) -> NodeDetails:
     """Parse a node's replies to `_QUERIES`. The last reply may be missing."""
     refused = {
         " ".join(command[:2]): reply.text
-        for command, reply in zip(_QUESTIONS, replies, strict=False)
+        for command, reply in zip(_QUERIES, replies, strict=False)
         if isinstance(reply, ServerError)
     }
     info, config, *rest = (None if isinstance(reply, ServerError) else reply for reply in replies)
     links = rest[0] if rest else None
     return NodeDetails(
         info=parse_info(str(info or "")),
-        settings=_table(config),
-        links=None if links is None else _links(links),
+        settings=_parse_string_map(config),
+        links=None if links is None else _parse_links(links),
         refused=refused,
     )
 
 
-def _pair_up(items: Sequence[Any]) -> dict[Any, Any]:
+def _pairs_to_dict(items: Sequence[Any]) -> dict[Any, Any]:
     """Convert a flat list of alternating names and values to a dict."""
     return dict(zip(items[::2], items[1::2], strict=False))
 
 
-def _table(reply: Any) -> dict[str, str]:
+def _parse_string_map(reply: Any) -> dict[str, str]:
     if not isinstance(reply, list):
         return {}
-    return _pair_up([str(item) for item in reply])
+    return _pairs_to_dict([str(item) for item in reply])
 
 
-def _links(reply: Any) -> Mapping[str, frozenset[str]]:
+def _parse_links(reply: Any) -> Mapping[str, frozenset[str]]:
     if not isinstance(reply, list):
         return {}
-    found: dict[str, set[str]] = {}
+    links: dict[str, set[str]] = {}
     for link in reply:
-        table = _table(link)
-        if "node" in table:
-            found.setdefault(table["node"], set()).add(table.get("direction", ""))
-    return {node: frozenset(directions) for node, directions in found.items()}
+        fields = _parse_string_map(link)
+        if "node" in fields:
+            links.setdefault(fields["node"], set()).add(fields.get("direction", ""))
+    return {node: frozenset(directions) for node, directions in links.items()}

@@ -24,10 +24,10 @@ from valkey_bootstrap.reconcile.sentinel_commands import (
 
 _CONNECTION_NAME = re.compile(r"sentinel-(?P<id>\w{8})-cmd")
 
-_IDLE_SECONDS = 2
+_MAX_IDLE_SECONDS = 2
 """A Sentinel pings every second, so a connection that is idle for longer than this belongs to a dead one."""
 
-_CONTAINERS = ("CONFIG", "CLIENT")
+_CONTAINER_COMMANDS = ("CONFIG", "CLIENT")
 """The commands whose subcommands have their own ACL rules."""
 
 DISCOVERY_SECONDS = 12.0
@@ -35,74 +35,78 @@ DISCOVERY_SECONDS = 12.0
 
 _POLL_SECONDS = 0.25
 
-_Client = Mapping[str, str]
+_ClientInfo = Mapping[str, str]
 """The fields of a line of CLIENT LIST."""
 
 
 async def with_sentinel_access(clients: Clients, evidence: ReplicationEvidence) -> ReplicationEvidence:
     """Add the ids of the Sentinels and their permissions on each server."""
-    if not evidence.answering_sentinels:
+    if not evidence.responding_sentinels:
         return evidence
-    replies, _ = await run_per_node(evidence.answering_sentinels, lambda name: clients.run(name, ("SENTINEL", "MYID")))
+    replies, _ = await run_per_node(evidence.responding_sentinels, lambda name: clients.run(name, ("SENTINEL", "MYID")))
     ids = {name: reply for name, [reply] in sorted(replies.items()) if isinstance(reply, str)}
-    connected, _ = await run_per_node(evidence.answering_servers, partial(_read_active_clients, clients))
+    connected, _ = await run_per_node(evidence.responding_servers, partial(_read_active_clients, clients))
     users = _sentinel_users(evidence, connected)
     access, _ = await run_per_node(
         connected, lambda name: _read_access(clients, evidence, name, connected[name], users)
     )
-    untried = evidence.untried
-    if access and not any(each.lacking for each in access.values()):
-        untried += ("the permissions of the Sentinels: `CLIENT LIST` and `ACL DRYRUN` did not show them",)
-    return replace(evidence, sentinel_ids=ids, sentinel_access=access, untried=untried)
+    skipped = evidence.skipped_checks
+    if access and not any(entry.missing_rules for entry in access.values()):
+        skipped += ("the permissions of the Sentinels: `CLIENT LIST` and `ACL DRYRUN` did not show them",)
+    return replace(evidence, sentinel_ids=ids, sentinel_access=access, skipped_checks=skipped)
 
 
-async def _read_active_clients(clients: Clients, server: str) -> list[_Client]:
+async def _read_active_clients(clients: Clients, server: str) -> list[_ClientInfo]:
     [reply] = await clients.run(server, ("CLIENT", "LIST", "TYPE", "normal"))
     if not isinstance(reply, str):
         return []
-    listed = [dict(re.findall(r"([\w-]+)=(\S*)", line)) for line in reply.splitlines()]
-    return [each for each in listed if each.get("idle", "").isdecimal() and int(each["idle"]) <= _IDLE_SECONDS]
+    entries = [dict(re.findall(r"([\w-]+)=(\S*)", line)) for line in reply.splitlines()]
+    return [entry for entry in entries if entry.get("idle", "").isdecimal() and int(entry["idle"]) <= _MAX_IDLE_SECONDS]
 
 
-def _sentinel_users(evidence: ReplicationEvidence, connected: Mapping[str, Sequence[_Client]]) -> set[str]:
+def _sentinel_users(evidence: ReplicationEvidence, connected: Mapping[str, Sequence[_ClientInfo]]) -> set[str]:
     """Return the users that the Sentinels authenticated as. A Sentinel does not expose its `auth-user`."""
     if evidence.cluster and not evidence.watcher:
         return {evidence.user}
-    everywhere = [each for listed in connected.values() for each in listed if "user" in each]
-    named = {each["user"] for each in everywhere if _CONNECTION_NAME.fullmatch(each.get("name", ""))}
-    if named:
-        return named
+    all_clients = [client for clients in connected.values() for client in clients if "user" in client]
+    sentinel_users = {client["user"] for client in all_clients if _CONNECTION_NAME.fullmatch(client.get("name", ""))}
+    if sentinel_users:
+        return sentinel_users
     # If CLIENT SETNAME is denied, Sentinels are recognizable only by their commands, which other clients send too.
-    reports = [report for name in connected for report in evidence.reports_on(name).values()]
+    reports = [report for name in connected for report in evidence.sentinel_reports(name).values()]
     is_connected = any(not report.refused and "s_down" not in report.faults for report in reports)
-    pinging = {each["user"] for each in everywhere if each.get("cmd") in ("ping", "info", "publish")}
-    return pinging if is_connected and len(pinging) == 1 else set()
+    pinging_users = {client["user"] for client in all_clients if client.get("cmd") in ("ping", "info", "publish")}
+    return pinging_users if is_connected and len(pinging_users) == 1 else set()
 
 
 async def _read_access(
-    clients: Clients, evidence: ReplicationEvidence, server: str, connected: Sequence[_Client], users: Collection[str]
+    clients: Clients,
+    evidence: ReplicationEvidence,
+    server: str,
+    connected: Sequence[_ClientInfo],
+    users: Collection[str],
 ) -> SentinelAccess:
-    names = (_CONNECTION_NAME.fullmatch(each.get("name", "")) for each in connected)
+    names = (_CONNECTION_NAME.fullmatch(client.get("name", "")) for client in connected)
     commands = MANAGED_SENTINEL_COMMANDS if evidence.cluster else SENTINEL_COMMANDS
-    lacking = {}
+    missing_rules = {}
     for user in sorted(users):
         forbidden = await forbidden_commands(clients, server, user, commands)
         if forbidden is not None:
             rules = (_acl_rule(command, reason) for command, reason in forbidden.items())
-            lacking[user] = list(dict.fromkeys(rules))
+            missing_rules[user] = list(dict.fromkeys(rules))
     renamed, disabled = await _read_unknown_commands(clients, server)
-    own_user = evidence.logins[server].user or DEFAULT_USER
+    own_user = evidence.node_credentials[server].user or DEFAULT_USER
     [reply] = await clients.run(server, ("ACL", "DRYRUN", own_user, "REPLICAOF", "NO", "ONE"))
     refuses_replicaof = reply != "OK" if isinstance(reply, str) else "not found" in str(reply)
-    return SentinelAccess([name["id"] for name in names if name], lacking, renamed, disabled, refuses_replicaof)
+    return SentinelAccess([name["id"] for name in names if name], missing_rules, renamed, disabled, refuses_replicaof)
 
 
 def _acl_rule(command: Command, reason: str) -> str:
     """Return the rule that allows a command. A server checks the channel only if the command itself is allowed."""
     if "channel" in reason:
         return f"&{HELLO_CHANNEL}"
-    words = command[:2] if command[0] in _CONTAINERS else command[:1]
-    return f"+{'|'.join(words).lower()}"
+    parts = command[:2] if command[0] in _CONTAINER_COMMANDS else command[:1]
+    return f"+{'|'.join(parts).lower()}"
 
 
 async def _read_unknown_commands(clients: Clients, server: str) -> tuple[list[str], list[str]]:
@@ -118,11 +122,13 @@ async def _read_unknown_commands(clients: Clients, server: str) -> tuple[list[st
     return [name for name in unknown if name not in disabled], disabled
 
 
-async def watch_sentinels(clients: Clients, evidence: ReplicationEvidence, reporter: Reporter) -> ReplicationEvidence:
+async def wait_for_sentinel_discovery(
+    clients: Clients, evidence: ReplicationEvidence, reporter: Reporter
+) -> ReplicationEvidence:
     """Poll until the Sentinels discover all nodes or time runs out. There is no other way to tell if they will."""
     with reporter.phase("watch", "Watching the Sentinels", "Watched the Sentinels"):
         with anyio.move_on_after(DISCOVERY_SECONDS):
-            while evidence.judge().of("sentinel"):
+            while evidence.check_health().of("sentinel"):
                 await anyio.sleep(_POLL_SECONDS)
                 evidence = replace(evidence, views=await clients.poll())
         return replace(evidence, waited_for_sentinels=True)

@@ -24,15 +24,15 @@ class Turn(IntEnum):
 class ManualAction:
     """Manual work, or a command that is sent to servers without any checks. `advice` spells it out."""
 
-    words: str
-    turn: Turn = Turn.FIRST
+    advice: str
+    phase: Turn = Turn.FIRST
 
 
 @dataclass(frozen=True, slots=True)
 class Restart:
     """Stops and starts a managed server, which restores the settings and credentials that this tool gave it."""
 
-    words: str
+    advice: str
     node: str
 
 
@@ -40,7 +40,7 @@ class Restart:
 class Resume:
     """Resumes a frozen managed server."""
 
-    words: str
+    advice: str
     node: str
 
 
@@ -48,7 +48,7 @@ class Resume:
 class Configure:
     """Changes a setting permanently: on all nodes of a managed deployment, or on the given external `nodes`."""
 
-    words: str
+    advice: str
     key: str
     value: str
     nodes: tuple[str, ...]
@@ -63,7 +63,7 @@ class ReplaceDead:
 class ForceFullSync:
     """Empties a replica to force a full sync. If `node` is a primary, its `successor` is promoted first."""
 
-    words: str
+    advice: str
     node: str
     successor: str = ""
 
@@ -72,23 +72,23 @@ class ForceFullSync:
 class Promote:
     """Promotes `node` in place of `old_primary`, which may or may not respond. Not used in cluster mode."""
 
-    words: str
+    advice: str
     node: str
-    former: str
+    old_primary: str
 
 
 @dataclass(frozen=True, slots=True)
 class AwaitFailover:
     """Waits for external Sentinels to promote a replica. All other repairs depend on which one they choose."""
 
-    words: str
+    advice: str
 
 
 @dataclass(frozen=True, slots=True)
 class CompleteFormation:
     """Runs `start` or `form`, so that all servers are up, know each other, and have their slots or their primary."""
 
-    words: str
+    advice: str
     timeout: int = 0  # in seconds; set if the default is too short
 
 
@@ -101,23 +101,23 @@ class ReassignReplicas:
 class RunCommand:
     """Runs a subcommand that requires a healthy cluster. `arguments` does not include the cluster."""
 
-    words: str
-    verb: str
+    advice: str
+    subcommand: str
     arguments: tuple[str, ...]
 
     @property
     def row(self) -> str:
         """The command's row in the command/state table. The rows for `set` include its first flag."""
-        if self.verb == "set":
+        if self.subcommand == "set":
             return f"set {self.arguments[0]}"
-        return self.verb
+        return self.subcommand
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
     """Waits for something that is in progress and will finish on its own."""
 
-    words: str
+    advice: str
 
 
 RepairAction = (
@@ -135,7 +135,7 @@ RepairAction = (
     | Wait
 )
 
-_TURNS = {
+_PHASES = {
     Restart: Turn.STOP,
     Resume: Turn.FIRST,
     Configure: Turn.FIRST,
@@ -150,7 +150,7 @@ _TURNS = {
 }
 
 
-def turn_of(need: RepairAction) -> Turn:
-    if isinstance(need, ManualAction):
-        return need.turn
-    return _TURNS[type(need)]
+def repair_phase(action: RepairAction) -> Turn:
+    if isinstance(action, ManualAction):
+        return action.phase
+    return _PHASES[type(action)]

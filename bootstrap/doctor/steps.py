@@ -9,10 +9,10 @@ from typing import Any, Generic, Protocol, TypeVar
 from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.planning.text import listing
 
-N = TypeVar("N")
-N_co = TypeVar("N_co", covariant=True)
+ActionT = TypeVar("ActionT")
+ActionT_co = TypeVar("ActionT_co", covariant=True)
 
-_MOST_NAMES = 3
+_MAX_LISTED_NAMES = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,16 +33,16 @@ class RepairStep:
 
 
 @dataclass(frozen=True, slots=True)
-class RequestedAction(Generic[N_co]):
+class RequestedAction(Generic[ActionT_co]):
     """A repair action, and the index of the finding that requests it."""
 
-    need: N_co
+    action: ActionT_co
     finding: int
 
 
-class Worded(Protocol):
+class HasAdvice(Protocol):
     @property
-    def words(self) -> str: ...
+    def advice(self) -> str: ...
 
 
 @dataclass(slots=True)
@@ -50,54 +50,56 @@ class StepList:
     """The steps planned so far. A report shows each finding above the first step that addresses it."""
 
     findings: Sequence[Finding]
-    found: list[RepairStep] = field(default_factory=list)
+    planned: list[RepairStep] = field(default_factory=list)
 
-    def asked(self, kind: type[N]) -> list[RequestedAction[N]]:
+    def requests_for(self, action_type: type[ActionT]) -> list[RequestedAction[ActionT]]:
         """Return all requested actions of one type."""
         return [
-            RequestedAction(need, position)
+            RequestedAction(action, position)
             for position, finding in enumerate(self.findings)
-            for need in finding.needs
-            if isinstance(need, kind)
+            for action in finding.needs
+            if isinstance(action, action_type)
         ]
 
-    def add(self, text: str, asked: Iterable[RequestedAction[object]]) -> None:
-        self.found.append(RepairStep(text, tuple(dict.fromkeys(each.finding for each in asked))))
+    def add(self, text: str, requests: Iterable[RequestedAction[object]]) -> None:
+        self.planned.append(RepairStep(text, tuple(dict.fromkeys(request.finding for request in requests))))
 
-    def add_command(self, command: str, asked: Sequence[RequestedAction[Worded]]) -> None:
+    def add_command(self, command: str, requests: Sequence[RequestedAction[HasAdvice]]) -> None:
         """Add one step for several actions, combining their advice and naming the nodes where "it" is ambiguous.
 
         An action with empty advice is covered without being mentioned. At least one action must have advice.
         """
-        by_words: dict[str, list[str]] = {}
-        for each in asked:
-            by_words.setdefault(each.need.words, []).append(self.findings[each.finding].node)
-        by_words.pop("", None)
-        if len(by_words) == 1 and self._stand_right_above({each.finding for each in asked}):
-            [words] = by_words
+        nodes_by_advice: dict[str, list[str]] = {}
+        for request in requests:
+            nodes_by_advice.setdefault(request.action.advice, []).append(self.findings[request.finding].node)
+        nodes_by_advice.pop("", None)
+        if len(nodes_by_advice) == 1 and self._are_directly_above({request.finding for request in requests}):
+            [advice] = nodes_by_advice
         else:
-            words = "; ".join(_with_nodes(words, nodes) for words, nodes in by_words.items())
-        self.add(f"{words}: {command}", asked)
+            advice = "; ".join(_append_node_names(advice, nodes) for advice, nodes in nodes_by_advice.items())
+        self.add(f"{advice}: {command}", requests)
 
-    def _stand_right_above(self, positions: set[int]) -> bool:
+    def _are_directly_above(self, positions: set[int]) -> bool:
         """Return whether a report shows these findings right above the next step."""
         shown: set[int] = set()
         last: set[int] = set()
-        for step in (*(set(step.findings) for step in self.found), positions):
+        for step in (*(set(step.findings) for step in self.planned), positions):
             last = step - shown or last
             shown |= step
         return positions == last
 
 
-def grouped(asked: Iterable[RequestedAction[N]], key: Callable[[N], Hashable]) -> list[list[RequestedAction[N]]]:
-    groups: dict[Hashable, list[RequestedAction[N]]] = {}
-    for each in asked:
-        groups.setdefault(key(each.need), []).append(each)
+def group_requests(
+    requests: Iterable[RequestedAction[ActionT]], key: Callable[[ActionT], Hashable]
+) -> list[list[RequestedAction[ActionT]]]:
+    groups: dict[Hashable, list[RequestedAction[ActionT]]] = {}
+    for request in requests:
+        groups.setdefault(key(request.action), []).append(request)
     return list(groups.values())
 
 
-def _with_nodes(words: str, nodes: Iterable[str]) -> str:
+def _append_node_names(advice: str, nodes: Iterable[str]) -> str:
     names = [name for name in dict.fromkeys(nodes) if name]
     if not names:
-        return words
-    return f"{words} ({listing(names, _MOST_NAMES)})"
+        return advice
+    return f"{advice} ({listing(names, _MAX_LISTED_NAMES)})"

@@ -15,39 +15,39 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 
 async def with_stray_keys(clients: Clients, evidence: Evidence) -> Evidence:
     """Add the stray keys of database 0, unless slots migrate during the check or the nodes disagree on ownership."""
-    agreement = check_converged(evidence.views)
-    if not agreement.only("hidden"):
+    report = check_converged(evidence.views)
+    if not report.only("hidden"):
         return evidence
     nodes = responding_servers(evidence.views)
-    asked = [name for name, view in nodes.items() if view.keys and view.myself.role == "primary"]
-    results, _ = await run_per_node(asked, lambda name: _stray_keys(name, nodes[name], clients))
-    found = {name: slots for name, slots in results.items() if slots}
-    if not found:
+    primaries = [name for name, view in nodes.items() if view.keys and view.myself.role == "primary"]
+    results, _ = await run_per_node(primaries, lambda name: _count_stray_keys(name, nodes[name], clients))
+    stray_keys = {name: slots for name, slots in results.items() if slots}
+    if not stray_keys:
         return evidence
-    afterwards = check_converged(await clients.poll())
-    if afterwards.layout != agreement.layout or not afterwards.only("hidden"):
+    report_after = check_converged(await clients.poll())
+    if report_after.layout != report.layout or not report_after.only("hidden"):
         return evidence
-    return replace(evidence, stray_keys=found)
+    return replace(evidence, stray_keys=stray_keys)
 
 
-async def _stray_keys(name: str, view: NodeView, clients: Clients) -> dict[int, int]:
+async def _count_stray_keys(name: str, view: NodeView, clients: Clients) -> dict[int, int]:
     """Return slot -> key count. Foreign slots are counted only if the node's own do not account for all its keys."""
     [before] = await clients.run(name, ("DBSIZE",))
-    own = await _count(name, expand(view.myself.slots), clients)
+    own = await _count_keys_in_slots(name, expand(view.myself.slots), clients)
     [after] = await clients.run(name, ("DBSIZE",))
     if not (isinstance(before, int) and isinstance(after, int)):
         return {}
-    elsewhere = min(before, after) - sum(own.values())
-    if elsewhere <= 0:
+    unaccounted = min(before, after) - sum(own.values())
+    if unaccounted <= 0:
         return {}
-    foreign = await _count(name, expand(gaps(view.myself.slots)), clients)
+    foreign = await _count_keys_in_slots(name, expand(gaps(view.myself.slots)), clients)
     # Keys of a range that this node is importing already show up in their slots, but `DBSIZE` excludes them.
-    if sum(foreign.values()) > elsewhere + abs(after - before):
+    if sum(foreign.values()) > unaccounted + abs(after - before):
         return {}
     return foreign
 
 
-async def _count(name: str, slots: Iterable[int], clients: Clients) -> dict[int, int]:
+async def _count_keys_in_slots(name: str, slots: Iterable[int], clients: Clients) -> dict[int, int]:
     """Return the key count of each non-empty slot among `slots`."""
     ordered = sorted(slots)
     replies = await clients.run(name, *(("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in ordered))

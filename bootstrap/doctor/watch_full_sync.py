@@ -7,54 +7,58 @@ from dataclasses import replace
 
 import anyio
 
-from valkey_bootstrap.doctor.evidence import AnyEvidence, Evidence, SyncObservation, SyncSample
+from valkey_bootstrap.doctor.evidence import Evidence, EvidenceT, SyncObservation, SyncSample
 from valkey_bootstrap.doctor.query_nodes import read_node_details
-from valkey_bootstrap.doctor.rules.full_sync import is_certain
+from valkey_bootstrap.doctor.rules.full_sync import is_conclusive
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers
 
-LOOK_SECONDS = 1.2
+SAMPLE_INTERVAL = 1.2
 """Seconds between two samples. A primary updates its count of saved keys once a second."""
 
-MOST_LOOKS = 4
+MAX_SAMPLES = 4
 
 
-async def watch_copies(clients: Clients, evidence: AnyEvidence, reporter: Reporter) -> AnyEvidence:
+async def observe_full_syncs(clients: Clients, evidence: EvidenceT, reporter: Reporter) -> EvidenceT:
     """Add a first and a last sample of each disconnected replica and its primary."""
-    primaries = _copying(evidence)
-    first = await _look(clients, primaries)
+    primaries = _find_syncing_replicas(evidence)
+    first = await _take_samples(clients, primaries)
     if not first:
         return evidence
     replicas = plural(len(first), "replica")
     with reporter.phase("watch", f"Watching {replicas}", f"Watched {replicas}"):
         last = first
-        for _ in range(MOST_LOOKS):
-            await anyio.sleep(LOOK_SECONDS)
-            last = last | await _look(clients, primaries)
-            copies = {name: SyncObservation(primaries[name], first[name], last[name]) for name in first}
-            evidence = replace(evidence, copies=copies)
-            if all(is_certain(evidence, name) for name in copies):
+        for _ in range(MAX_SAMPLES):
+            await anyio.sleep(SAMPLE_INTERVAL)
+            last = last | await _take_samples(clients, primaries)
+            syncs = {name: SyncObservation(primaries[name], first[name], last[name]) for name in first}
+            evidence = replace(evidence, syncs=syncs)
+            if all(is_conclusive(evidence, name) for name in syncs):
                 break
     return evidence
 
 
-def _copying(evidence: Evidence) -> dict[str, str]:
+def _find_syncing_replicas(evidence: Evidence) -> dict[str, str]:
     """Return replica -> primary for out-of-sync replicas whose primary responds and does not reject them."""
     nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
-    followed = {name: view.primary for name, view in nodes.items() if view.link == "down"}
+    primary_ids = {name: view.primary for name, view in nodes.items() if view.link == "down"}
     # A replica that is loading a snapshot does not report its primary.
     loading = {name for name, view in evidence.views.items() if isinstance(view, PollFailure) and view.loading}
     if loading:
-        lines = [peer for view in nodes.values() for peer in view.peers.values() if peer.id not in names]
-        followed |= {evidence.silent_at(peer): peer.primary for peer in lines if evidence.silent_at(peer) in loading}
+        peers = [peer for view in nodes.values() for peer in view.peers.values() if peer.id not in names]
+        primary_ids |= {
+            evidence.unresponsive_name(peer): peer.primary
+            for peer in peers
+            if evidence.unresponsive_name(peer) in loading
+        }
     refused = evidence.refused_replicas
-    return {name: names[primary] for name, primary in followed.items() if primary in names and name not in refused}
+    return {name: names[primary] for name, primary in primary_ids.items() if primary in names and name not in refused}
 
 
-async def _look(clients: Clients, primaries: Mapping[str, str]) -> dict[str, SyncSample]:
+async def _take_samples(clients: Clients, primaries: Mapping[str, str]) -> dict[str, SyncSample]:
     details = await read_node_details(clients, {*primaries, *primaries.values()})
     return {
         replica: SyncSample(details[replica], details[primary])

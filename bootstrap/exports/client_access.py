@@ -8,16 +8,16 @@ from typing import Any, Protocol, runtime_checkable
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses
-from valkey_bootstrap.planning.modes import ModeInfo, contacts_of
+from valkey_bootstrap.planning.modes import ModeInfo, entry_nodes
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields, takes_login_fields
+from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields, accepts_legacy_credentials
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
 
 Remap = Mapping[Address, Address]
 """Address that a node announces -> address at which the client reaches this node."""
 
-FIRST_NODES = 3
+MAX_SEED_NODES = 3
 """How many seed nodes a snippet lists. The client discovers the rest from any of them, and one may be down."""
 
 
@@ -41,7 +41,7 @@ class Reachable(Protocol):
     def credentials(self) -> Credentials: ...
 
 
-class _Member(Addressed, Protocol):
+class _NamedNode(Addressed, Protocol):
     """A node of a deployment whose mode is known."""
 
     @property
@@ -52,20 +52,20 @@ class _Member(Addressed, Protocol):
 
 
 @runtime_checkable
-class _Observed(Protocol):
+class _StatusLike(Protocol):
     """The members that `Status` adds to `Reachable`. Any other `Reachable` is assumed to be in cluster mode."""
 
     @property
-    def nodes(self) -> Sequence[_Member]: ...
+    def nodes(self) -> Sequence[_NamedNode]: ...
 
     @property
     def discovery(self) -> ModeInfo: ...
 
     @property
-    def primary(self) -> _Member | None: ...
+    def primary(self) -> _NamedNode | None: ...
 
 
-@takes_login_fields
+@accepts_legacy_credentials
 @dataclass(frozen=True, slots=True)
 class ClientAccess(LegacyCredentialFields):
     """The connection details that a client snippet needs.
@@ -92,18 +92,18 @@ class ClientAccess(LegacyCredentialFields):
     @property
     def own_authority(self) -> bool:
         """Whether clients must trust a custom CA rather than the system's CAs."""
-        login = self.credentials
-        return login.tls and (self.planned or bool(login.ca or login.ca_file))
+        credentials = self.credentials
+        return credentials.tls and (self.planned or bool(credentials.ca or credentials.ca_file))
 
     @property
     def files(self) -> tuple[str, ...]:
         """The paths of the local files that the snippet reads."""
-        login = self.credentials
+        credentials = self.credentials
         files = []
-        if login.user and login.password_file:
-            files.append(login.password_file)
-        if login.tls and login.ca_file:
-            files.append(login.ca_file)
+        if credentials.user and credentials.password_file:
+            files.append(credentials.password_file)
+        if credentials.tls and credentials.ca_file:
+            files.append(credentials.ca_file)
         return tuple(files)
 
 
@@ -118,49 +118,49 @@ def make_client_access(
     `primary` names the primary in ``standalone`` mode. It defaults to the primary of a `Status`, or else the first
     server.
     """
-    discovery, contacts = _contacts_of(source, primary)
-    found = [node.addresses.of(audience) for node in contacts]
-    if None in found:
+    mode_info, seeds = _mode_and_seeds(source, primary)
+    candidates = [node.addresses.of(audience) for node in seeds]
+    if None in candidates:
         raise UsageError(
             f'clients in containers cannot reach "{source.name}"',
             code="no-such-audience",
             hint="run the client on this machine (--audience host), or create the cluster with --audience both",
         )
-    addresses = [address for address in found if address is not None]
-    if discovery.mode == "standalone":
+    addresses = [address for address in candidates if address is not None]
+    if mode_info.mode == "standalone":
         # A standalone server never redirects clients.
         remap = {}
     elif remap is None:
         remap = address_map(source.nodes) if audience == "host" else {}
-    elif remap and discovery.has_slots:
+    elif remap and mode_info.has_slots:
         addresses = list(remap.values())
     return ClientAccess(
-        tuple(addresses[:FIRST_NODES]),
+        tuple(addresses[:MAX_SEED_NODES]),
         remap,
         _credentials_of(source),
         planned=isinstance(source, Plan),
         elsewhere=audience == "network",
-        discovery=discovery,
+        discovery=mode_info,
     )
 
 
-def _contacts_of(source: Plan | Reachable | Deployment, primary: str) -> tuple[ModeInfo, Sequence[Addressed]]:
+def _mode_and_seeds(source: Plan | Reachable | Deployment, primary: str) -> tuple[ModeInfo, Sequence[Addressed]]:
     """Return the deployment's mode, and the seed nodes for clients."""
     if isinstance(source, Plan):
-        return source.spec.discovery, _first_nodes(source.spec.discovery, source.nodes, primary)
+        return source.spec.discovery, _select_seeds(source.spec.discovery, source.nodes, primary)
     if isinstance(source, Deployment):
-        return source.discovery, _first_nodes(source.discovery, source.nodes, primary)
-    if not isinstance(source, _Observed):
+        return source.discovery, _select_seeds(source.discovery, source.nodes, primary)
+    if not isinstance(source, _StatusLike):
         return ModeInfo(), source.nodes
     if not primary and source.primary is not None:
         primary = source.primary.name
-    return source.discovery, _first_nodes(source.discovery, source.nodes, primary)
+    return source.discovery, _select_seeds(source.discovery, source.nodes, primary)
 
 
-def _first_nodes(discovery: ModeInfo, nodes: Sequence[_Member], primary: str) -> Sequence[_Member]:
-    if discovery.mode == "standalone":
+def _select_seeds(mode_info: ModeInfo, nodes: Sequence[_NamedNode], primary: str) -> Sequence[_NamedNode]:
+    if mode_info.mode == "standalone":
         return [next((node for node in nodes if node.name == primary), nodes[0])]
-    return contacts_of(nodes)
+    return entry_nodes(nodes)
 
 
 def _credentials_of(source: Plan | Reachable | Deployment) -> Credentials:
@@ -171,22 +171,26 @@ def _credentials_of(source: Plan | Reachable | Deployment) -> Credentials:
     return source.credentials
 
 
-def login_arguments(login: Credentials) -> dict[str, Any]:
+def auth_kwargs(credentials: Credentials) -> dict[str, Any]:
     """Return the authentication and TLS keyword arguments for redis-py and valkey-py."""
-    found: dict[str, Any] = {}
-    if login.tls:
-        found["ssl"] = True
-        if login.ca_file:
-            found["ssl_ca_certs"] = login.ca_file
-        elif login.ca:
-            found["ssl_ca_data"] = login.ca
-        own = {"ssl_certfile": login.certificate, "ssl_keyfile": login.key, "ssl_password": login.key_password}
-        found |= {name: value for name, value in own.items() if value}
-    if login.username is not None:
-        found["username"] = login.username
-    if login.password is not None:
-        found["password"] = login.password
-    return found
+    kwargs: dict[str, Any] = {}
+    if credentials.tls:
+        kwargs["ssl"] = True
+        if credentials.ca_file:
+            kwargs["ssl_ca_certs"] = credentials.ca_file
+        elif credentials.ca:
+            kwargs["ssl_ca_data"] = credentials.ca
+        client_cert = {
+            "ssl_certfile": credentials.certificate,
+            "ssl_keyfile": credentials.key,
+            "ssl_password": credentials.key_password,
+        }
+        kwargs |= {name: value for name, value in client_cert.items() if value}
+    if credentials.username is not None:
+        kwargs["username"] = credentials.username
+    if credentials.password is not None:
+        kwargs["password"] = credentials.password
+    return kwargs
 
 
 def address_map(nodes: Sequence[Addressed]) -> Remap:

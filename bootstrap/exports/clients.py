@@ -36,22 +36,22 @@ def snippet(client: Client, source: ClientAccess | Plan | Reachable, audience: A
 
 
 def snippet_lines(client: Client, access: ClientAccess) -> list[str]:
-    write = _WRITERS.get(client)
-    if write is None:
+    render = _RENDERERS.get(client)
+    if render is None:
         raise UsageError(
             f"the client library {client!r} is not supported", code="no-such-client", hint=f"use {', '.join(CLIENTS)}"
         )
-    return write(access)
+    return render(access)
 
 
-_WRITERS: Mapping[Client, Callable[[ClientAccess], list[str]]] = {
-    "redis-py": partial(python.redis_py, python.REDIS_PY),
-    "valkey-py": partial(python.redis_py, python.VALKEY_PY),
-    "node-redis": javascript.node_redis,
-    "ioredis": partial(javascript.ioredis, "ioredis"),
-    "iovalkey": partial(javascript.ioredis, "iovalkey"),
-    "go-redis": golang.go_redis,
-    "jedis": java.jedis,
-    "lettuce": java.lettuce,
-    "glide": python.glide,
+_RENDERERS: Mapping[Client, Callable[[ClientAccess], list[str]]] = {
+    "redis-py": partial(python.render_redis_py, python.REDIS_PY),
+    "valkey-py": partial(python.render_redis_py, python.VALKEY_PY),
+    "node-redis": javascript.render_node_redis,
+    "ioredis": partial(javascript.render_ioredis, "ioredis"),
+    "iovalkey": partial(javascript.render_ioredis, "iovalkey"),
+    "go-redis": golang.render_go_redis,
+    "jedis": java.render_jedis,
+    "lettuce": java.render_lettuce,
+    "glide": python.render_glide,
 }

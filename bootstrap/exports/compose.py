@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.exports.text import PASSWORD_VARIABLE, indented, quoted, yaml_scalar
+from valkey_bootstrap.exports.text import PASSWORD_VARIABLE, indented, string_literal, yaml_scalar
 from valkey_bootstrap.planning.addressing import LOOPBACK, Audience
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT
@@ -15,11 +15,11 @@ from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, DEFAULT_USER, TOOL_IMAGE, ClusterSpec
 
-OF_IMAGES = {"bind", "dir", "logfile", "daemonize", "cluster-config-file"}
+OMITTED_SETTINGS = {"bind", "dir", "logfile", "daemonize", "cluster-config-file"}
 """Settings that Compose files omit, because the official images have suitable defaults."""
 
 
-def compose_file(spec: ClusterSpec, audience: Audience = "host", *, per_node: bool = False) -> str:
+def render_compose_file(spec: ClusterSpec, audience: Audience = "host", *, per_node: bool = False) -> str:
     """Return a Compose file for a new cluster.
 
     Only the spec's name, mode, counts, ports and Sentinel fields are used. The ``network`` audience means the other
@@ -27,31 +27,31 @@ def compose_file(spec: ClusterSpec, audience: Audience = "host", *, per_node: bo
     """
     if per_node and not spec.discovery.has_slots:
         raise UsageError(f"--per-node is only for clusters, not for --mode {spec.mode}", code="only-for-clusters")
-    write = _container_per_node if per_node else _one_container
-    return "\n".join([*write(spec, audience), ""])
+    render = _render_per_node if per_node else _render_single_container
+    return "\n".join([*render(spec, audience), ""])
 
 
-def _one_container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
+def _render_single_container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     if spec.sentinel_auth:
         # Compose takes the password from its environment.
         spec = replace(spec, user=DEFAULT_USER)
     plan = build_plan(spec, Site.assumed(spec))
     yield "# docker compose up --detach --wait"
     if audience == "host":
-        yield f"# Programs on this machine {_connecting(plan, LOOPBACK)}. Another service does the same if it has"
+        yield f"# Programs on this machine {_connect_hint(plan, LOOPBACK)}. Another service does the same if it has"
         yield f"#   network_mode: service:{spec.name}"
     else:
-        yield f"# Other services {_connecting(plan, spec.name)}."
+        yield f"# Other services {_connect_hint(plan, spec.name)}."
     yield "services:"
     yield f"  {yaml_scalar(spec.name)}:"
     yield f"    image: {TOOL_IMAGE}"
     yield from indented(_sentinel_settings(spec))
-    variables = _variables(spec, plan, audience)
+    variables = _env_vars(spec, plan, audience)
     if variables:
         yield "    environment:"
         yield from (f"      VALKEY_BOOTSTRAP_{name}: {value}" for name, value in variables.items())
     if audience == "host":
-        yield from indented(_published(plan.servers, plan.sentinels))
+        yield from indented(_port_lines(plan.servers, plan.sentinels))
     yield "    volumes:"
     # The bare name is not enough: Compose reads a single letter as a Windows drive.
     yield f"      - {spec.name}-data:/data"
@@ -59,14 +59,14 @@ def _one_container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     yield f"  {yaml_scalar(f'{spec.name}-data')}:"
 
 
-def _connecting(plan: Plan, host: str) -> str:
+def _connect_hint(plan: Plan, host: str) -> str:
     """Return the phrase that tells clients where to connect."""
     if plan.sentinels:
         return f"ask {host}:{plan.sentinels[0].port} for {plan.spec.discovery.primary_name}"
     return f"connect to {host}:{plan.servers[0].port}"
 
 
-def _variables(spec: ClusterSpec, plan: Plan, audience: Audience) -> dict[str, int | str]:
+def _env_vars(spec: ClusterSpec, plan: Plan, audience: Audience) -> dict[str, int | str]:
     """Return the environment variables of a single-container deployment, without their prefix."""
     variables: dict[str, int | str] = {}
     if not spec.discovery.has_slots:
@@ -80,13 +80,13 @@ def _variables(spec: ClusterSpec, plan: Plan, audience: Audience) -> dict[str, i
     if spec.base_port or first_port != DEFAULT_BASE_PORT:
         variables["BASE_PORT"] = first_port
     if plan.sentinels:
-        variables |= _sentinel_variables(spec, plan.sentinels[0].port)
+        variables |= _sentinel_env_vars(spec, plan.sentinels[0].port)
     if audience == "network":
         variables["ANNOUNCE_HOST"] = yaml_scalar(spec.name)
     return variables
 
 
-def _sentinel_variables(spec: ClusterSpec, first_port: int) -> dict[str, int | str]:
+def _sentinel_env_vars(spec: ClusterSpec, first_port: int) -> dict[str, int | str]:
     variables: dict[str, int | str] = {}
     if spec.sentinels is not None:
         variables["SENTINELS"] = spec.sentinels
@@ -109,10 +109,10 @@ def _sentinel_settings(spec: ClusterSpec) -> Iterator[str]:
     for key, value in spec.sentinel_settings.items():
         # Compose reads a single dollar sign as the beginning of a variable.
         flag = f"--sentinel-set={key}={value}".replace("$", "$$")
-        yield f"  - {quoted(flag)}"
+        yield f"  - {string_literal(flag)}"
 
 
-def _container_per_node(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
+def _render_per_node(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     """Yield the lines of a file with one service per node, plus one that forms the cluster and exits.
 
     Behind container NAT, a node has two addresses. Other nodes use its service name, which is stable when the
@@ -138,9 +138,9 @@ def _node_service(node: PlannedNode, audience: Audience) -> Iterator[str]:
     yield f"    image: {DEFAULT_IMAGE}"
     yield "    command: >-"
     yield "      valkey-server"
-    yield from (f"      --{key} {value}" for key, value in _settings(node, audience).items())
+    yield from (f"      --{key} {value}" for key, value in _node_settings(node, audience).items())
     if audience == "host":
-        yield from indented(_published([node]))
+        yield from indented(_port_lines([node]))
     yield "    volumes:"
     yield f"      - {node.name}:/data"
 
@@ -149,7 +149,7 @@ def _form_service(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> Iterator[s
     yield "  form:"
     yield f"    image: {TOOL_IMAGE}"
     yield f"    entrypoint: valkey-bootstrap form --quiet --replicas {spec.replicas_each}"
-    yield f"    command: {_command(nodes)}"
+    yield f"    command: {_form_arguments(nodes)}"
     # If `form` is killed, the next run finds the settings that it has to restore in this volume.
     yield "    volumes:"
     yield "      - form:/data"
@@ -159,7 +159,7 @@ def _form_service(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> Iterator[s
     yield from (f"      - {yaml_scalar(node.name)}" for node in nodes)
 
 
-def _command(nodes: Sequence[PlannedNode]) -> str:
+def _form_arguments(nodes: Sequence[PlannedNode]) -> str:
     """Return the addresses of all nodes. YAML would read a single one such as ``10:20`` as a number."""
     first, *others = map(_service_address, nodes)
     return " ".join([first, *others]) if others else yaml_scalar(first)
@@ -169,8 +169,8 @@ def _service_address(node: PlannedNode) -> str:
     return f"{node.name}:{node.addresses.host.port}"
 
 
-def _settings(node: PlannedNode, audience: Audience) -> dict[str, str]:
-    settings = {key: value for key, value in node.settings if key not in OF_IMAGES}
+def _node_settings(node: PlannedNode, audience: Audience) -> dict[str, str]:
+    settings = {key: value for key, value in node.settings if key not in OMITTED_SETTINGS}
     settings["cluster-announce-ip"] = node.name
     if audience == "host":
         settings["cluster-announce-client-ipv4"] = LOOPBACK
@@ -178,7 +178,7 @@ def _settings(node: PlannedNode, audience: Audience) -> dict[str, str]:
     return settings | {"repl-diskless-sync-delay": "0"}
 
 
-def _published(*blocks: Sequence[PlannedNode]) -> Iterator[str]:
+def _port_lines(*blocks: Sequence[PlannedNode]) -> Iterator[str]:
     """Yield the lines that publish the nodes' ports. The ports within each block are consecutive."""
     yield "ports:"
     for nodes in filter(None, blocks):

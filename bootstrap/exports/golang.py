@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from valkey_bootstrap.exports.client_access import ClientAccess
-from valkey_bootstrap.exports.text import CA_VARIABLE, PASSWORD_VARIABLE, about_files, indented, quoted
+from valkey_bootstrap.exports.text import (
+    CA_VARIABLE,
+    PASSWORD_VARIABLE,
+    indented,
+    required_files_comment,
+    string_literal,
+)
 
 _PANIC_ON_ERROR = ("if err != nil {", "\tpanic(err)", "}")
 
@@ -14,10 +20,10 @@ _CONSTRUCTORS = {
 }
 
 
-def go_redis(access: ClientAccess) -> list[str]:
+def render_go_redis(access: ClientAccess) -> list[str]:
     body = [
-        *_password(access),
-        *_encryption(access),
+        *_password_lines(access),
+        *_tls_lines(access),
         *_address_map(access),
         f"client := {_CONSTRUCTORS[access.discovery.mode]}{{",
         *indented(_options(access), "\t"),
@@ -31,7 +37,7 @@ def go_redis(access: ClientAccess) -> list[str]:
         *_PANIC_ON_ERROR,
         "fmt.Println(value)",
     ]
-    comment = about_files(access, "//")
+    comment = required_files_comment(access, "//")
     if comment:
         # Without a blank line, Go treats the comment as package documentation.
         comment.append("")
@@ -40,7 +46,7 @@ def go_redis(access: ClientAccess) -> list[str]:
         "package main",
         "",
         "import (",
-        *indented((quoted(name) for name in _imports(access)), "\t"),
+        *indented((string_literal(name) for name in _imports(access)), "\t"),
         "",
         '\t"github.com/redis/go-redis/v9"',
         ")",
@@ -51,29 +57,29 @@ def go_redis(access: ClientAccess) -> list[str]:
     ]
 
 
-def _contacts(access: ClientAccess) -> dict[str, str]:
+def _address_fields(access: ClientAccess) -> dict[str, str]:
     """Return the option fields that tell the client how to find the servers."""
-    discovery = access.discovery
-    addresses = [quoted(str(each)) for each in access.addresses]
-    if discovery.mode == "standalone":
+    mode_info = access.discovery
+    addresses = [string_literal(str(address)) for address in access.addresses]
+    if mode_info.mode == "standalone":
         return {"Addr": addresses[0]}
-    listed = f"[]string{{{', '.join(addresses)}}}"
-    if discovery.mode == "cluster":
-        return {"Addrs": listed}
-    fields = {"MasterName": quoted(discovery.primary_name), "SentinelAddrs": listed}
-    if discovery.sentinel_auth:
+    address_slice = f"[]string{{{', '.join(addresses)}}}"
+    if mode_info.mode == "cluster":
+        return {"Addrs": address_slice}
+    fields = {"MasterName": string_literal(mode_info.primary_name), "SentinelAddrs": address_slice}
+    if mode_info.sentinel_auth:
         fields["SentinelPassword"] = "password"
     return fields
 
 
 def _options(access: ClientAccess) -> list[str]:
-    login = access.credentials
-    fields = _contacts(access)
-    if login.username:
-        fields["Username"] = quoted(login.username)
-    if login.user:
+    credentials = access.credentials
+    fields = _address_fields(access)
+    if credentials.username:
+        fields["Username"] = string_literal(credentials.username)
+    if credentials.user:
         fields["Password"] = "password"  # noqa: S105 -- a variable's name
-    if login.tls:
+    if credentials.tls:
         fields["TLSConfig"] = "encryption"
     # Align the values as gofmt does.
     width = max(map(len, fields)) + len(":")
@@ -85,41 +91,41 @@ def _options(access: ClientAccess) -> list[str]:
 
 def _imports(access: ClientAccess) -> list[str]:
     """Return only the imports that the snippet uses, since Go rejects unused ones."""
-    login = access.credentials
+    credentials = access.credentials
     reads_ca = access.own_authority
     used = {
         "context": True,
-        "crypto/tls": login.tls,
+        "crypto/tls": credentials.tls,
         "crypto/x509": reads_ca,
         "fmt": True,
         "net": bool(access.remap),
-        "os": bool(login.user) or reads_ca,
-        "strings": bool(login.user and login.password_file),
+        "os": bool(credentials.user) or reads_ca,
+        "strings": bool(credentials.user and credentials.password_file),
     }
     return [name for name, is_used in used.items() if is_used]
 
 
-def _password(access: ClientAccess) -> list[str]:
-    login = access.credentials
-    if not login.user:
+def _password_lines(access: ClientAccess) -> list[str]:
+    credentials = access.credentials
+    if not credentials.user:
         return []
-    if not login.password_file:
-        return [f"password := os.Getenv({quoted(PASSWORD_VARIABLE)})"]
+    if not credentials.password_file:
+        return [f"password := os.Getenv({string_literal(PASSWORD_VARIABLE)})"]
     return [
-        f"secret, err := os.ReadFile({quoted(login.password_file)})",
+        f"secret, err := os.ReadFile({string_literal(credentials.password_file)})",
         *_PANIC_ON_ERROR,
         'password := strings.TrimSuffix(strings.SplitN(string(secret), "\\n", 2)[0], "\\r")',
     ]
 
 
-def _encryption(access: ClientAccess) -> list[str]:
-    login = access.credentials
-    if not login.tls:
+def _tls_lines(access: ClientAccess) -> list[str]:
+    credentials = access.credentials
+    if not credentials.tls:
         return []
     if not access.own_authority:
         return ["encryption := &tls.Config{}"]
     return [
-        f"authorities, err := os.ReadFile({_ca_file(access)})",
+        f"authorities, err := os.ReadFile({_ca_file_expr(access)})",
         *_PANIC_ON_ERROR,
         "trusted := x509.NewCertPool()",
         "if !trusted.AppendCertsFromPEM(authorities) {",
@@ -129,17 +135,20 @@ def _encryption(access: ClientAccess) -> list[str]:
     ]
 
 
-def _ca_file(access: ClientAccess) -> str:
-    login = access.credentials
-    if not login.ca_file:
-        return f"os.Getenv({quoted(CA_VARIABLE)})"
-    return quoted(login.ca_file)
+def _ca_file_expr(access: ClientAccess) -> str:
+    credentials = access.credentials
+    if not credentials.ca_file:
+        return f"os.Getenv({string_literal(CA_VARIABLE)})"
+    return string_literal(credentials.ca_file)
 
 
 def _address_map(access: ClientAccess) -> list[str]:
     if not access.remap:
         return []
-    entries = (f"{quoted(str(announced))}: {quoted(str(reachable))}," for announced, reachable in access.remap.items())
+    entries = (
+        f"{string_literal(str(announced))}: {string_literal(str(reachable))},"
+        for announced, reachable in access.remap.items()
+    )
     return ["addresses := map[string]string{", *indented(entries, "\t"), "}"]
 
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from valkey_bootstrap.exports.client_access import ClientAccess
-from valkey_bootstrap.exports.text import CA_VARIABLE, PASSWORD_VARIABLE, about_files, indented, quoted
+from valkey_bootstrap.exports.text import (
+    CA_VARIABLE,
+    PASSWORD_VARIABLE,
+    indented,
+    required_files_comment,
+    string_literal,
+)
 from valkey_bootstrap.planning.addressing import Address
 
 _FILE_IMPORTS = ("java.nio.file.Files", "java.nio.file.Path")
@@ -15,16 +21,16 @@ _JEDIS_CLIENTS = {"cluster": "RedisClusterClient", "standalone": "RedisClient", 
 """The classes of Jedis 7. `JedisCluster`, `JedisPooled` and `JedisSentineled` are deprecated."""
 
 
-def jedis(access: ClientAccess) -> list[str]:
+def render_jedis(access: ClientAccess) -> list[str]:
     """Return a snippet for Jedis 7."""
-    login = access.credentials
+    credentials = access.credentials
     options = []
-    if login.username:
-        options.append(f".user({quoted(login.username)})")
-    if login.user:
-        options.append(f".password({_password(access)})")
+    if credentials.username:
+        options.append(f".user({string_literal(credentials.username)})")
+    if credentials.user:
+        options.append(f".password({_password_expr(access)})")
     body = [
-        *_jedis_encryption(access),
+        *_jedis_tls(access),
         *_address_map(access, "new HostAndPort"),
         *_jedis_config("config", options, access),
         *_jedis_client(access),
@@ -32,11 +38,11 @@ def jedis(access: ClientAccess) -> list[str]:
         '    System.out.println(client.get("key"));',
         "}",
     ]
-    return _program(access, "Jedis, 7.2 or newer", _jedis_imports(access), body)
+    return _render_class(access, "Jedis, 7.2 or newer", _jedis_imports(access), body)
 
 
-def _jedis_config(variable: str, login_options: Sequence[str], access: ClientAccess) -> list[str]:
-    options = list(login_options)
+def _jedis_config(variable: str, auth_options: Sequence[str], access: ClientAccess) -> list[str]:
+    options = list(auth_options)
     if access.credentials.tls:
         options.append(".sslOptions(encryption)")
     if access.remap:
@@ -46,19 +52,19 @@ def _jedis_config(variable: str, login_options: Sequence[str], access: ClientAcc
 
 def _jedis_client(access: ClientAccess) -> list[str]:
     """Return the lines up to the opening of the `try` block that creates the client."""
-    discovery = access.discovery
-    nodes = [f"new HostAndPort({quoted(each.host)}, {each.port})" for each in access.addresses]
-    opening = f"try (var client = {_JEDIS_CLIENTS[discovery.mode]}.builder()"
+    mode_info = access.discovery
+    nodes = [f"new HostAndPort({string_literal(address.host)}, {address.port})" for address in access.addresses]
+    opening = f"try (var client = {_JEDIS_CLIENTS[mode_info.mode]}.builder()"
     closing = ".clientConfig(config).build()) {"
-    if discovery.mode == "cluster":
+    if mode_info.mode == "cluster":
         return [f"var nodes = Set.of({', '.join(nodes)});", f"{opening}.nodes(nodes){closing}"]
-    if discovery.mode == "standalone":
+    if mode_info.mode == "standalone":
         return [f"var primary = {nodes[0]};", f"{opening}.hostAndPort(primary){closing}"]
-    login_options = [f".password({_password(access)})"] if discovery.sentinel_auth else []
+    auth_options = [f".password({_password_expr(access)})"] if mode_info.sentinel_auth else []
     return [
-        *_jedis_config("sentinelConfig", login_options, access),
+        *_jedis_config("sentinelConfig", auth_options, access),
         f"var sentinels = Set.of({', '.join(nodes)});",
-        f"{opening}.masterName({quoted(discovery.primary_name)}).sentinels(sentinels)",
+        f"{opening}.masterName({string_literal(mode_info.primary_name)}).sentinels(sentinels)",
         f"        .sentinelClientConfig(sentinelConfig){closing}",
     ]
 
@@ -83,7 +89,7 @@ def _jedis_imports(access: ClientAccess) -> Iterator[str]:
         yield "redis.clients.jedis.SslOptions"
 
 
-def _jedis_encryption(access: ClientAccess) -> list[str]:
+def _jedis_tls(access: ClientAccess) -> list[str]:
     if not access.credentials.tls:
         return []
     if not access.own_authority:
@@ -92,7 +98,7 @@ def _jedis_encryption(access: ClientAccess) -> list[str]:
     return [
         'var authorities = KeyStore.getInstance("PKCS12");',
         "authorities.load(null, null);",
-        f"try (var file = Files.newInputStream(Path.of({_ca_file(access)}))) {{",
+        f"try (var file = Files.newInputStream(Path.of({_ca_file_expr(access)}))) {{",
         '    for (var each : CertificateFactory.getInstance("X.509").generateCertificates(file)) {',
         '        authorities.setCertificateEntry("ca" + authorities.size(), each);',
         "    }",
@@ -104,18 +110,18 @@ def _jedis_encryption(access: ClientAccess) -> list[str]:
     ]
 
 
-def lettuce(access: ClientAccess) -> list[str]:
+def render_lettuce(access: ClientAccess) -> list[str]:
     """Return a snippet for Lettuce 6 and 7."""
-    return _program(access, "Lettuce, 6 or 7", _lettuce_imports(access), _lettuce_body(access))
+    return _render_class(access, "Lettuce, 6 or 7", _lettuce_imports(access), _lettuce_body(access))
 
 
 def _lettuce_body(access: ClientAccess) -> Iterator[str]:
     if access.credentials.user:
-        yield f"var password = {_password(access)};"
+        yield f"var password = {_password_expr(access)};"
     if access.discovery.has_slots:
         client, options, target = "RedisClusterClient", "ClusterClientOptions", "nodes"
         yield "var nodes = List.of("
-        yield from _argument_lines([_lettuce_uri(access, each) for each in access.addresses])
+        yield from _argument_lines([_lettuce_uri(access, address) for address in access.addresses])
     else:
         client, options, target = "RedisClient", "ClientOptions", "primary"
         yield from _lettuce_primary(access)
@@ -128,7 +134,7 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
     else:
         yield f"var client = {client}.create({target});"
     if access.own_authority:
-        yield f"var encryption = SslOptions.builder().trustManager(new File({_ca_file(access)})).build();"
+        yield f"var encryption = SslOptions.builder().trustManager(new File({_ca_file_expr(access)})).build();"
         yield f"client.setOptions({options}.builder().sslOptions(encryption).build());"
     yield "try (var connection = client.connect()) {"
     yield '    connection.sync().set("key", "value");'
@@ -141,14 +147,14 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
 
 def _lettuce_primary(access: ClientAccess) -> Iterator[str]:
     """Yield the statement that builds the primary's URI, from its address or from the Sentinels."""
-    discovery = access.discovery
-    if discovery.mode == "standalone":
+    mode_info = access.discovery
+    if mode_info.mode == "standalone":
         yield f"var primary = {_lettuce_uri(access, access.addresses[0])};"
         return
-    password = ", password" if discovery.sentinel_auth else ""
-    yield f"var primary = RedisURI.builder().withSentinelMasterId({quoted(discovery.primary_name)})"
-    for each in access.addresses:
-        yield f"    .withSentinel({quoted(each.host)}, {each.port}{password})"
+    password = ", password" if mode_info.sentinel_auth else ""
+    yield f"var primary = RedisURI.builder().withSentinelMasterId({string_literal(mode_info.primary_name)})"
+    for address in access.addresses:
+        yield f"    .withSentinel({string_literal(address.host)}, {address.port}{password})"
     # `withSsl` also applies to the Sentinels that were added before it.
     yield f"    {_lettuce_security(access)}.build();"
 
@@ -181,28 +187,28 @@ def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
         yield "java.util.Map"
 
 
-def _lettuce_uri(access: ClientAccess, where: Address) -> str:
-    address = f".withHost({quoted(where.host)}).withPort({where.port})"
-    return f"RedisURI.builder(){address}{_lettuce_security(access)}.build()"
+def _lettuce_uri(access: ClientAccess, address: Address) -> str:
+    address_calls = f".withHost({string_literal(address.host)}).withPort({address.port})"
+    return f"RedisURI.builder(){address_calls}{_lettuce_security(access)}.build()"
 
 
 def _lettuce_security(access: ClientAccess) -> str:
     """Return the URI builder calls that configure TLS and authentication for the servers."""
-    login = access.credentials
+    credentials = access.credentials
     parts = ""
-    if login.tls:
+    if credentials.tls:
         parts += ".withSsl(true)"
-    if login.username:
-        parts += f".withAuthentication({quoted(login.username)}, password)"
-    elif login.user:
+    if credentials.username:
+        parts += f".withAuthentication({string_literal(credentials.username)}, password)"
+    elif credentials.user:
         parts += ".withPassword(password.toCharArray())"
     return parts
 
 
-def _program(access: ClientAccess, version: str, imports: Iterable[str], body: Iterable[str]) -> list[str]:
+def _render_class(access: ClientAccess, version: str, imports: Iterable[str], body: Iterable[str]) -> list[str]:
     return [
         f"// {version}",
-        *about_files(access, "//"),
+        *required_files_comment(access, "//"),
         *(f"import {name};" for name in imports),
         "",
         "public class Example {",
@@ -214,22 +220,22 @@ def _program(access: ClientAccess, version: str, imports: Iterable[str], body: I
 
 
 def _reads_password_file(access: ClientAccess) -> bool:
-    login = access.credentials
-    return bool(login.user and login.password_file)
+    credentials = access.credentials
+    return bool(credentials.user and credentials.password_file)
 
 
-def _password(access: ClientAccess) -> str:
-    login = access.credentials
-    if not login.password_file:
-        return f"System.getenv({quoted(PASSWORD_VARIABLE)})"
-    return f"Files.readAllLines(Path.of({quoted(login.password_file)})).get(0)"
+def _password_expr(access: ClientAccess) -> str:
+    credentials = access.credentials
+    if not credentials.password_file:
+        return f"System.getenv({string_literal(PASSWORD_VARIABLE)})"
+    return f"Files.readAllLines(Path.of({string_literal(credentials.password_file)})).get(0)"
 
 
-def _ca_file(access: ClientAccess) -> str:
-    login = access.credentials
-    if not login.ca_file:
-        return f"System.getenv({quoted(CA_VARIABLE)})"
-    return quoted(login.ca_file)
+def _ca_file_expr(access: ClientAccess) -> str:
+    credentials = access.credentials
+    if not credentials.ca_file:
+        return f"System.getenv({string_literal(CA_VARIABLE)})"
+    return string_literal(credentials.ca_file)
 
 
 def _address_map(access: ClientAccess, constructor: str) -> list[str]:
@@ -237,7 +243,7 @@ def _address_map(access: ClientAccess, constructor: str) -> list[str]:
         return []
 
     def expression(address: Address) -> str:
-        return f"{constructor}({quoted(address.host)}, {address.port})"
+        return f"{constructor}({string_literal(address.host)}, {address.port})"
 
     entries = [
         f"Map.entry({expression(announced)}, {expression(reachable)})" for announced, reachable in access.remap.items()

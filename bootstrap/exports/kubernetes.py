@@ -17,14 +17,14 @@ from string import ascii_lowercase
 from jinja2 import Environment, StrictUndefined
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.exports.text import quoted, yaml_scalar
+from valkey_bootstrap.exports.text import string_literal, yaml_scalar
 from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS
-from valkey_bootstrap.planning.field_values import memory_bytes, module_words
+from valkey_bootstrap.planning.field_values import memory_bytes, split_module_args
 from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, TOOL_IMAGE, ClusterSpec, replica_counts
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.runtimes.binaries import MODULES
-from valkey_bootstrap.runtimes.binary_probes import ACCEPTED
+from valkey_bootstrap.runtimes.binary_probes import NO_LISTEN_MESSAGE
 
 _SETTINGS = {
     "dir": "/data",
@@ -36,7 +36,7 @@ _SETTINGS = {
     # Otherwise a replica that has just synced may refuse to exit, and Kubernetes sends SIGTERM only once.
     "shutdown-on-sigterm": "force",
 }
-_TLS = {
+_TLS_SETTINGS = {
     "port": "0", "tls-port": "6379", "tls-cluster": "yes", "tls-replication": "yes", "tls-auth-clients": "no",
     "tls-ca-cert-file": "/tls/ca.crt", "tls-cert-file": "/tls/tls.crt", "tls-key-file": "/tls/tls.key",
     # Certificates cannot be issued for addresses that Kubernetes assigns later. Without TLS, addresses are better: for
@@ -58,9 +58,9 @@ class KubernetesOptions:
     openshift: bool = False
 
 
-def kubernetes_file(spec: ClusterSpec, hosting: KubernetesOptions) -> str:
+def render_manifests(spec: ClusterSpec, options: KubernetesOptions) -> str:
     """Return the manifests of a new cluster. Each copy of the data is a StatefulSet, with one pod for each shard."""
-    _check(spec, hosting)
+    _validate_options(spec, options)
     shards = [
         [f"{spec.name}-{copy}-{number}" for copy in ascii_lowercase[: replicas + 1]]
         for number, replicas in enumerate(replica_counts(spec))
@@ -74,21 +74,21 @@ def kubernetes_file(spec: ClusterSpec, hosting: KubernetesOptions) -> str:
     return templates.from_string((files(__package__) / "kubernetes.yaml.j2").read_text()).render(
         spec=spec,
         name=spec.name,
-        hosting=hosting,
+        hosting=options,
         shards=shards,
         copies=Counter(copy for shard in shards for copy in ascii_lowercase[: len(shard)]),
-        flags=" ".join(["", *map(shlex.quote, hosting.flags)]),
+        flags=" ".join(["", *map(shlex.quote, options.flags)]),
         image=image,
         flavor="redis" if "redis" in image.rpartition("/")[2] else "valkey",
         memory=_memory_quantity(spec),
         settings=list(_config_lines(spec)),
         module_folders=MODULES,
         bus_protection=BUS_PROTECTION,
-        accepted=ACCEPTED,
+        accepted=NO_LISTEN_MESSAGE,
     )
 
 
-def _check(spec: ClusterSpec, hosting: KubernetesOptions) -> None:
+def _validate_options(spec: ClusterSpec, options: KubernetesOptions) -> None:
     if not spec.discovery.has_slots:
         message = f"--format kubernetes is only for clusters, not for --mode {spec.mode}"
         raise UsageError(message, code="only-for-clusters")
@@ -96,10 +96,10 @@ def _check(spec: ClusterSpec, hosting: KubernetesOptions) -> None:
         raise UsageError(f"Kubernetes takes no Service called {spec.name!r}", hint="begin the name with a letter")
     if max(replica_counts(spec)) >= len(ascii_lowercase):
         raise UsageError("a shard has at most 26 nodes here, from a to z", hint="use fewer --replicas")
-    if not re.fullmatch(r"[1-9]\d*[MGT]i?", hosting.storage):
-        raise UsageError(f"--storage {hosting.storage!r} is not a size", hint="write it as in Kubernetes: 500Mi, 10Gi")
+    if not re.fullmatch(r"[1-9]\d*[MGT]i?", options.storage):
+        raise UsageError(f"--storage {options.storage!r} is not a size", hint="write it as in Kubernetes: 500Mi, 10Gi")
     # Some of these characters end a line in YAML.
-    for flag in (*hosting.flags, *spec.settings.values(), *spec.modules):
+    for flag in (*options.flags, *spec.settings.values(), *spec.modules):
         if not flag.isprintable():
             raise UsageError(f"{flag!r} cannot be written in the file", hint="leave out characters that do not print")
 
@@ -117,16 +117,16 @@ def _config_lines(spec: ClusterSpec) -> Iterator[str]:
     if spec.insecure:
         settings["protected-mode"] = "no"
     if spec.tls:
-        settings.update(_TLS)
+        settings.update(_TLS_SETTINGS)
     settings.update(spec.settings)
     for key, value in settings.items():
         yield _config_line(key, value)
     for module in spec.modules:
-        yield _config_line("loadmodule", *module_words(module))
+        yield _config_line("loadmodule", *split_module_args(module))
 
 
-def _config_line(*words: str) -> str:
-    return " ".join(word if re.fullmatch(r"[\w./-]+", word) else quoted(word) for word in words)
+def _config_line(*args: str) -> str:
+    return " ".join(arg if re.fullmatch(r"[\w./-]+", arg) else string_literal(arg) for arg in args)
 
 
 def _checksum(text: str) -> str:

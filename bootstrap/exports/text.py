@@ -12,7 +12,7 @@ PASSWORD_VARIABLE = "VALKEY_PASSWORD"  # noqa: S105 -- a variable's name
 CA_VARIABLE = "VALKEY_CA_FILE"
 
 
-def quoted(text: str) -> str:
+def string_literal(text: str) -> str:
     """Return a literal in double quotes. JSON's escapes are valid in Python, JavaScript, Go and Java as well."""
     literal = json.dumps(text, ensure_ascii=False)
     # JSON does not escape some characters that control a terminal, or end a line in these languages.
@@ -25,22 +25,22 @@ def yaml_scalar(text: str) -> str:
     is_keyword = re.fullmatch("y|yes|no?|on|off|true|false|null", text)
     if is_word and not is_keyword:
         return text
-    return quoted(text)
+    return string_literal(text)
 
 
-def _in_comment(text: str) -> str:
+def _escape_for_comment(text: str) -> str:
     """Escape text so that it cannot end a comment. Java parses escapes even there, so backslashes are quoted too."""
     if text.isprintable() and "\\" not in text:
         return text
     return ascii(text)
 
 
-def indented(lines: Iterable[str], by: str = "    ") -> Iterator[str]:
+def indented(lines: Iterable[str], prefix: str = "    ") -> Iterator[str]:
     """Indent the lines, but leave empty lines empty."""
-    return (f"{by}{line}" if line else "" for line in lines)
+    return (f"{prefix}{line}" if line else "" for line in lines)
 
 
-def about_files(access: ClientAccess, mark: str) -> list[str]:
+def required_files_comment(access: ClientAccess, comment_prefix: str) -> list[str]:
     """Return a comment that lists the files to copy, for a snippet that runs without access to them."""
     if not (access.elsewhere and access.files):
         return []
@@ -49,7 +49,7 @@ def about_files(access: ClientAccess, mark: str) -> list[str]:
     else:
         advice = "These files are on the machine where the cluster was created: copy or mount them"
     return [
-        f"{mark} {advice} where this program runs,",
-        f"{mark} and correct the path below if it is another one there.",
-        *(f"{mark}   {_in_comment(file)}" for file in access.files),
+        f"{comment_prefix} {advice} where this program runs,",
+        f"{comment_prefix} and correct the path below if it is another one there.",
+        *(f"{comment_prefix}   {_escape_for_comment(file)}" for file in access.files),
     ]

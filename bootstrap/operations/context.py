@@ -25,24 +25,24 @@ from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.errors import BootstrapError, NotConverged, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until, raise_if_refused
-from valkey_bootstrap.operations.security.protection import checked_secrets, load_secrets
-from valkey_bootstrap.operations.state.cluster_state import ClusterState, describe_state, read_state
+from valkey_bootstrap.operations.security.protection import load_secrets, validate_secrets
+from valkey_bootstrap.operations.state.cluster_state import ClusterState, build_cluster_state, read_state
 from valkey_bootstrap.operations.state.data_loss_check import DataLossCheck
-from valkey_bootstrap.operations.state.fault_kinds import KINDS
-from valkey_bootstrap.operations.state.locking import claim_in_turn
+from valkey_bootstrap.operations.state.fault_kinds import FAULT_KINDS
+from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.operations.state.table import (
-    WITHOUT_KEY_PROOF,
+    SKIP_DATA_LOSS_CHECK,
     Admission,
     Condition,
     Intent,
-    decide,
-    refuse_in_mode,
+    admit_command,
+    require_supported_mode,
 )
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import SpecFields
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Secrets
@@ -69,18 +69,18 @@ class Deadline:
     def remaining(self) -> float:
         return self.at - anyio.current_time()
 
-    def begin_again(self) -> None:
+    def restart(self) -> None:
         """Restart the full timeout from now."""
         self.at = anyio.current_time() + self.seconds
 
 
 @dataclass(slots=True)
-class _Shared:
+class _SharedContext:
     """The part of a context that all its copies have in common."""
 
     state: ClusterState = field(default_factory=ClusterState)
     admission: Admission = field(default_factory=Admission)
-    key_proof: DataLossCheck | None = None
+    data_loss_check: DataLossCheck | None = None
     connections: AsyncExitStack = field(default_factory=AsyncExitStack)
 
 
@@ -98,18 +98,18 @@ class OperationContext(Generic[D]):
         secrets: the secret files, None until `load_secrets` is called.
     """
 
-    def __init__(self, cluster: D, reporter: Reporter, deadline: Deadline, *, dry_run: bool = False) -> None:
-        self.deployment = cluster
+    def __init__(self, deployment: D, reporter: Reporter, deadline: Deadline, *, dry_run: bool = False) -> None:
+        self.deployment = deployment
         self.reporter = reporter
         self.deadline = deadline
         self.dry_run = dry_run
         self.fresh = False
         self.all_clients = Clients({}, {})
-        self.running = set(cluster.running_nodes)
+        self.running = set(deployment.running_nodes)
         self.secrets: Secrets | None = None
         self._plan: Plan | None = None
         self._site: Site | None = None
-        self._shared = _Shared()
+        self._shared = _SharedContext()
 
     @property
     def timeout(self) -> float:
@@ -117,7 +117,7 @@ class OperationContext(Generic[D]):
 
     def as_managed(self) -> ManagedContext:
         """Return this context. Raises `UsageError` if its servers are external."""
-        managed(self.deployment)
+        require_managed(self.deployment)
         return cast("ManagedContext", self)
 
     def locked(self: ManagedContext) -> AbstractAsyncContextManager[None]:
@@ -143,14 +143,14 @@ class OperationContext(Generic[D]):
     async def _open_clients(self) -> None:
         self.all_clients = await self._shared.connections.enter_async_context(self.deployment.all_clients())
 
-    async def switch_to(self, cluster: D) -> None:
+    async def switch_to(self, deployment: D) -> None:
         """Continue with a newer record. The clients are replaced if the nodes or the credentials have changed."""
-        clients_fit = cluster.nodes == self.deployment.nodes and cluster.logins == self.deployment.logins
-        self.deployment = cluster
-        self.running = set(cluster.running_nodes)
+        can_reuse_clients = deployment.nodes == self.deployment.nodes and deployment.logins == self.deployment.logins
+        self.deployment = deployment
+        self.running = set(deployment.running_nodes)
         self.secrets = None
         self._site = None
-        if self.all_clients.names and not clients_fit:
+        if self.all_clients.names and not can_reuse_clients:
             await self._open_clients()
 
     # The plan and the secrets. Both are loaded on demand, since commands such as `stop` need neither.
@@ -168,7 +168,7 @@ class OperationContext(Generic[D]):
 
     async def plan_with(self: ManagedContext, **changes: Unpack[SpecFields]) -> Plan:
         """Build a plan with changed spec fields. Except in a dry run, also create the resources its nodes lack."""
-        from valkey_bootstrap.operations.plan_inputs import prepared, survey
+        from valkey_bootstrap.operations.plan_inputs import prepare_resources, survey
         from valkey_bootstrap.planning.build import build_plan
 
         cluster = self.deployment
@@ -177,14 +177,14 @@ class OperationContext(Generic[D]):
                 # The image may have been removed, since no container uses it.
                 await cluster.runtime.fetch(cluster.record, self.reporter)
             self._site = await survey(cluster.spec, cluster.runtime, cluster.record)
-            self.deadline.begin_again()  # pulling an image does not count
-        plan = build_plan(replace(cluster.spec, **changes), self._site, kept=cluster.record.kept)
-        return plan if self.dry_run else await prepared(plan, cluster.runtime)
+            self.deadline.restart()  # pulling an image does not count
+        plan = build_plan(replace(cluster.spec, **changes), self._site, retained=cluster.record.kept)
+        return plan if self.dry_run else await prepare_resources(plan, cluster.runtime)
 
     async def load_secrets(self: ManagedContext, starting: Collection[str] = ()) -> Secrets:
         """Load and cache the secrets, with valid certificates for the `starting` nodes. Raises on a wrong password."""
         if self.dry_run:
-            return checked_secrets(
+            return validate_secrets(
                 self.plan, self.deployment, await self.deployment.runtime.stored_secrets(self.deployment.name)
             )
         if self.secrets is None:
@@ -197,30 +197,30 @@ class OperationContext(Generic[D]):
 
     async def refreshed(self) -> Self:
         """Return a copy with a reloaded record."""
-        other = copy(self)
-        await other.switch_to(await self.deployment.refreshed())
-        return other
+        clone = copy(self)
+        await clone.switch_to(await self.deployment.refreshed())
+        return clone
 
-    def with_plan(self, plan: Plan, cluster: D | None = None) -> Self:
+    def with_plan(self, plan: Plan, deployment: D | None = None) -> Self:
         """Return a copy that starts servers from this plan. The runtime of `deployment` may use another binary."""
-        other = copy(self)
-        other._plan = plan  # noqa: SLF001 - a copy of this object
-        other.deployment = cluster or self.deployment
-        other.secrets = None
-        return other
+        clone = copy(self)
+        clone._plan = plan  # noqa: SLF001 - a copy of this object
+        clone.deployment = deployment or self.deployment
+        clone.secrets = None
+        return clone
 
     def for_step(self, *, quiet: bool = False) -> Self:
         """Return a copy with a new deadline of the full timeout. A `quiet` copy reports only warnings."""
-        other = copy(self)
-        other.deadline = Deadline.after(self.timeout)
+        clone = copy(self)
+        clone.deadline = Deadline.after(self.timeout)
         if quiet:
-            other.reporter = self.reporter.warnings_only()
-        return other
+            clone.reporter = self.reporter.warnings_only()
+        return clone
 
     # Waiting.
 
     async def wait_until(
-        self, names: Collection[str], find_missing: Callable[[Views], str], tell: ProgressCallback
+        self, names: Collection[str], find_missing: Callable[[Views], str], on_progress: ProgressCallback
     ) -> Views:
         """Poll the named nodes until `find_missing` returns "", and return their views.
 
@@ -234,20 +234,20 @@ class OperationContext(Generic[D]):
             stalls.observe(views)
             await self._check_responding(views)
 
-        async with self.failing_early(stalls, names):
+        async with self.fail_fast(stalls, names):
             clients = self.all_clients.only(names)
-            last = await poll_until(clients, find_missing, self.deadline.remaining, tell, between=check)
-        if not last.missing:
-            return last.views
+            result = await poll_until(clients, find_missing, self.deadline.remaining, on_progress, between=check)
+        if not result.missing:
+            return result.views
         # Poll all running nodes. Otherwise the awaited replicas would appear to have no primary.
         views = await self.all_clients.only(self.running).poll()
         raise NotConverged(
-            f'"{self.deployment.name}" was not ready after {self.timeout:g} s: {last.missing}',
-            nodes=self.deployment.topology.agree(views).by_node(),
+            f'"{self.deployment.name}" was not ready after {self.timeout:g} s: {result.missing}',
+            nodes=self.deployment.topology.check_converged(views).by_node(),
             hint=f"see what is wrong: {self.deployment.command('doctor')}",
         )
 
-    def failing_early(self, stalls: StallDetector, names: Collection[str]) -> AbstractAsyncContextManager[None]:
+    def fail_fast(self, stalls: StallDetector, names: Collection[str]) -> AbstractAsyncContextManager[None]:
         """Abort the block with `NotConverged` if these nodes stall because of a permanent failure."""
         return background_task(partial(self._fail_on_permanent_cause, names, stalls))
 
@@ -256,19 +256,19 @@ class OperationContext(Generic[D]):
         # Imported here, because most waits do not need the doctor.
         from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_failure
 
-        what = f'"{self.deployment.name}" cannot become ready'
+        summary = f'"{self.deployment.name}" cannot become ready'
         # Without the container engine there is no diagnosis, but the nodes may still become ready.
         with suppress(RuntimeUnavailable):
-            raise await wait_for_permanent_failure(self.deployment, self.all_clients, stalls, what, names)
+            raise await wait_for_permanent_failure(self.deployment, self.all_clients, stalls, summary, names)
 
     async def _check_responding(self, views: Views) -> None:
-        silent = {name: view for name, view in views.items() if isinstance(view, PollFailure)}
-        unreachable = {name for name, view in silent.items() if view.code in ("unreachable", "no-connection")}
+        failures = {name: view for name, view in views.items() if isinstance(view, PollFailure)}
+        unreachable = {name for name, view in failures.items() if view.code in ("unreachable", "no-connection")}
         if unreachable and self.deployment.runtime is not None:
             from valkey_bootstrap.operations.observe.liveness import check_alive
 
             await check_alive(self.plan, unreachable, self.deployment.runtime, fresh=self.fresh)
-        raise_if_refused(self.deployment, silent)
+        raise_if_refused(self.deployment, failures)
 
     # The recorded state.
 
@@ -287,98 +287,102 @@ class OperationContext(Generic[D]):
     async def admit(self, intent: Intent) -> None:
         """Read the state and apply the policy table (steps 2 and 3). Raises `Conflict` if the command may not run."""
         cluster = self.deployment
-        refuse_in_mode(intent.row, cluster.name, cluster.discovery.mode)
+        require_supported_mode(intent.row, cluster.name, cluster.discovery.mode)
         self._shared.state = await read_state(cluster)
-        self._shared.admission = decide(intent, self.state.lasting)
+        self._shared.admission = admit_command(intent, self.state.pending)
         for warning in self.admission.warnings:
             self.reporter.warn(warning)
         if self.dry_run:
             return
-        await self._record_checked_state(cluster)
-        if intent.row not in WITHOUT_KEY_PROOF:
-            self._shared.key_proof = await DataLossCheck.begin(cluster, self.state.lost_nodes)
+        await self._store_checked_state(cluster)
+        if intent.row not in SKIP_DATA_LOSS_CHECK:
+            self._shared.data_loss_check = await DataLossCheck.begin(cluster, self.state.lost_nodes)
 
-    async def record(self, stored: StoredState) -> None:
+    async def store_state(self, stored: StoredState) -> None:
         """Replace the recorded state of a managed cluster."""
         cluster = self.deployment
         assert isinstance(cluster, ManagedDeployment), "external servers have no record"
         assert not self.dry_run, "a dry run records nothing"
         await cluster.runtime.store_state(cluster.name, stored)
-        if self.state.old_files:
-            await cluster.runtime.store_secrets(cluster.name, dict.fromkeys(self.state.old_files, b""))
-        self._shared.state = describe_state(cluster, stored, has_commands=self.state.has_commands)
+        if self.state.legacy_files:
+            await cluster.runtime.store_secrets(cluster.name, dict.fromkeys(self.state.legacy_files, b""))
+        self._shared.state = build_cluster_state(cluster, stored, has_commands=self.state.has_commands)
 
-    async def _record_checked_state(self, cluster: Deployment) -> None:
+    async def _store_checked_state(self, cluster: Deployment) -> None:
         """Store the checked state. Otherwise a resolved fault would reappear when its node next stops."""
         if not isinstance(cluster, ManagedDeployment):
             return
-        outdated = self.stored != cluster.record.state or self.state.old_files
+        outdated = self.stored != cluster.record.state or self.state.legacy_files
         # Pruned containers take their part of the record with them. Their nodes are planned again, and must not be
         # lost.
         if outdated and len(cluster.nodes) >= cluster.spec.nodes + cluster.spec.sentinel_count:
-            checked = replace(self.state, old_files=())
-            await self.record(checked.stored)
+            checked = replace(self.state, legacy_files=())
+            await self.store_state(checked.stored)
             self._shared.state = checked
 
-    async def note_data_loaded(self) -> None:
+    async def mark_data_loaded(self) -> None:
         """Record that the seed data is loaded, if this command repeated the interrupted load."""
         if Condition.LOADING in self.admission.repeats:
-            await self.record(replace(self.stored, loading=None))
+            await self.store_state(replace(self.stored, loading=None))
 
-    async def finish_other_work(self) -> list[InjectedFault]:
+    async def undo_blocking_faults(self) -> list[InjectedFault]:
         """Undo the faults whose policy for this command is `FINISH`, and return them."""
         conditions = self.admission.finish_first
-        return await self._end([fault for fault in self.stored.faults if KINDS[fault.kind].condition in conditions])
+        return await self._undo_faults(
+            [fault for fault in self.stored.faults if FAULT_KINDS[fault.kind].condition in conditions]
+        )
 
-    async def end_faults_of(self, nodes: Collection[str]) -> None:
+    async def undo_node_faults(self, nodes: Collection[str]) -> None:
         """Undo the faults that affect only these nodes, before their servers are started or restarted."""
-        await self._end([fault for fault in self.stored.faults if set(fault.nodes) <= set(nodes)])
+        await self._undo_faults([fault for fault in self.stored.faults if set(fault.nodes) <= set(nodes)])
 
-    async def _end(self, faults: list[InjectedFault]) -> list[InjectedFault]:
+    async def _undo_faults(self, faults: list[InjectedFault]) -> list[InjectedFault]:
         cluster = self.deployment
         if not faults or not isinstance(cluster, ManagedDeployment):
             return []
         async with cluster.clients() as clients:
             # Undo newer faults first, so that nodes respond again before their original settings are restored.
-            for fault in sorted(faults, key=lambda fault: (KINDS[fault.kind].ends_first, fault.at), reverse=True):
-                await KINDS[fault.kind](cluster, clients).undo(fault)
-        await self.record(replace(self.stored, faults=tuple(each for each in self.stored.faults if each not in faults)))
+            for fault in sorted(faults, key=lambda fault: (FAULT_KINDS[fault.kind].undo_first, fault.at), reverse=True):
+                await FAULT_KINDS[fault.kind](cluster, clients).undo(fault)
+        await self.store_state(
+            replace(self.stored, faults=tuple(active for active in self.stored.faults if active not in faults))
+        )
         return faults
 
     async def final_state(self) -> ClusterState:
         """Return the state at the end of the command. A step such as a restart may have cleared a fault."""
-        if self.state.lasting or self.stored.faults:
+        if self.state.pending or self.stored.faults:
             cluster = await self.deployment.refreshed()
             self._shared.state = await read_state(cluster)
-            await self._record_checked_state(cluster)
+            await self._store_checked_state(cluster)
         return self.state
 
     # The data loss check.
 
     @property
-    def key_proof(self) -> DataLossCheck | None:
-        return self._shared.key_proof
+    def data_loss_check(self) -> DataLossCheck | None:
+        return self._shared.data_loss_check
 
-    def skip_key_proof(self) -> None:
-        self._shared.key_proof = None
+    def skip_data_loss_check(self) -> None:
+        self._shared.data_loss_check = None
 
-    async def check_keys(self) -> None:
+    async def check_data_loss(self) -> None:
         """Raise `NodeFailed` if a shard has lost its keys so far. A command calls this before it stops a server."""
-        if self.key_proof is not None:
-            await self.key_proof.check(self.deployment)
+        if self.data_loss_check is not None:
+            await self.data_loss_check.check(self.deployment)
 
-    async def prove_keys(self) -> None:
+    async def finish_data_loss_check(self) -> None:
         """Check for data loss, and report evictions (step 5)."""
-        if self.key_proof is not None:
+        if self.data_loss_check is not None:
             try:
-                await self.key_proof.check(self.deployment)
+                await self.data_loss_check.check(self.deployment)
             finally:
-                self.key_proof.warn_of_evictions(self.reporter)
+                self.data_loss_check.warn_of_evictions(self.reporter)
 
-    async def warn_of_keys(self, failure: BootstrapError) -> None:
+    async def warn_of_data_loss(self, failure: BootstrapError) -> None:
         """Run step 5 after a command has failed. The next run could no longer detect the loss."""
         try:
-            await self.prove_keys()
+            await self.finish_data_loss_check()
         except BootstrapError as error:
             # If the nodes cannot be queried, the command's own error explains why.
             if error.code == "keys-lost" and failure.code != error.code:
@@ -403,13 +407,13 @@ async def begin_operation(
     async with AsyncExitStack() as stack:
         if deployment.runtime is not None and not dry_run:
             until = deadline.at if wait_for_lock else 0.0
-            await stack.enter_async_context(claim_in_turn(deployment.runtime, deployment.name, until=until))
+            await stack.enter_async_context(acquire_cluster_lock(deployment.runtime, deployment.name, until=until))
         ctx = OperationContext(await deployment.refreshed(), reporter, deadline, dry_run=dry_run)
         await ctx.admit(intent)
         try:
             async with ctx.connected():
                 yield ctx
         except BootstrapError as error:
-            await ctx.warn_of_keys(error)
+            await ctx.warn_of_data_loss(error)
             raise
-        await ctx.prove_keys()
+        await ctx.finish_data_loss_check()

@@ -11,20 +11,20 @@ from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan, fill_symbols
-from valkey_bootstrap.planning.settings import set_command
+from valkey_bootstrap.planning.settings import format_set_command
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, SpecFields
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.runtimes.base import Record, Runtime
-from valkey_bootstrap.runtimes.records import differences, spec_of
+from valkey_bootstrap.runtimes.records import spec_differences, spec_from_record
 
 
-async def plan_here(
+async def plan_for_site(
     spec: ClusterSpec,
     runtime: Runtime,
     record: Record | None,
     *,
-    given: frozenset[str] | None = None,
+    explicit_fields: frozenset[str] | None = None,
     busy: Mapping[int, str] | None = None,
 ) -> Plan:
     """Plan a new cluster, or the recorded one if it matches the request. Nothing is changed.
@@ -34,48 +34,48 @@ async def plan_here(
         busy: ports that turned out to be in use, each with its holder. The plan avoids them, too.
     """
     if record is not None:
-        await in_thread(refuse_differences, spec, record, given)  # it looks for the server's binary
+        await in_thread(require_matching_spec, spec, record, explicit_fields)  # it looks for the server's binary
         # Fields that the user did not set keep their recorded values.
-        spec = spec_of(record)
+        spec = spec_from_record(record)
     site = await survey(spec, runtime, record)
     site = replace(site, taken_ports={**(busy or {}), **site.taken_ports})
-    return build_plan(spec, site, kept=record.kept if record else None)
+    return build_plan(spec, site, retained=record.kept if record else None)
 
 
-async def plan_with(cluster: ManagedDeployment, **changes: Unpack[SpecFields]) -> Plan:
+async def plan_existing(cluster: ManagedDeployment, **changes: Unpack[SpecFields]) -> Plan:
     """Return the plan of an existing cluster, with changed spec fields."""
     spec = replace(cluster.spec, **changes)
     site = await survey(spec, cluster.runtime, cluster.record)
-    return build_plan(spec, site, kept=cluster.record.kept)
+    return build_plan(spec, site, retained=cluster.record.kept)
 
 
 async def survey(spec: ClusterSpec, runtime: Runtime, record: Record | None) -> Site:
     return await runtime.survey(record, names=[name for name in (spec.announce_host, spec.expose) if name])
 
 
-async def prepared(plan: Plan, runtime: Runtime) -> Plan:
+async def prepare_resources(plan: Plan, runtime: Runtime) -> Plan:
     """Create the resources that a plan's nodes need to start, and return the plan with its symbols resolved."""
     return fill_symbols(plan, await runtime.prepare(plan))
 
 
-def refuse_differences(spec: ClusterSpec, record: Record, given: frozenset[str] | None = None) -> None:
+def require_matching_spec(spec: ClusterSpec, record: Record, explicit_fields: frozenset[str] | None = None) -> None:
     """Raise a `Conflict` that lists every field in which an existing cluster differs from the requested spec."""
-    found = differences(spec, record, given)
-    if not found:
+    differing = spec_differences(spec, record, explicit_fields)
+    if not differing:
         return
-    words = "; ".join(_difference(SPEC_FLAGS[name], old, new) for name, (old, new) in found.items())
+    details = "; ".join(_describe_difference(SPEC_FLAGS[name], old, new) for name, (old, new) in differing.items())
     hint = f"start it as it is: `valkey-bootstrap start {record.name}`; or create another one with --name"
-    command = _command_that_changes(spec, record, found)
+    command = _change_command(spec, record, differing)
     if command:
         hint = f"change it: `{command}`; or {hint}"
-    raise Conflict(f'the cluster "{record.name}" exists, but {words}', code="spec-differs", hint=hint)
+    raise Conflict(f'the cluster "{record.name}" exists, but {details}', code="spec-differs", hint=hint)
 
 
-def _command_that_changes(spec: ClusterSpec, record: Record, differing: Mapping[str, tuple[Any, Any]]) -> str:
+def _change_command(spec: ClusterSpec, record: Record, differing: Mapping[str, tuple[Any, Any]]) -> str:
     """Return the command that gives an existing cluster the requested values, or "" if no single command does."""
     fields = set(differing)
     if fields == {"settings"} and spec.settings:
-        return set_command(record.name, spec.settings)
+        return format_set_command(record.name, spec.settings)
     if not record.discovery.has_slots:
         return ""
     if fields <= {"nodes", "replicas"}:
@@ -89,30 +89,30 @@ def _command_that_changes(spec: ClusterSpec, record: Record, differing: Mapping[
     return ""
 
 
-def _difference(flag: str, old: object, new: object) -> str:
+def _describe_difference(flag: str, old: object, new: object) -> str:
     """Return how an existing cluster differs in one option, for example ``with --nodes 6, not 5``."""
     if isinstance(old, bool):
-        flag_was_given = old
+        flag_was_passed = old
         if flag == SPEC_FLAGS["publish"]:
             # This flag switches its field off.
-            flag_was_given = not old
-        if flag_was_given:
+            flag_was_passed = not old
+        if flag_was_passed:
             return f"with {flag}"
         return f"without {flag}"
-    has = _as_text(old)
-    wanted = _as_text(new)
-    if not has:
+    current = _format_value(old)
+    wanted = _format_value(new)
+    if not current:
         return f"without {flag} {wanted}"
     if not wanted:
-        return f"with {flag} {has}"
-    return f"with {flag} {has}, not {wanted}"
+        return f"with {flag} {current}"
+    return f"with {flag} {current}, not {wanted}"
 
 
-def _as_text(value: object) -> str:
+def _format_value(value: object) -> str:
     if value is None:
         return ""
     if isinstance(value, dict):
-        return ", ".join(f"{key}={text}" for key, text in value.items())
+        return ", ".join(f"{key}={item}" for key, item in value.items())
     if isinstance(value, list):
         return ",".join(map(str, value))
     return str(value)

@@ -23,45 +23,45 @@ from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped, stop_
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.lifecycle.start import start
-from valkey_bootstrap.operations.maintain.config_checks import NewSettings, weigh
+from valkey_bootstrap.operations.maintain.config_checks import NewSettings, check_config_risks
 from valkey_bootstrap.operations.nodes.unsaved_users import warn_of_lost_users
-from valkey_bootstrap.operations.plan_inputs import plan_with, prepared, refuse_differences
-from valkey_bootstrap.operations.security.protection import open_deployment, with_stored_login
+from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources, require_matching_spec
+from valkey_bootstrap.operations.security.protection import open_deployment, with_stored_credentials
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.config_risks import as_flags, costs_of_start
+from valkey_bootstrap.planning.config_risks import find_startup_risks, format_set_flags
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.secret_values import SecretValues
-from valkey_bootstrap.planning.settings import FILE_SETTINGS, as_servers_read, refuse_unwritable, usual_name
+from valkey_bootstrap.planning.settings import FILE_SETTINGS, canonical_name, normalize_settings, require_utf8_values
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import (
     Access,
     Deployment,
     ManagedDeployment,
-    existing_record,
-    managed,
-    record_of,
+    find_record,
+    require_managed,
+    require_record,
 )
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.daemons import reap_orphans
-from valkey_bootstrap.runtimes.records import differences, identity
+from valkey_bootstrap.runtimes.records import identity_fields, spec_differences
 
-_SHAPE = frozenset({"nodes", "replicas", "extra_replica_of"})
+_TOPOLOGY_FIELDS = frozenset({"nodes", "replicas", "extra_replica_of"})
 """Fields that apply only to a new cluster: `scale` may have changed them, but a container keeps its arguments."""
 
-_STORAGE = FILE_SETTINGS | {"appendonly"}
+_STORAGE_SETTINGS = FILE_SETTINGS | {"appendonly"}
 
 POLL_SECONDS = 1.0
 """The interval between polls of the cluster. A poll of six nodes takes about 7 ms of CPU time."""
 
 
 @asynccontextmanager
-async def served(
+async def serve_cluster(
     spec: ClusterSpec, access: Access, *, observer: Observer | None, options: CreateOptions
 ) -> AsyncIterator[CreateResult]:
     """Create or restart a cluster for the duration of the block. On exit, stop its servers and keep their data.
@@ -83,18 +83,18 @@ async def served(
             raise Conflict(message, code="busy", hint=hint) from error
         reporter = Reporter(spec.name, observer)
         async with runtime.claim(spec.name):
-            record = await record_of(spec.name, runtime)
+            record = await find_record(spec.name, runtime)
             if record:
-                options = _keep_shape(spec, record, reporter, options)
+                options = _keep_topology(spec, record, reporter, options)
             if record and not (record.running or record.underway):
                 await _reconfigure(spec, await open_deployment(record, runtime, access), reporter, options)
-        spared = record.running if record else frozenset[str]()
+        keep_running = record.running if record else frozenset[str]()
         try:
-            made = await _bring_up(spec, record, runtime, access, observer, options)
-            spared = frozenset()
-            yield made
+            result = await _bring_up(spec, record, runtime, access, observer, options)
+            keep_running = frozenset()
+            yield result
         finally:
-            await run_shielded(lambda: _stop_others(spared, runtime, access, reporter))
+            await run_shielded(lambda: _stop_all_except(keep_running, runtime, access, reporter))
 
 
 async def _bring_up(
@@ -123,16 +123,16 @@ async def _bring_up(
     except (NodeFailed, NotConverged) as error:
         # Keep the running servers up, so that users can diagnose and repair the problem. Some servers may only need
         # more time to load their data.
-        if record is None or not (await existing_record(spec.name, runtime)).running:
+        if record is None or not (await require_record(spec.name, runtime)).running:
             raise
         reporter.warn(f"{error.message}; see why: `valkey-bootstrap doctor {spec.name}`")
-    return await _as_it_is(spec.name, runtime, access, reporter)
+    return await _unverified_result(spec.name, runtime, access, reporter)
 
 
-async def _stop_others(spared: frozenset[str], runtime: Runtime, access: Access, reporter: Reporter) -> None:
-    record = await record_of(reporter.cluster, runtime)
+async def _stop_all_except(keep_running: frozenset[str], runtime: Runtime, access: Access, reporter: Reporter) -> None:
+    record = await find_record(reporter.cluster, runtime)
     if record:
-        running = [node.name for node in record.nodes if node.name in record.running - spared]
+        running = [node.name for node in record.nodes if node.name in record.running - keep_running]
         cluster = await open_deployment(record, runtime, access)
         ctx = OperationContext(cluster, reporter, Deadline.after(DEFAULT_TIMEOUT))
         async with ctx.connected():
@@ -142,16 +142,16 @@ async def _stop_others(spared: frozenset[str], runtime: Runtime, access: Access,
                 await stop_nodes(ctx, running)
 
 
-def _keep_shape(spec: ClusterSpec, record: Record, reporter: Reporter, options: CreateOptions) -> CreateOptions:
+def _keep_topology(spec: ClusterSpec, record: Record, reporter: Reporter, options: CreateOptions) -> CreateOptions:
     """Return options that preserve the topology of an existing cluster. Warn if the user requests a different one."""
-    given = frozenset(SPEC_FLAGS) if options.given is None else options.given
+    explicit_fields = frozenset(SPEC_FLAGS) if options.given is None else options.given
     if not record.underway:
-        _warn_of_other_shape(spec, record, given & _SHAPE, reporter)
-    return replace(options, given=given - _SHAPE)
+        _warn_of_ignored_topology(spec, record, explicit_fields & _TOPOLOGY_FIELDS, reporter)
+    return replace(options, given=explicit_fields - _TOPOLOGY_FIELDS)
 
 
-def _warn_of_other_shape(spec: ClusterSpec, record: Record, fields: frozenset[str], reporter: Reporter) -> None:
-    differing = differences(spec, record, fields)
+def _warn_of_ignored_topology(spec: ClusterSpec, record: Record, fields: frozenset[str], reporter: Reporter) -> None:
+    differing = spec_differences(spec, record, fields)
     if differing:
         flags = " and ".join(SPEC_FLAGS[name] for name in differing)
         nodes = plural(record.spec["nodes"], "node")
@@ -165,59 +165,61 @@ async def _reconfigure(
     record = cluster.record
     runtime = cluster.runtime
     old = cluster.spec
-    values = SecretValues.of((await runtime.stored_secrets(cluster.name)).files)
+    values = SecretValues.from_files((await runtime.stored_secrets(cluster.name)).files)
     spec = values.conceal_spec(spec, record.spec)
-    settings = {key: value for key, value in spec.settings.items() if key not in _STORAGE}
-    settings |= {key: value for key, value in old.settings.items() if key in _STORAGE}
+    settings = {key: value for key, value in spec.settings.items() if key not in _STORAGE_SETTINGS}
+    settings |= {key: value for key, value in old.settings.items() if key in _STORAGE_SETTINGS}
     new = replace(old, announce_host=spec.announce_host, modules=spec.modules, settings=settings)
     if spec.mode == old.mode:
         new = replace(new, sentinel_settings=spec.sentinel_settings)
     try:
-        refuse_differences(spec, replace(record, spec=identity(new)), options.given)
+        require_matching_spec(spec, replace(record, spec=identity_fields(new)), options.given)
     except Conflict as error:
         error.hint = f"use the old values; or delete the cluster with its data: `valkey-bootstrap delete {spec.name}`"
         raise
-    await _weigh_settings(cluster, new, reporter, options.timeout)
+    await _check_setting_risks(cluster, new, reporter, options.timeout)
     if new == old:
         return
     await runtime.store_secrets(cluster.name, values.files)
     nodes = record.nodes
     if new.announce_host != old.announce_host:
         nodes = tuple(replace(node, addresses=replace(node.addresses, announced=None)) for node in nodes)
-    await runtime.amend(build_plan(new, await runtime.survey(record), kept=replace(record.kept, nodes=nodes)))
+    await runtime.amend(build_plan(new, await runtime.survey(record), retained=replace(record.kept, nodes=nodes)))
 
 
-async def _weigh_settings(cluster: ManagedDeployment, new: ClusterSpec, reporter: Reporter, timeout: float) -> None:
+async def _check_setting_risks(
+    cluster: ManagedDeployment, new: ClusterSpec, reporter: Reporter, timeout: float
+) -> None:
     """Check the risks of the settings that changed since the last start. Unchanged settings only cause warnings."""
-    old_values = as_servers_read(cluster.spec.settings)
-    new_values = as_servers_read(new.settings)
-    kept = [key for key in new.settings if new_values[usual_name(key)] == old_values.get(usual_name(key))]
-    given = {key: value for key, value in new.settings.items() if key not in kept}
-    unset = [key for key in cluster.spec.settings if usual_name(key) not in new_values]
-    if given or unset:
-        refuse_unwritable(given)
+    old_values = normalize_settings(cluster.spec.settings)
+    new_values = normalize_settings(new.settings)
+    unchanged = [key for key in new.settings if new_values[canonical_name(key)] == old_values.get(canonical_name(key))]
+    changed = {key: value for key, value in new.settings.items() if key not in unchanged}
+    unset = [key for key in cluster.spec.settings if canonical_name(key) not in new_values]
+    if changed or unset:
+        require_utf8_values(changed)
         ctx = OperationContext(cluster, reporter, Deadline.after(timeout))
         async with ctx.connected():
-            await weigh(ctx, NewSettings(given, unset, new.modules, as_flags))
-    for cost in costs_of_start(new, kept):
-        reporter.warn(cost.with_advice(as_flags))
+            await check_config_risks(ctx, NewSettings(changed, unset, new.modules, format_set_flags))
+    for risk in find_startup_risks(new, unchanged):
+        reporter.warn(risk.as_warning(format_set_flags))
 
 
 async def _start_as_recorded(ctx: ManagedContext) -> None:
     """Start the servers of a cluster whose last change was interrupted. The command that finishes it needs them."""
     cluster = ctx.deployment
-    plan = await prepared(await plan_with(cluster), cluster.runtime)
-    await ctx.finish_other_work()
+    plan = await prepare_resources(await plan_existing(cluster), cluster.runtime)
+    await ctx.undo_blocking_faults()
     await start_if_stopped(ctx.with_plan(plan).for_step())
 
 
-async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Reporter) -> CreateResult:
+async def _unverified_result(name: str, runtime: Runtime, access: Access, reporter: Reporter) -> CreateResult:
     """Return the result for a cluster that has running servers, but may not be ready."""
-    record = await existing_record(name, runtime)
+    record = await require_record(name, runtime)
     deployment = await open_deployment(record, runtime, access)
-    plan = await plan_with(deployment)
+    plan = await plan_existing(deployment)
     async with deployment.all_clients() as clients:
-        views = await clients.poll_patiently()
+        views = await clients.poll_with_retries()
     return CreateResult(
         deployment,
         plan,
@@ -232,20 +234,20 @@ async def _as_it_is(name: str, runtime: Runtime, access: Access, reporter: Repor
 
 
 @dataclass(frozen=True, slots=True)
-class Poll:
+class ServeStatus:
     """The result of one poll of a running cluster.
 
     `exited` names the nodes that are not running. `problem` explains why clients cannot write to every slot, or is "".
     """
 
     nodes: tuple[Node, ...]
-    ended: tuple[str, ...]
+    exited: tuple[str, ...]
     problem: str
 
 
-async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoReturn:
+async def monitor_cluster(deployment: Deployment, on_poll: Callable[[ServeStatus], None]) -> NoReturn:
     """Poll a cluster every second over persistent connections, until none of its servers is running."""
-    runtime = managed(deployment).runtime
+    runtime = require_managed(deployment).runtime
     before: Views = {}
     while True:
         async with deployment.all_clients() as clients:
@@ -253,14 +255,14 @@ async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoRet
                 reap_orphans()
                 record = await _running_record(deployment.name, runtime)
                 # Other commands may have added nodes, or changed the password.
-                latest = await with_stored_login(ManagedDeployment.of(record, runtime, deployment.access))
+                latest = await with_stored_credentials(ManagedDeployment.of(record, runtime, deployment.access))
                 if (latest.addresses, latest.access) != (deployment.addresses, deployment.access):
                     break
                 health = await check_health(clients)
-                problem = deployment.topology.unserved(health.views, health.refusals, before)
+                problem = deployment.topology.unserved_reason(health.views, health.refusals, before)
                 before = health.views
-                ended = tuple(node.name for node in record.nodes if node.name not in record.running)
-                report(Poll(latest.nodes, ended, problem))
+                exited = tuple(node.name for node in record.nodes if node.name not in record.running)
+                on_poll(ServeStatus(latest.nodes, exited, problem))
                 await anyio.sleep(POLL_SECONDS)
         deployment = latest
 
@@ -268,13 +270,13 @@ async def watch(deployment: Deployment, report: Callable[[Poll], None]) -> NoRet
 async def _running_record(name: str, runtime: Runtime) -> Record:
     """Return the record of a cluster. Raises `NodeFailed` if none of its servers is running."""
     while True:
-        record = await record_of(name, runtime)
+        record = await find_record(name, runtime)
         if record is not None and record.running:
             return record
         try:
             # A command that restarts the only server holds the lock until that server is running again.
             async with runtime.claim(name):
-                record = await record_of(name, runtime)
+                record = await find_record(name, runtime)
         except Conflict:
             await anyio.sleep(POLL_SECONDS)
             continue

@@ -29,10 +29,10 @@ from typing import Literal
 
 from valkey_bootstrap.planning.ports import PortUse
 from valkey_bootstrap.planning.spec import BUS_OFFSET, MAX_PORT
-from valkey_bootstrap.redaction import guarded
+from valkey_bootstrap.redaction import redact
 
 LOOPBACK = "127.0.0.1"
-EVERYWHERE = "0.0.0.0"  # noqa: S104 - the container's network, or `--bind`, limits who can connect
+ALL_INTERFACES = "0.0.0.0"  # noqa: S104 - the container's network, or `--bind`, limits who can connect
 """The wildcard address: all interfaces of a machine or a container."""
 HOST_GATEWAY = "${host_gateway}"
 """The plan symbol for the address at which containers reach the engine host (Docker's ``host-gateway``)."""
@@ -57,7 +57,7 @@ class Address:
         """Parse ``host:port``. Raises `ValueError` for any other format, and for ports outside 1 to 65535."""
         match = _ADDRESS.fullmatch(text)
         if match is None or not 1 <= int(match["port"]) <= MAX_PORT:
-            raise ValueError(guarded(f"{text!r} is not HOST:PORT"))
+            raise ValueError(redact(f"{text!r} is not HOST:PORT"))
         return cls(match["six"] or match["host"], int(match["port"]))
 
     @property
@@ -147,10 +147,10 @@ class NodeAddresses:
 def local_addresses(port: int, announced: Address | None = None) -> NodeAddresses:
     """Return the addresses of a local process. It redirects clients to `announced`, by default to 127.0.0.1."""
     address = Address(LOOPBACK, port)
-    for_clients = announced or address
+    client_address = announced or address
     return NodeAddresses(
-        host=for_clients,
-        network=for_clients,
+        host=client_address,
+        network=client_address,
         control=address,
         meet=address,
         bus_port=port + BUS_OFFSET,
@@ -212,7 +212,7 @@ class Reachability:
     settings: tuple[tuple[str, str], ...]
     published: tuple[Address, ...] = ()
     hosts: tuple[tuple[str, str], ...] = ()
-    for_clients: Address | None = None
+    client_address: Address | None = None
 
 
 def lost_address_hint(address: str) -> str:
@@ -221,100 +221,109 @@ def lost_address_hint(address: str) -> str:
     return f"if the machine had {address} before, and no other one has it now, add it again (on Linux with `{command}`)"
 
 
-def serves(chosen: Announcement) -> frozenset[str]:
+def served_audiences(announcement: Announcement) -> frozenset[str]:
     """Return the audiences that can use a cluster with this announcement: ``host``, ``network`` or both."""
-    match chosen.strategy:
-        case "client-address" if not chosen.address:
+    match announcement.strategy:
+        case "client-address" if not announcement.address:
             # Containers can reach ports on the --expose address, but not those on 127.0.0.1.
             return frozenset({"host"})
-        case "fixed-address" if not chosen.routed:
+        case "fixed-address" if not announcement.routed:
             return frozenset({"network"})
         case _:
             return frozenset({"host", "network"})
 
 
-def ports_used(chosen: Announcement | None, *, publish: bool) -> PortUse:
+def ports_used(announcement: Announcement | None, *, publish: bool) -> PortUse:
     """Return which host ports a cluster uses. `announcement` is None for local processes."""
-    if chosen is None or chosen.strategy in ("gateway", "host-name"):
+    if announcement is None or announcement.strategy in ("gateway", "host-name"):
         return "all"
-    if chosen.strategy == "fixed-address" and not publish:
+    if announcement.strategy == "fixed-address" and not publish:
         return "none"
     return "data"
 
 
-def reach(
-    chosen: Announcement, node: str, port: int, container: str, gateway: str, *, publish: bool = True, tls: bool = False
+def apply_strategy(
+    announcement: Announcement,
+    node: str,
+    port: int,
+    container: str,
+    gateway: str,
+    *,
+    publish: bool = True,
+    tls: bool = False,
 ) -> Reachability:
     """Return a node's addresses, settings and published ports under an announce strategy.
 
     Containers on the cluster's network can resolve the name `node`, and `container` is its fixed address there. With
     `publish`, data ports are published on 127.0.0.1 even where the strategy does not need it.
     """
-    inside = Address(container, port)
-    match chosen.strategy:
+    internal = Address(container, port)
+    match announcement.strategy:
         case "fixed-address":
-            return _reach_at_fixed_address(chosen, node, inside, publish=publish)
+            return _apply_fixed_address(announcement, node, internal, publish=publish)
         case "gateway":
-            return _reach_at_gateway(Address(gateway, port), publish=publish, tls=tls)
+            return _apply_gateway(Address(gateway, port), publish=publish, tls=tls)
         case "host-name":
-            return _reach_by_host_name(chosen, port, tls=tls)
+            return _apply_host_name(announcement, port, tls=tls)
         case "client-address":
-            return _reach_at_client_address(chosen, inside)
+            return _apply_client_address(announcement, internal)
 
 
-def _reach_at_fixed_address(chosen: Announcement, node: str, inside: Address, *, publish: bool) -> Reachability:
-    local = Address(LOOPBACK, inside.port)
+def _apply_fixed_address(announcement: Announcement, node: str, internal: Address, *, publish: bool) -> Reachability:
+    local = Address(LOOPBACK, internal.port)
     addresses = NodeAddresses(
-        host=local if publish else inside,
-        network=Address(node, inside.port),
-        control=inside if chosen.routed else local,
-        meet=inside,
-        bus_port=inside.port + BUS_OFFSET,
-        announced=inside,
+        host=local if publish else internal,
+        network=Address(node, internal.port),
+        control=internal if announcement.routed else local,
+        meet=internal,
+        bus_port=internal.port + BUS_OFFSET,
+        announced=internal,
     )
     published = (local,) if publish else ()
-    return Reachability(addresses, (("cluster-announce-ip", inside.host),), published)
+    return Reachability(addresses, (("cluster-announce-ip", internal.host),), published)
 
 
-def _reach_at_gateway(outside: Address, *, publish: bool, tls: bool) -> Reachability:
-    bus = Address(outside.host, outside.port + BUS_OFFSET)
-    published = [outside, bus]
-    host = outside
+def _apply_gateway(external: Address, *, publish: bool, tls: bool) -> Reachability:
+    bus = Address(external.host, external.port + BUS_OFFSET)
+    published = [external, bus]
+    host = external
     if publish:
-        host = Address(LOOPBACK, outside.port)
+        host = Address(LOOPBACK, external.port)
         published.append(host)
     addresses = NodeAddresses(
-        host=host, network=outside, control=outside, meet=outside, bus_port=bus.port, announced=outside
+        host=host, network=external, control=external, meet=external, bus_port=bus.port, announced=external
     )
     # These settings include the replica's own address: because of the address translation, a primary sees every replica
     # connect from the gateway.
-    settings = _announce_settings(outside.host, outside.port, bus.port, tls=tls)
+    settings = _announce_settings(external.host, external.port, bus.port, tls=tls)
     return Reachability(addresses, settings, tuple(published))
 
 
-def _reach_by_host_name(chosen: Announcement, port: int, *, tls: bool) -> Reachability:
+def _apply_host_name(announcement: Announcement, port: int, *, tls: bool) -> Reachability:
     bus = port + BUS_OFFSET
-    named = Address(chosen.name, port)
-    control = Address(chosen.address, port)
+    named = Address(announcement.name, port)
+    control = Address(announcement.address, port)
     # CLUSTER MEET does not accept host names, so use the address that the name resolves to inside containers.
-    meet = Address(chosen.inside, port)
+    meet = Address(announcement.inside, port)
     addresses = NodeAddresses(host=named, network=named, control=control, meet=meet, bus_port=bus, announced=named)
-    published = tuple(dict.fromkeys((Address(chosen.gateway, port), Address(chosen.gateway, bus), control)))
-    return Reachability(addresses, _announce_settings(chosen.name, port, bus, tls=tls), published, chosen.mapping)
+    published = tuple(dict.fromkeys((Address(announcement.gateway, port), Address(announcement.gateway, bus), control)))
+    return Reachability(
+        addresses, _announce_settings(announcement.name, port, bus, tls=tls), published, announcement.mapping
+    )
 
 
-def _reach_at_client_address(chosen: Announcement, inside: Address) -> Reachability:
-    published = Address(chosen.address or LOOPBACK, inside.port)
-    announced = Address(chosen.name or published.host, inside.port)
+def _apply_client_address(announcement: Announcement, internal: Address) -> Reachability:
+    published = Address(announcement.address or LOOPBACK, internal.port)
+    announced = Address(announcement.name or published.host, internal.port)
     addresses = NodeAddresses(
         host=published,
-        network=published if chosen.address else None,
+        network=published if announcement.address else None,
         control=published,
-        meet=inside,
-        bus_port=inside.port + BUS_OFFSET,
+        meet=internal,
+        bus_port=internal.port + BUS_OFFSET,
         announced=announced,
     )
-    return Reachability(addresses, (("cluster-announce-ip", inside.host),), (published,), for_clients=announced)
+    return Reachability(addresses, (("cluster-announce-ip", internal.host),), (published,), client_address=announced)
 
 
 def _announce_settings(host: str, port: int, bus: int, *, tls: bool) -> tuple[tuple[str, str], ...]:

@@ -5,8 +5,15 @@ from __future__ import annotations
 from ipaddress import ip_address, ip_network
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.addressing import HOST_GATEWAY, LOOPBACK, Announcement, Strategy, ports_used, serves
-from valkey_bootstrap.planning.field_values import looks_like_an_address
+from valkey_bootstrap.planning.addressing import (
+    HOST_GATEWAY,
+    LOOPBACK,
+    Announcement,
+    Strategy,
+    ports_used,
+    served_audiences,
+)
+from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.site import Engine, ResolvedAddress, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.subnets import network_name
@@ -15,7 +22,7 @@ _FIRST_FILTERING_ENGINE = 28
 """Engines before this version let routed packets through to every published port (moby/moby#45610)."""
 
 _AUDIENCES = {"host": "programs on this machine", "network": "containers on the cluster's network"}
-_PLACES = {
+_LOCATIONS = {
     "local": "Docker runs on this machine",
     "desktop": "Docker runs in a virtual machine",
     "rootless": "Docker is rootless",
@@ -29,24 +36,24 @@ def choose_announcement(spec: ClusterSpec, site: Site) -> Announcement:
     """Return the requested strategy, or else the one that suits the engine, together with the reason."""
     engine = site.engine
     assert engine is not None, "only containers announce themselves"
-    chosen = _choose(spec, site, engine)
-    if _opened_to_others(chosen, engine):
-        demand_password(spec, f"the network of {chosen.address}")
-    unserved = _demanded_audiences(spec) - serves(chosen)
+    announcement = _select_announcement(spec, site, engine)
+    if _is_exposed(announcement, engine):
+        require_password(spec, f"the network of {announcement.address}")
+    unserved = _required_audiences(spec) - served_audiences(announcement)
     if unserved:
-        missed = " and ".join(sorted(_AUDIENCES[each] for each in unserved))
-        reason = f"{chosen.why}, so"
+        excluded = " and ".join(sorted(_AUDIENCES[audience] for audience in unserved))
+        reason = f"{announcement.why}, so"
         if spec.announce != "auto":
             reason = f"with --announce {spec.announce},"
         raise UsageError(
-            f"--audience {spec.audience} is not possible: {reason} {missed} cannot connect",
+            f"--audience {spec.audience} is not possible: {reason} {excluded} cannot connect",
             code="audience-impossible",
             hint=_audience_hint(spec, engine),
         )
-    return chosen
+    return announcement
 
 
-def _demanded_audiences(spec: ClusterSpec) -> set[str]:
+def _required_audiences(spec: ClusterSpec) -> set[str]:
     if spec.audience == "auto":
         return set()
     if spec.audience == "both":
@@ -54,7 +61,7 @@ def _demanded_audiences(spec: ClusterSpec) -> set[str]:
     return {spec.audience}
 
 
-def demand_password(spec: ClusterSpec, network: str) -> None:
+def require_password(spec: ClusterSpec, network: str) -> None:
     """Raise `UsageError` if ports would be open to a network without a password and without ``--insecure``."""
     if spec.user is None and not spec.insecure:
         raise UsageError(
@@ -64,15 +71,15 @@ def demand_password(spec: ClusterSpec, network: str) -> None:
         )
 
 
-def _opened_to_others(chosen: Announcement, engine: Engine) -> bool:
+def _is_exposed(announcement: Announcement, engine: Engine) -> bool:
     """Return whether ports are bound to an address that other machines can reach."""
-    if not chosen.address or chosen.address.startswith("127.") or engine.place == "dind":
+    if not announcement.address or announcement.address.startswith("127.") or engine.place == "dind":
         return False
     if engine.place != "nested":
         return True
     # This process runs in a container, and the address belongs to its host. Other machines cannot reach the address if
     # it is on one of the engine's networks.
-    return not any(ip_address(chosen.address) in ip_network(subnet) for subnet in engine.taken_subnets)
+    return not any(ip_address(announcement.address) in ip_network(subnet) for subnet in engine.taken_subnets)
 
 
 def _audience_hint(spec: ClusterSpec, engine: Engine) -> str:
@@ -83,20 +90,22 @@ def _audience_hint(spec: ClusterSpec, engine: Engine) -> str:
     return f"add `{LOOPBACK} myhost.local` to /etc/hosts, and use --announce-host myhost.local"
 
 
-def _choose(spec: ClusterSpec, site: Site, engine: Engine) -> Announcement:
+def _select_announcement(spec: ClusterSpec, site: Site, engine: Engine) -> Announcement:
     if spec.expose is not None:
-        return _exposed(spec.expose, site, engine)
+        return _exposed_announcement(spec.expose, site, engine)
     if spec.announce_host is not None:
-        return _named(spec.announce_host, site, engine, "chosen with --announce-host")
+        return _host_name_announcement(spec.announce_host, site, engine, "chosen with --announce-host")
     if spec.announce != "auto":
-        return _asked(spec.announce, spec, engine)
-    return _fitting(spec, site, engine)
+        return _requested_announcement(spec.announce, spec, engine)
+    return _auto_announcement(spec, site, engine)
 
 
-def _exposed(address: str, site: Site, engine: Engine) -> Announcement:
+def _exposed_announcement(address: str, site: Site, engine: Engine) -> Announcement:
     if engine.place in ("nested", "remote", "dind"):
         raise UsageError(
-            f"--expose is not possible: {_PLACES[engine.place]}", code="publish-impossible", hint="leave out --expose"
+            f"--expose is not possible: {_LOCATIONS[engine.place]}",
+            code="publish-impossible",
+            hint="leave out --expose",
         )
     resolved = site.names.get(address)
     if resolved is None or resolved.whose != "own":
@@ -108,8 +117,8 @@ def _exposed(address: str, site: Site, engine: Engine) -> Announcement:
     return Announcement("client-address", "chosen with --expose", address=address)
 
 
-def _asked(strategy: Strategy, spec: ClusterSpec, engine: Engine) -> Announcement:
-    reason = _impossible(strategy, spec, engine)
+def _requested_announcement(strategy: Strategy, spec: ClusterSpec, engine: Engine) -> Announcement:
+    reason = _unsupported_reason(strategy, spec, engine)
     if reason:
         raise UsageError(f"--announce {strategy} {reason}", code="announce-impossible", hint="leave out --announce")
     assert strategy != "host-name", "a name is demanded with it"
@@ -117,9 +126,9 @@ def _asked(strategy: Strategy, spec: ClusterSpec, engine: Engine) -> Announcemen
     return Announcement(strategy, "chosen with --announce", routed=routed)
 
 
-def _fitting(spec: ClusterSpec, site: Site, engine: Engine) -> Announcement:
+def _auto_announcement(spec: ClusterSpec, site: Site, engine: Engine) -> Announcement:
     if engine.place == "local":
-        return _for_linux(spec, engine)
+        return _linux_announcement(spec, engine)
     if engine.place == "nested":
         return Announcement("gateway", "this command runs in a container")
     if engine.place == "remote":
@@ -129,30 +138,30 @@ def _fitting(spec: ClusterSpec, site: Site, engine: Engine) -> Announcement:
             hint=f"open them with --announce-host {engine.machine or 'NAME'}, or use Docker on this machine",
         )
     # The other engines are reached through published ports only.
-    why = _PLACES[engine.place]
+    reason = _LOCATIONS[engine.place]
     if not spec.publish:
         raise UsageError(
-            f"--no-publish is not possible: {why}", code="announce-impossible", hint="leave out --no-publish"
+            f"--no-publish is not possible: {reason}", code="announce-impossible", hint="leave out --no-publish"
         )
     if engine.place == "dind":
-        return _named(engine.machine, site, engine, why)
+        return _host_name_announcement(engine.machine, site, engine, reason)
     if spec.audience == "network":
         return Announcement("fixed-address", "chosen with --audience network", routed=False)
     # The name must resolve to 127.0.0.1. A LAN address would expose the ports, which only happens on explicit request.
     # WSL uses 127.0.1.1, but Windows applications resolve the name to a different address.
     resolved = site.names.get(engine.machine)
     if engine.place == "desktop" and resolved is not None and resolved.address == LOOPBACK:
-        return _named(engine.machine, site, engine, why)
-    return Announcement("client-address", why)
+        return _host_name_announcement(engine.machine, site, engine, reason)
+    return Announcement("client-address", reason)
 
 
-def _for_linux(spec: ClusterSpec, engine: Engine) -> Announcement:
+def _linux_announcement(spec: ClusterSpec, engine: Engine) -> Announcement:
     needed = neighbours_needed(spec.nodes)
     if 0 < engine.neighbours < needed:
         # When the table is full, connections fail at random. Through the gateway each container has one neighbour only.
-        why = f"fixed addresses would need {needed} entries in the kernel's neighbour table"
-        return Announcement("gateway", f"{why}, which has room for {engine.neighbours}")
-    return Announcement("fixed-address", _PLACES[engine.place])
+        reason = f"fixed addresses would need {needed} entries in the kernel's neighbour table"
+        return Announcement("gateway", f"{reason}, which has room for {engine.neighbours}")
+    return Announcement("fixed-address", _LOCATIONS[engine.place])
 
 
 def neighbours_needed(nodes: int) -> int:
@@ -163,30 +172,32 @@ def neighbours_needed(nodes: int) -> int:
     return nodes * (nodes - 1) + 2 * nodes
 
 
-def _impossible(strategy: Strategy, spec: ClusterSpec, engine: Engine) -> str:
+def _unsupported_reason(strategy: Strategy, spec: ClusterSpec, engine: Engine) -> str:
     """Return why a strategy cannot work with this engine, or "". The result is appended to the strategy's name."""
-    inside_only = strategy == "fixed-address" and spec.audience == "network" and engine.place in ("desktop", "rootless")
+    network_only = (
+        strategy == "fixed-address" and spec.audience == "network" and engine.place in ("desktop", "rootless")
+    )
     if strategy == "fixed-address":
-        possible = engine.place == "local" or inside_only
+        possible = engine.place == "local" or network_only
     elif strategy == "gateway":
         possible = engine.place in ("local", "nested")
     else:
         possible = engine.place not in ("nested", "remote", "dind")
     if not possible:
-        return f"is not possible: {_PLACES[engine.place]}"
-    if (strategy == "client-address" or inside_only) and not spec.publish:
+        return f"is not possible: {_LOCATIONS[engine.place]}"
+    if (strategy == "client-address" or network_only) and not spec.publish:
         return "needs published ports, and --no-publish forbids them"
     return ""
 
 
-def _named(name: str, site: Site, engine: Engine, why: str) -> Announcement:
+def _host_name_announcement(name: str, site: Site, engine: Engine, reason: str) -> Announcement:
     resolved = site.names.get(name)
     if resolved is None:
         raise UsageError(
             f"this machine cannot resolve the name {name}", code="announce-host-unknown", hint=_name_hint(name, engine)
         )
-    _refuse_elsewhere(name, resolved, engine)
-    if looks_like_an_address(name) and engine.place not in ("remote", "dind"):
+    _require_engine_host(name, resolved, engine)
+    if looks_like_ipv4(name) and engine.place not in ("remote", "dind"):
         raise UsageError(
             f"--announce-host needs a name, and {name} is an address",
             code="announce-host-address",
@@ -203,98 +214,98 @@ def _named(name: str, site: Site, engine: Engine, why: str) -> Announcement:
         gateway = inside = resolved.address
     else:
         gateway = inside = HOST_GATEWAY
-    return Announcement("host-name", why, name, resolved.address, gateway, inside)
+    return Announcement("host-name", reason, name, resolved.address, gateway, inside)
 
 
-def _refuse_elsewhere(name: str, resolved: ResolvedAddress, engine: Engine) -> None:
+def _require_engine_host(name: str, resolved: ResolvedAddress, engine: Engine) -> None:
     """Raise `UsageError` if the name does not resolve to the machine or container in which Docker publishes ports."""
-    away = resolved.whose == "elsewhere"
-    if away == (engine.place in ("nested", "remote", "dind")):
+    is_remote = resolved.whose == "elsewhere"
+    if is_remote == (engine.place in ("nested", "remote", "dind")):
         return
-    found = name
+    subject = name
     if name != resolved.address:
-        found += f" resolves to {resolved.address}, which"
+        subject += f" resolves to {resolved.address}, which"
     here = "this container" if engine.place == "nested" else "this machine"
-    wrong = f"is not an address of {here}"
-    if not away:
-        wrong = f"is an address of {here}, but {_PLACES[engine.place]}"
-    raise UsageError(f"{found} {wrong}", code="announce-host-elsewhere", hint=_name_hint(name, engine))
+    problem = f"is not an address of {here}"
+    if not is_remote:
+        problem = f"is an address of {here}, but {_LOCATIONS[engine.place]}"
+    raise UsageError(f"{subject} {problem}", code="announce-host-elsewhere", hint=_name_hint(name, engine))
 
 
 def _name_hint(name: str, engine: Engine) -> str:
     if engine.place in ("remote", "dind"):
         return "use the name or address of the host that runs Docker"
-    if looks_like_an_address(name):
+    if looks_like_ipv4(name):
         return "use a name that resolves to this machine, such as myhost.local"
     if engine.place == "nested":
         return f"start this container with `--add-host {name}:host-gateway`"
     return f"add `{LOOPBACK} {name}` to /etc/hosts, or use another name"
 
 
-def announcement_notes(chosen: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
+def announcement_notes(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
     """Return notes for the plan: where clients can reach the cluster from, and who else may reach its ports."""
-    reachable = f"reachable {_reachable(chosen, spec)}"
-    if chosen.strategy != "fixed-address" or not chosen.routed:
-        reachable += f" ({chosen.strategy}: {chosen.why})"
-    if chosen.strategy in ("gateway", "host-name") and _open_to_network_segment(chosen, spec, engine):
+    reachable = f"reachable {_describe_reachability(announcement, spec)}"
+    if announcement.strategy != "fixed-address" or not announcement.routed:
+        reachable += f" ({announcement.strategy}: {announcement.why})"
+    if announcement.strategy in ("gateway", "host-name") and _is_open_to_lan(announcement, spec, engine):
         return reachable, "other machines on your network may reach the cluster's ports, unless a firewall blocks them"
     return (reachable,)
 
 
-def _reachable(chosen: Announcement, spec: ClusterSpec) -> str:
+def _describe_reachability(announcement: Announcement, spec: ClusterSpec) -> str:
     """Describe which clients can use the cluster, as a phrase to append to "reachable"."""
-    match chosen.strategy:
+    match announcement.strategy:
         case "fixed-address":
             network = f"from containers on {network_name(spec.name)}"
-            return f"from this machine and {network}" if chosen.routed else f"{network} only"
+            return f"from this machine and {network}" if announcement.routed else f"{network} only"
         case "gateway":
             return "from this machine and from all containers on it"
-        case "host-name" if chosen.inside == HOST_GATEWAY:
-            return f"from this machine and from containers started with `--add-host {chosen.name}:host-gateway`"
-        case "host-name" if chosen.mapping:
-            return f"by all clients that can connect to {chosen.address} and resolve {chosen.name} to it"
-        case "client-address" if not chosen.address:
+        case "host-name" if announcement.inside == HOST_GATEWAY:
+            return f"from this machine and from containers started with `--add-host {announcement.name}:host-gateway`"
+        case "host-name" if announcement.mapping:
+            return f"by all clients that can connect to {announcement.address} and resolve {announcement.name} to it"
+        case "client-address" if not announcement.address:
             return "from this machine only"
         case "host-name" | "client-address":
-            return f"by all clients that can connect to {chosen.address}"
+            return f"by all clients that can connect to {announcement.address}"
 
 
-def _open_to_network_segment(chosen: Announcement, spec: ClusterSpec, engine: Engine) -> bool:
+def _is_open_to_lan(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> bool:
     """Return whether other machines on this network segment may reach published ports, even those on 127.0.0.1.
 
     They can do so by routing packets for the container network through this machine.
     """
-    if engine.place not in ("local", "nested") or ports_used(chosen, publish=spec.publish) == "none":
+    if engine.place not in ("local", "nested") or ports_used(announcement, publish=spec.publish) == "none":
         return False
-    return chosen.strategy in ("gateway", "host-name") or 0 < engine.major < _FIRST_FILTERING_ENGINE
+    return announcement.strategy in ("gateway", "host-name") or 0 < engine.major < _FIRST_FILTERING_ENGINE
 
 
-def announcement_warnings(chosen: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
+def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
     """Return warnings about an overflowing kernel neighbour table, and about ports that other machines can reach."""
     warnings = []
     needed = neighbours_needed(spec.nodes)
-    if chosen.strategy in ("fixed-address", "client-address") and 0 < engine.neighbours < needed:
+    if announcement.strategy in ("fixed-address", "client-address") and 0 < engine.neighbours < needed:
         table = f"{spec.nodes} nodes need {needed} entries in the kernel's neighbour table"
         remedy = "raise net.ipv4.neigh.default.gc_thresh3"
         if spec.expose is None:
             remedy = f"use --announce gateway, or {remedy}"
         warnings.append(f"connections will fail: {table}, which has room for {engine.neighbours} ({remedy})")
-    if _opened_to_others(chosen, engine):
-        warnings.append(_open_ports(chosen, spec, engine))
-    elif chosen.strategy not in ("gateway", "host-name") and _open_to_network_segment(chosen, spec, engine):
+    if _is_exposed(announcement, engine):
+        warnings.append(_open_ports_warning(announcement, spec, engine))
+    elif announcement.strategy not in ("gateway", "host-name") and _is_open_to_lan(announcement, spec, engine):
         remedy = f"upgrade Docker {engine.version} to {_FIRST_FILTERING_ENGINE} or newer"
-        if chosen.strategy == "fixed-address":
+        if announcement.strategy == "fixed-address":
             remedy += ", or use --no-publish"
         warnings.append(f"other machines on your network may reach the cluster's ports: {remedy}")
     return tuple(warnings)
 
 
-def _open_ports(chosen: Announcement, spec: ClusterSpec, engine: Engine) -> str:
-    opened = f"the ports are open to the network of {chosen.address}"
+def _open_ports_warning(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> str:
+    warning = f"the ports are open to the network of {announcement.address}"
     if spec.user is None:
-        opened += " without a password"
+        warning += " without a password"
     elif not spec.tls:
-        opened += " without encryption (use --tls)"
-    if not chosen.name or engine.place in ("nested", "remote"):
-        return opened
-    return f"{opened}; to keep them on this machine, let {chosen.name} resolve to {LOOPBACK} in /etc/hosts"
+        warning += " without encryption (use --tls)"
+    if not announcement.name or engine.place in ("nested", "remote"):
+        return warning
+    return f"{warning}; to keep them on this machine, let {announcement.name} resolve to {LOOPBACK} in /etc/hosts"

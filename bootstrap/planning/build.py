@@ -14,20 +14,20 @@ from valkey_bootstrap.planning.announce_strategy import (
     choose_announcement,
 )
 from valkey_bootstrap.planning.build_common import (
-    container_of,
-    creations,
-    demand_password_for_bind,
-    place_in_turn,
+    check_initial_settings,
+    container_reachability,
+    domain_for_index,
+    plan_container,
+    plan_resources,
     process_addresses,
-    reach_container,
+    require_password_for_bind,
     setting_warnings,
-    weigh_settings,
 )
-from valkey_bootstrap.planning.build_replication import replicated_plan
+from valkey_bootstrap.planning.build_replication import build_replication_plan
 from valkey_bootstrap.planning.configuration import server_modules, server_settings
-from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_needs
-from valkey_bootstrap.planning.members import check_members, deal, new_node, with_epochs
-from valkey_bootstrap.planning.placement import FailureDomain, as_given, describe, place
+from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_requirements
+from valkey_bootstrap.planning.members import assign_roles, check_members, new_node, with_epochs
+from valkey_bootstrap.planning.placement import FailureDomain, describe_placement, explicit_placement, place_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import choose_block
 from valkey_bootstrap.planning.site import ServerInfo, Site
@@ -35,53 +35,53 @@ from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.planning.text import plural
 
-_SEARCH_ALL = "--use-coordinator"
+_COORDINATOR = "--use-coordinator"
 """The module argument that makes valkey-search query all nodes."""
 
 
-def build_plan(spec: ClusterSpec, site: Site, *, kept: RetainedChoices | None = None) -> Plan:
+def build_plan(spec: ClusterSpec, site: Site, *, retained: RetainedChoices | None = None) -> Plan:
     """Return the plan for a new cluster or, with `retained`, for an existing one that is being started or changed.
 
     For an existing cluster, the counts in `spec` must match its nodes.
     """
-    build = _cluster_plan if spec.mode == "cluster" else replicated_plan
-    return build(spec, site, kept)
+    build = _build_cluster_plan if spec.mode == "cluster" else build_replication_plan
+    return build(spec, site, retained)
 
 
-def _cluster_plan(spec: ClusterSpec, site: Site, kept: RetainedChoices | None) -> Plan:
-    if kept is None:
+def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices | None) -> Plan:
+    if retained is None:
         spec.check()
-        costs = weigh_settings(spec)
-        how_to_grow = "use {flags}"
+        risks = check_initial_settings(spec)
+        scale_hint = "use {flags}"
     else:
         # Only a new cluster needs a contiguous port block for all nodes: an existing one keeps its ports.
         replace(spec, base_port=None).check()
-        costs = ()
-        how_to_grow = f"use `valkey-bootstrap scale {spec.name} {{flags}}`"
+        risks = ()
+        scale_hint = f"use `valkey-bootstrap scale {spec.name} {{flags}}`"
     spec = replace(spec, replicas=spec.replicas_each)
-    decided, notes, warnings = _decide(spec, site, kept)
-    members = _members(spec, site, decided)
+    choices, notes, warnings = _make_choices(spec, site, retained)
+    members = _plan_nodes(spec, site, choices)
     check_members(spec.name, members)
-    nodes = with_epochs([_configured(node, spec, site, decided) for node in members])
-    shards = _shards(nodes)
+    nodes = with_epochs([_configure_node(node, spec, site, choices) for node in members])
+    shards = _shard_domains(nodes)
     return Plan(
         spec=spec,
         server=site.server,
         runtime=site.runtime,
         nodes=nodes,
-        creations=creations(spec, decided.network, nodes),
-        arithmetic=_arithmetic(shards),
-        placement=describe(shards),
-        warnings=(*_failover_warning(shards, how_to_grow), *setting_warnings(spec, site), *costs, *warnings),
+        creations=plan_resources(spec, choices.network, nodes),
+        arithmetic=_describe_node_counts(shards),
+        placement=describe_placement(shards),
+        warnings=(*_failover_warning(shards, scale_hint), *setting_warnings(spec, site), *risks, *warnings),
         notes=notes,
         assumptions=site.assumptions,
-        network=decided.network,
-        announcement=decided.announcement,
-        base_port=decided.base_port,
+        network=choices.network,
+        announcement=choices.announcement,
+        base_port=choices.base_port,
     )
 
 
-def plan_members(
+def build_external_plan(
     members: Sequence[tuple[NodeAddresses, FailureDomain]],
     replicas: int | None,
     server: ServerInfo,
@@ -98,48 +98,48 @@ def plan_members(
     spec = ClusterSpec(name=name, nodes=len(members), replicas=replicas)
     spec.check()
     spec = replace(spec, replicas=spec.replicas_each)
-    places = [where for _, where in members]
-    placement = as_given(shard_of) if shard_of else place(places, replica_counts(spec))
-    chosen = [members[at] for at in placement.order]
+    domains = [domain for _, domain in members]
+    placement = explicit_placement(shard_of) if shard_of else place_nodes(domains, replica_counts(spec))
+    ordered = [members[position] for position in placement.order]
     unassigned = [
-        PlannedNode(str(addresses.control), index, where.host, where.zone, addresses)
-        for index, (addresses, where) in enumerate(chosen)
+        PlannedNode(str(addresses.control), index, domain.host, domain.zone, addresses)
+        for index, (addresses, domain) in enumerate(ordered)
     ]
-    nodes = with_epochs(deal(unassigned, placement))
-    shards = _shards(nodes)
+    nodes = with_epochs(assign_roles(unassigned, placement))
+    shards = _shard_domains(nodes)
     return Plan(
         spec=spec,
         server=server,
         runtime="none",
         nodes=nodes,
         creations=(),
-        arithmetic=_arithmetic(shards),
-        placement=describe(shards),
+        arithmetic=_describe_node_counts(shards),
+        placement=describe_placement(shards),
         warnings=_failover_warning(shards, "use {nodes} servers"),
     )
 
 
-class _Decisions(NamedTuple):
+class _ClusterChoices(NamedTuple):
     """The cluster-wide choices, with notes and warnings about them."""
 
-    kept: RetainedChoices
+    retained: RetainedChoices
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
 
 
-def _decide(spec: ClusterSpec, site: Site, kept: RetainedChoices | None) -> _Decisions:
+def _make_choices(spec: ClusterSpec, site: Site, retained: RetainedChoices | None) -> _ClusterChoices:
     """Return the cluster-wide choices. An existing cluster retains its earlier ones."""
-    if kept is None:
-        return _decide_for_new_cluster(spec, site)
+    if retained is None:
+        return _make_initial_choices(spec, site)
     if site.engine is None:
-        return _Decisions(kept)
-    announcement = kept.announcement or choose_announcement(spec, site)
-    network = kept.network or choose_network(spec.name, spec.nodes, site.engine.taken_subnets)
+        return _ClusterChoices(retained)
+    announcement = retained.announcement or choose_announcement(spec, site)
+    network = retained.network or choose_network(spec.name, spec.nodes, site.engine.taken_subnets)
     notes = announcement_notes(announcement, spec, site.engine)
-    return _Decisions(replace(kept, announcement=announcement, network=network), notes)
+    return _ClusterChoices(replace(retained, announcement=announcement, network=network), notes)
 
 
-def _decide_for_new_cluster(spec: ClusterSpec, site: Site) -> _Decisions:
+def _make_initial_choices(spec: ClusterSpec, site: Site) -> _ClusterChoices:
     announcement = None
     network = None
     notes: tuple[str, ...] = ()
@@ -149,10 +149,10 @@ def _decide_for_new_cluster(spec: ClusterSpec, site: Site) -> _Decisions:
         network = choose_network(spec.name, spec.nodes, site.engine.taken_subnets)
         notes = announcement_notes(announcement, spec, site.engine)
         warnings = announcement_warnings(announcement, spec, site.engine)
-    elif demand_password_for_bind(spec) and spec.user and not spec.tls:
+    elif require_password_for_bind(spec) and spec.user and not spec.tls:
         remedy = "use --tls, or block them; in a container, do not publish them"
-        opened = "other machines can also reach the bus ports, which connect the nodes and have no password"
-        warnings = (f"{opened} ({remedy})",)
+        warning = "other machines can also reach the bus ports, which connect the nodes and have no password"
+        warnings = (f"{warning} ({remedy})",)
 
     block = choose_block(spec, site, ports_used(announcement, publish=spec.publish))
     if block.note:
@@ -160,39 +160,41 @@ def _decide_for_new_cluster(spec: ClusterSpec, site: Site) -> _Decisions:
     if block.warning:
         warnings = (block.warning, *warnings)
     warnings += _module_warnings(spec, site.server)
-    return _Decisions(RetainedChoices(block.base, announcement, network), notes, warnings)
+    return _ClusterChoices(RetainedChoices(block.base, announcement, network), notes, warnings)
 
 
-def _members(spec: ClusterSpec, site: Site, decided: RetainedChoices) -> list[PlannedNode]:
-    nodes = list(decided.nodes)
+def _plan_nodes(spec: ClusterSpec, site: Site, choices: RetainedChoices) -> list[PlannedNode]:
+    nodes = list(choices.nodes)
     if len(nodes) < spec.nodes:
         # Either the cluster is new, or some nodes were pruned away together with their records. Nodes without a record
         # are planned as in a new cluster.
         known = {node.index for node in nodes}
-        nodes += [node for node in _new_members(spec, site, decided.base_port) if node.index not in known]
+        nodes += [node for node in _plan_new_nodes(spec, site, choices.base_port) if node.index not in known]
     nodes = [replace(node, slots=slot_math.union(node.slots)) for node in nodes]
     return sorted(nodes, key=lambda node: node.index)
 
 
-def _new_members(spec: ClusterSpec, site: Site, base: int) -> tuple[PlannedNode, ...]:
-    places = [place_in_turn(spec, site, index) for index in range(spec.nodes)]
-    placement = place(places, replica_counts(spec))
-    nodes = [new_node(spec.name, index, base + index, places[at]) for index, at in enumerate(placement.order)]
-    return deal(nodes, placement)
+def _plan_new_nodes(spec: ClusterSpec, site: Site, base: int) -> tuple[PlannedNode, ...]:
+    domains = [domain_for_index(spec, site, index) for index in range(spec.nodes)]
+    placement = place_nodes(domains, replica_counts(spec))
+    nodes = [
+        new_node(spec.name, index, base + index, domains[position]) for index, position in enumerate(placement.order)
+    ]
+    return assign_roles(nodes, placement)
 
 
-def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, decided: RetainedChoices) -> PlannedNode:
+def _configure_node(node: PlannedNode, spec: ClusterSpec, site: Site, choices: RetainedChoices) -> PlannedNode:
     modules = server_modules(spec, site.server)
-    if decided.announcement is None or decided.network is None:
+    if choices.announcement is None or choices.network is None:
         node = replace(node, addresses=process_addresses(node, spec), modules=modules, container=None)
         return replace(node, settings=server_settings(spec, site.server, node))
-    reached = reach_container(node, spec, site, decided.announcement, decided.network)
-    container = container_of(node, spec, site, decided.network, reached)
-    node = replace(node, addresses=reached.addresses, modules=modules, container=container)
-    return replace(node, settings=server_settings(spec, site.server, node, reached))
+    reachability = container_reachability(node, spec, site, choices.announcement, choices.network)
+    container = plan_container(node, spec, site, choices.network, reachability)
+    node = replace(node, addresses=reachability.addresses, modules=modules, container=container)
+    return replace(node, settings=server_settings(spec, site.server, node, reachability))
 
 
-def _shards(nodes: Sequence[PlannedNode]) -> list[list[FailureDomain]]:
+def _shard_domains(nodes: Sequence[PlannedNode]) -> list[list[FailureDomain]]:
     """Return the failure domains of each shard's nodes, the primary's first."""
     shards = {node.name: [FailureDomain(node.host, node.zone)] for node in nodes if node.primary is None}
     for node in nodes:
@@ -201,17 +203,17 @@ def _shards(nodes: Sequence[PlannedNode]) -> list[list[FailureDomain]]:
     return list(shards.values())
 
 
-def _arithmetic(shards: Sequence[Sequence[FailureDomain]]) -> str:
+def _describe_node_counts(shards: Sequence[Sequence[FailureDomain]]) -> str:
     """Return a summary such as ``5 nodes = 2 primaries + 2 replicas + 1 extra replica``."""
     nodes = sum(map(len, shards))
     primaries = len(shards)
-    even = primaries * (min(map(len, shards)) - 1)
-    extra = nodes - primaries - even
+    regular = primaries * (min(map(len, shards)) - 1)
+    extra = nodes - primaries - regular
     parts = [plural(primaries, "primary", "primaries")]
-    if even:
-        parts.append(plural(even, "replica"))
+    if regular:
+        parts.append(plural(regular, "replica"))
     if extra:
-        noun = "extra replica" if even else "replica"
+        noun = "extra replica" if regular else "replica"
         parts.append(plural(extra, noun))
     return f"{plural(nodes, 'node')} = {' + '.join(parts)}"
 
@@ -219,13 +221,13 @@ def _arithmetic(shards: Sequence[Sequence[FailureDomain]]) -> str:
 def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:
     """Return a warning if valkey-search would search only the queried node instead of the whole cluster."""
     return tuple(
-        f"search commands (FT.*) see only the keys of one node; to search all, add `--module '{path} {_SEARCH_ALL}'`"
+        f"search commands (FT.*) see only the keys of one node; to search all, add `--module '{path} {_COORDINATOR}'`"
         for path, *arguments in server_modules(spec, server)
-        if path.endswith("/libsearch.so") and _SEARCH_ALL not in arguments
+        if path.endswith("/libsearch.so") and _COORDINATOR not in arguments
     )
 
 
-def _failover_warning(shards: Sequence[Sequence[FailureDomain]], how_to_grow: str) -> tuple[str, ...]:
+def _failover_warning(shards: Sequence[Sequence[FailureDomain]], scale_hint: str) -> tuple[str, ...]:
     """Return a warning if there are fewer than 3 primaries: if one fails, no majority is left to elect its replica.
 
     `scale_hint` is a template for the remedy. ``{nodes}`` and ``{flags}`` are filled in from `failover_requirements`.
@@ -233,9 +235,9 @@ def _failover_warning(shards: Sequence[Sequence[FailureDomain]], how_to_grow: st
     if len(shards) >= FAILOVER_PRIMARIES:
         return ()
     replicas = [len(shard) - 1 for shard in shards]
-    nodes, flags = failover_needs(replicas)
+    nodes, flags = failover_requirements(replicas)
     needed = "3 primaries"
     if not all(replicas):
         needed += " with replicas"
-    remedy = how_to_grow.format(nodes=nodes, flags=flags)
+    remedy = scale_hint.format(nodes=nodes, flags=flags)
     return (f"no automatic failover: that needs {needed} ({remedy})",)

@@ -9,125 +9,125 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from valkey_bootstrap.errors import Problem, SpecError, UsageError
-from valkey_bootstrap.planning.addressing import LOOPBACK, Announcement, ports_used, serves
+from valkey_bootstrap.planning.addressing import LOOPBACK, Announcement, ports_used, served_audiences
 from valkey_bootstrap.planning.announce_strategy import announcement_notes, announcement_warnings, choose_announcement
 from valkey_bootstrap.planning.build_common import (
-    container_of,
-    creations,
-    demand_password_for_bind,
-    place_in_turn,
+    check_initial_settings,
+    container_reachability,
+    domain_for_index,
+    plan_container,
+    plan_resources,
     process_addresses,
-    reach_container,
+    require_password_for_bind,
     setting_warnings,
-    weigh_settings,
 )
 from valkey_bootstrap.planning.configuration import (
     CONTAINER_SETTINGS,
-    REPLICATED_SETTINGS,
+    REPLICATION_DEFAULTS,
     port_settings,
     process_settings,
     server_modules,
 )
 from valkey_bootstrap.planning.members import new_node
-from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, SETTINGS_OF_THE_PRIMARY, SETTINGS_OF_THE_SENTINEL
+from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, GLOBAL_SENTINEL_SETTINGS, PER_PRIMARY_SETTINGS
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
-from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, choose_plain_block
+from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, choose_data_block
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
-from valkey_bootstrap.planning.settings import refuse_unwritable
+from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import ServerInfo, Site
-from valkey_bootstrap.planning.spec import ClusterSpec, given_ports, sentinel_name
+from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports, sentinel_name
 from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.planning.text import plural
 
-_SHARED_SETTINGS = "tls-"
+_SHARED_SETTING_PREFIX = "tls-"
 """Server settings with this prefix also apply to the Sentinels."""
 
 
-def replicated_plan(spec: ClusterSpec, site: Site, kept: RetainedChoices | None) -> Plan:
+def build_replication_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices | None) -> Plan:
     """See `build_plan`."""
     spec.check()
     spec = replace(spec, replicas=spec.replicas_each)
-    remarks = _Remarks()
-    if kept is None:
-        _refuse_useless_requests(spec)
-        remarks.warnings += weigh_settings(spec)
-        kept = _decide(spec, site, remarks)
-    if kept.announcement is not None and site.engine is not None:
-        remarks.notes += announcement_notes(kept.announcement, spec, site.engine)
-    remarks.warnings += open_sentinel_warnings(spec, kept.announcement)
+    messages = _PlanMessages()
+    if retained is None:
+        _check_sentinel_options(spec)
+        messages.warnings += check_initial_settings(spec)
+        retained = _make_initial_choices(spec, site, messages)
+    if retained.announcement is not None and site.engine is not None:
+        messages.notes += announcement_notes(retained.announcement, spec, site.engine)
+    messages.warnings += open_sentinel_warnings(spec, retained.announcement)
 
-    nodes = tuple(_configured(node, spec, site, kept) for node in _members(spec, site, kept))
+    nodes = tuple(_configure_node(node, spec, site, retained) for node in _plan_nodes(spec, site, retained))
     return Plan(
         spec=spec,
         server=site.server,
         runtime=site.runtime,
         nodes=nodes,
-        creations=creations(spec, kept.network, nodes),
-        arithmetic=_arithmetic(spec),
+        creations=plan_resources(spec, retained.network, nodes),
+        arithmetic=_describe_node_counts(spec),
         placement=(),
-        warnings=(*_failover_warnings(spec), *setting_warnings(spec, site), *remarks.warnings),
-        notes=tuple(remarks.notes),
+        warnings=(*_failover_warnings(spec), *setting_warnings(spec, site), *messages.warnings),
+        notes=tuple(messages.notes),
         assumptions=site.assumptions,
-        network=kept.network,
-        announcement=kept.announcement,
-        base_port=kept.base_port,
+        network=retained.network,
+        announcement=retained.announcement,
+        base_port=retained.base_port,
     )
 
 
 @dataclass(slots=True)
-class _Remarks:
+class _PlanMessages:
     """The notes and warnings collected while planning."""
 
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
 
-def _refuse_useless_requests(spec: ClusterSpec) -> None:
-    refuse_unwritable(spec.sentinel_settings)
+def _check_sentinel_options(spec: ClusterSpec) -> None:
+    require_utf8_values(spec.sentinel_settings)
     if spec.sentinel_auth and spec.user is None:
         hint = "add --generate-password or --password-file"
         raise SpecError([Problem("sentinel_auth", "Sentinels ask for the servers' password, but there is none", hint)])
 
 
-def _decide(spec: ClusterSpec, site: Site, remarks: _Remarks) -> RetainedChoices:
+def _make_initial_choices(spec: ClusterSpec, site: Site, messages: _PlanMessages) -> RetainedChoices:
     """Return the choices for a new deployment, including its nodes."""
     announcement = None
     network = None
     if site.engine is None:
-        demand_password_for_bind(spec)
+        require_password_for_bind(spec)
     else:
         announcement = choose_announcement(spec, site)
-        _refuse_unusable_announcement(spec, announcement)
+        _check_announcement(spec, announcement)
         network = choose_network(spec.name, spec.nodes + spec.sentinel_count, site.engine.taken_subnets)
-        remarks.warnings += announcement_warnings(announcement, spec, site.engine)
+        messages.warnings += announcement_warnings(announcement, spec, site.engine)
     if ports_used(announcement, publish=spec.publish) == "none":
         site = replace(site, taken_ports={}, reserved_ports={})
 
-    own = f'"{spec.name}" itself'
-    beside_sentinels = _reserving(site, given_ports(replace(spec, base_port=None)), own)
-    servers = choose_plain_block(spec.base_port, spec.nodes, DEFAULT_BASE_PORT, beside_sentinels, "--base-port")
+    holder = f'"{spec.name}" itself'
+    server_site = _with_reserved_ports(site, explicit_ports(replace(spec, base_port=None)), holder)
+    servers = choose_data_block(spec.base_port, spec.nodes, DEFAULT_BASE_PORT, server_site, "--base-port")
     blocks = [servers]
     if spec.sentinel_count:
-        site = _reserving(site, range(servers.base, servers.base + spec.nodes), own)
-        wanted = spec.sentinel_port
-        if wanted is None and spec.base_port == "auto":
-            wanted = "auto"
-        blocks.append(choose_plain_block(wanted, spec.sentinel_count, DEFAULT_SENTINEL_PORT, site, "--sentinel-port"))
-    remarks.notes += [block.note for block in blocks if block.note]
-    remarks.warnings += [block.warning for block in blocks if block.warning]
+        site = _with_reserved_ports(site, range(servers.base, servers.base + spec.nodes), holder)
+        requested = spec.sentinel_port
+        if requested is None and spec.base_port == "auto":
+            requested = "auto"
+        blocks.append(choose_data_block(requested, spec.sentinel_count, DEFAULT_SENTINEL_PORT, site, "--sentinel-port"))
+    messages.notes += [block.note for block in blocks if block.note]
+    messages.warnings += [block.warning for block in blocks if block.warning]
     nodes = (*_new_servers(spec, site, servers.base), *_new_sentinels(spec, site, blocks[-1].base))
     return RetainedChoices(servers.base, announcement, network, nodes)
 
 
-def _reserving(site: Site, ports: Iterable[int], holder: str) -> Site:
+def _with_reserved_ports(site: Site, ports: Iterable[int], holder: str) -> Site:
     return replace(site, reserved_ports={**dict.fromkeys(ports, holder), **site.reserved_ports})
 
 
-def _refuse_unusable_announcement(spec: ClusterSpec, chosen: Announcement) -> None:
+def _check_announcement(spec: ClusterSpec, announcement: Announcement) -> None:
     """Reject loopback announcements: Sentinels in containers must be able to reach the addresses they advertise."""
-    if spec.sentinel_count and serves(chosen) == {"host"}:
+    if spec.sentinel_count and served_audiences(announcement) == {"host"}:
         raise UsageError(
-            f"Sentinels in containers would hand out addresses that this machine cannot reach: {chosen.why}",
+            f"Sentinels in containers would hand out addresses that this machine cannot reach: {announcement.why}",
             code="announce-impossible",
             hint=f"use --runtime process; or add `{LOOPBACK} myhost.local` to /etc/hosts, and use --announce-host "
             "myhost.local",
@@ -136,7 +136,8 @@ def _refuse_unusable_announcement(spec: ClusterSpec, chosen: Announcement) -> No
 
 def _new_servers(spec: ClusterSpec, site: Site, first_port: int) -> list[PlannedNode]:
     primary, *others = (
-        new_node(spec.name, index, first_port + index, place_in_turn(spec, site, index)) for index in range(spec.nodes)
+        new_node(spec.name, index, first_port + index, domain_for_index(spec, site, index))
+        for index in range(spec.nodes)
     )
     return [primary, *(replace(node, primary=primary.name) for node in others)]
 
@@ -144,32 +145,32 @@ def _new_servers(spec: ClusterSpec, site: Site, first_port: int) -> list[Planned
 def _new_sentinels(spec: ClusterSpec, site: Site, first_port: int) -> list[PlannedNode]:
     nodes = []
     for number in range(spec.sentinel_count):
-        node = new_node(spec.name, spec.nodes + number, first_port + number, place_in_turn(spec, site, number))
+        node = new_node(spec.name, spec.nodes + number, first_port + number, domain_for_index(spec, site, number))
         nodes.append(replace(node, name=sentinel_name(spec.name, number), sentinel=True))
     return nodes
 
 
-def _members(spec: ClusterSpec, site: Site, kept: RetainedChoices) -> list[PlannedNode]:
+def _plan_nodes(spec: ClusterSpec, site: Site, retained: RetainedChoices) -> list[PlannedNode]:
     """Return the recorded nodes. Nodes whose records were pruned with their containers are planned as at creation."""
-    first_ports = [node.port - (node.index - spec.nodes) for node in kept.nodes if node.sentinel]
+    first_ports = [node.port - (node.index - spec.nodes) for node in retained.nodes if node.sentinel]
     if isinstance(spec.sentinel_port, int):
         first_ports.append(spec.sentinel_port)
     first_sentinel_port = next(iter(first_ports), DEFAULT_SENTINEL_PORT)
-    planned = (*_new_servers(spec, site, kept.base_port), *_new_sentinels(spec, site, first_sentinel_port))
-    recorded = {node.index: node for node in kept.nodes}
+    planned = (*_new_servers(spec, site, retained.base_port), *_new_sentinels(spec, site, first_sentinel_port))
+    recorded = {node.index: node for node in retained.nodes}
     return [recorded.get(node.index, node) for node in planned]
 
 
-def _configured(node: PlannedNode, spec: ClusterSpec, site: Site, kept: RetainedChoices) -> PlannedNode:
+def _configure_node(node: PlannedNode, spec: ClusterSpec, site: Site, retained: RetainedChoices) -> PlannedNode:
     container = None
-    if kept.announcement is None or kept.network is None:
+    if retained.announcement is None or retained.network is None:
         addresses = process_addresses(node, spec)
         settings = process_settings(spec, node)
     else:
-        reached = reach_container(node, spec, site, kept.announcement, kept.network)
-        without_bus = tuple(address for address in reached.published if address.port == node.port)
-        container = container_of(node, spec, site, kept.network, replace(reached, published=without_bus))
-        addresses = reached.addresses
+        reachability = container_reachability(node, spec, site, retained.announcement, retained.network)
+        without_bus = tuple(address for address in reachability.published if address.port == node.port)
+        container = plan_container(node, spec, site, retained.network, replace(reachability, published=without_bus))
+        addresses = reachability.addresses
         settings = {**CONTAINER_SETTINGS}
     node = replace(node, addresses=replace(addresses, bus_port=0), container=container)
 
@@ -188,17 +189,17 @@ def _server_settings(node: PlannedNode, spec: ClusterSpec, server: ServerInfo) -
     settings = {"replica-announce-ip": announced.host, "replica-announce-port": str(announced.port)}
     if node.zone and server.has("availability-zone"):
         settings["availability-zone"] = node.zone
-    return {**settings, **REPLICATED_SETTINGS, **spec.settings}
+    return {**settings, **REPLICATION_DEFAULTS, **spec.settings}
 
 
 def _sentinel_settings(spec: ClusterSpec) -> dict[str, str]:
     """Return a Sentinel's ordinary server settings. `planning.sentinel_file` handles the Sentinel-specific ones."""
-    shared = {key: value for key, value in spec.settings.items() if key.startswith(_SHARED_SETTINGS)}
-    own_ones = SETTINGS_OF_THE_PRIMARY | SETTINGS_OF_THE_SENTINEL
-    return shared | {key: value for key, value in spec.sentinel_settings.items() if key not in own_ones}
+    shared = {key: value for key, value in spec.settings.items() if key.startswith(_SHARED_SETTING_PREFIX)}
+    sentinel_only = PER_PRIMARY_SETTINGS | GLOBAL_SENTINEL_SETTINGS
+    return shared | {key: value for key, value in spec.sentinel_settings.items() if key not in sentinel_only}
 
 
-def _arithmetic(spec: ClusterSpec) -> str:
+def _describe_node_counts(spec: ClusterSpec) -> str:
     """Return a summary such as ``6 nodes = 1 primary + 2 replicas + 3 Sentinels``."""
     parts = ["1 primary"]
     if spec.replicas_each:

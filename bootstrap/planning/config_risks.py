@@ -13,17 +13,17 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import NamedTuple
 
-from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS, saves_every_write, saves_nothing
+from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS, aof_enabled, persistence_disabled
 from valkey_bootstrap.planning.modes import Mode
 from valkey_bootstrap.planning.resource_usage import ResourceUsage
-from valkey_bootstrap.planning.settings import BUFFER_LIMITS, as_servers_read, limits_by_class, usual_name
+from valkey_bootstrap.planning.settings import BUFFER_LIMITS, canonical_name, limits_by_class, normalize_settings
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.text import MEGABYTE, listing, megabytes, plural
 
-_SMALLEST_SERVER_BYTES = MEGABYTE
+_MIN_SERVER_BYTES = MEGABYTE
 """No supported server needs less memory than this when it is empty."""
 
-_USUAL_SERVER_BYTES = 3 * MEGABYTE
+_TYPICAL_SERVER_BYTES = 3 * MEGABYTE
 """The memory that an empty Valkey server needs."""
 
 _SMALL_BACKLOG = {"repl-backlog-size": "1mb"}
@@ -34,7 +34,7 @@ _OWN_CONNECTIONS = 2
 _SENTINEL_CONNECTIONS = 2
 """How many connections a Sentinel holds to each server: one for commands, and one for its subscription."""
 
-_SHORTEST_NODE_TIMEOUT = 100
+_MIN_NODE_TIMEOUT = 100
 """Milliseconds between two runs of the timer that pings other nodes (`clusterCron`)."""
 
 _DEFAULTS = {
@@ -50,11 +50,11 @@ _DEFAULTS = {
 """The values assumed for settings that a configuration omits. Defaults that mean "none" or "off" are not listed."""
 
 
-Wording = Callable[[Mapping[str, str]], str]
+SettingsFormatter = Callable[[Mapping[str, str]], str]
 """Formats settings the way the user would pass them, for example as a command line."""
 
 
-def as_flags(settings: Mapping[str, str]) -> str:
+def format_set_flags(settings: Mapping[str, str]) -> str:
     """The `SettingsFormatter` of `create` and `serve`."""
     return " ".join(f"--set {key}={value}" for key, value in settings.items())
 
@@ -78,23 +78,23 @@ class Risk:
         advice: any other remedy.
     """
 
-    text: str
+    message: str
     fatal: bool = False
-    meant: Mapping[str, str] = field(default_factory=dict)
+    suggested: Mapping[str, str] = field(default_factory=dict)
     advice: str = ""
 
-    def hint(self, wording: Wording) -> str:
+    def hint(self, formatter: SettingsFormatter) -> str:
         """Return the suggested remedy, "" if there is none."""
-        if not self.meant:
+        if not self.suggested:
             return self.advice
-        question = f"did you mean `{wording(self.meant)}`?"
+        question = f"did you mean `{formatter(self.suggested)}`?"
         if self.advice:
             return f"{self.advice}; or {question}"
         return question
 
-    def with_advice(self, wording: Wording) -> str:
+    def as_warning(self, formatter: SettingsFormatter) -> str:
         """Return the message followed by its hint."""
-        return "; ".join(filter(None, (self.text, self.hint(wording))))
+        return "; ".join(filter(None, (self.message, self.hint(formatter))))
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ class ConfigChange:
     selected: Collection[int] = ()
 
     @classmethod
-    def of(cls, spec: ClusterSpec) -> ConfigChange:
+    def from_spec(cls, spec: ClusterSpec) -> ConfigChange:
         """Return the change that represents all servers of a specification."""
         return cls(spec.settings, spec.nodes, spec.replicas_each, mode=spec.mode, sentinels=spec.sentinel_count)
 
@@ -136,7 +136,7 @@ class ConfigChange:
 
     def value(self, name: str) -> str:
         """Return the normalized value of a setting, given its canonical name."""
-        return as_servers_read({**_DEFAULTS, **self.settings}).get(name, "")
+        return normalize_settings({**_DEFAULTS, **self.settings}).get(name, "")
 
     def number(self, name: str) -> int:
         """Return a setting as an integer. A non-numeric value counts as 0, since the server rejects it anyway."""
@@ -147,79 +147,79 @@ class ConfigChange:
 # Risks to keys.
 
 
-def _memory_limit(case: ConfigChange) -> Risk | None:
-    limit = case.number("maxmemory")
-    usage = case.usage
+def _check_maxmemory(change: ConfigChange) -> Risk | None:
+    limit = change.number("maxmemory")
+    usage = change.usage
     # Replicas leave it to their primaries to evict keys.
-    if limit == 0 or (usage and not usage.leads):
+    if limit == 0 or (usage and not usage.is_primary):
         return None
-    needed = _SMALLEST_SERVER_BYTES
+    needed = _MIN_SERVER_BYTES
     if usage:
-        needed = usage.bytes_without_keys(most_backlog=case.number("repl-backlog-size"))
+        needed = usage.bytes_without_keys(max_backlog=change.number("repl-backlog-size"))
     if limit < needed:
-        return _no_room_for_keys(case, limit, needed)
+        return _insufficient_memory_risk(change, limit, needed)
     if usage is None or limit >= usage.used_bytes:
         return None
-    too_small = f"maxmemory is less than the {megabytes(usage.used_bytes)} that {case.node} uses"
-    if not _evictable_keys(case, usage):
+    too_small = f"maxmemory is less than the {megabytes(usage.used_bytes)} that {change.node} uses"
+    if not _evictable_keys(change, usage):
         return Risk(f"{too_small}: it will refuse writes")
-    if case.stopped:
+    if change.stopped:
         return Risk(f"{too_small}: it will evict keys when it starts")
     # The command reports the number of evicted keys afterwards.
     return None
 
 
-def _no_room_for_keys(case: ConfigChange, limit: int, needed: int) -> Risk:
+def _insufficient_memory_risk(change: ConfigChange, limit: int, needed: int) -> Risk:
     """Return the risk of a memory limit that even an empty server exceeds."""
-    meant = _meant_for_memory(case, limit, needed)
-    usage = case.usage
+    suggested = _suggest_memory_settings(change, limit, needed)
+    usage = change.usage
     if usage is None:
-        text = f"maxmemory of {megabytes(limit)} is less than an empty server needs: it can hold no key"
+        message = f"maxmemory of {megabytes(limit)} is less than an empty server needs: it can hold no key"
         # The readiness check of a new cluster writes a key.
-        return Risk(text, fatal=case.new, meant=meant)
-    too_small = f"maxmemory of {megabytes(limit)} is less than the {megabytes(needed)} that {case.node} needs"
+        return Risk(message, fatal=change.new, suggested=suggested)
+    too_small = f"maxmemory of {megabytes(limit)} is less than the {megabytes(needed)} that {change.node} needs"
     too_small += " without keys"
     if usage.backlog_bytes > MEGABYTE:
         too_small += ", with its backlog for replicas"
-    evictable = _evictable_keys(case, usage)
+    evictable = _evictable_keys(change, usage)
     if evictable == usage.keys > 0:
-        return Risk(f"{too_small}: it would evict every key", fatal=True, meant=meant)
+        return Risk(f"{too_small}: it would evict every key", fatal=True, suggested=suggested)
     if evictable:
-        return Risk(f"{too_small}: it will evict every key with an expiry time, and refuse writes", meant=meant)
-    return Risk(f"{too_small}: it will refuse writes", meant=meant)
+        return Risk(f"{too_small}: it will evict every key with an expiry time, and refuse writes", suggested=suggested)
+    return Risk(f"{too_small}: it will refuse writes", suggested=suggested)
 
 
-def _meant_for_memory(case: ConfigChange, limit: int, needed: int) -> dict[str, str]:
+def _suggest_memory_settings(change: ConfigChange, limit: int, needed: int) -> dict[str, str]:
     """Return the values that the user probably intended, given a limit that leaves no memory for keys."""
     # Case 1: the unit is missing or too small.
-    typed = re.fullmatch(r"(?P<number>\d+)(b|k|kb)?", case.settings.get("maxmemory", "").lower())
-    if typed and limit < _SMALLEST_SERVER_BYTES // 2 and int(typed["number"]) * MEGABYTE > needed:
-        return {"maxmemory": f"{typed['number']}mb"}
+    match = re.fullmatch(r"(?P<number>\d+)(b|k|kb)?", change.settings.get("maxmemory", "").lower())
+    if match and limit < _MIN_SERVER_BYTES // 2 and int(match["number"]) * MEGABYTE > needed:
+        return {"maxmemory": f"{match['number']}mb"}
     # Case 2: the replication backlog uses up the memory.
-    if case.usage and limit > case.usage.bytes_without_keys(most_backlog=MEGABYTE):
+    if change.usage and limit > change.usage.bytes_without_keys(max_backlog=MEGABYTE):
         return _SMALL_BACKLOG
-    used = case.usage.used_bytes if case.usage else needed
+    used = change.usage.used_bytes if change.usage else needed
     return {"maxmemory": f"{2 * used // MEGABYTE + 1}mb"}
 
 
-def _growing_backlog(case: ConfigChange) -> Risk | None:
+def _check_backlog_growth(change: ConfigChange) -> Risk | None:
     """Check that `maxmemory` allows for the replication backlog, which grows with writes and counts against it."""
-    limit = case.number("maxmemory")
-    backlog = case.number("repl-backlog-size")
-    needed_now = case.usage.bytes_without_keys(most_backlog=backlog) if case.usage else _SMALLEST_SERVER_BYTES
-    if not case.replicas or not needed_now <= limit < _USUAL_SERVER_BYTES + backlog:
+    limit = change.number("maxmemory")
+    backlog = change.number("repl-backlog-size")
+    needed_now = change.usage.bytes_without_keys(max_backlog=backlog) if change.usage else _MIN_SERVER_BYTES
+    if not change.replicas or not needed_now <= limit < _TYPICAL_SERVER_BYTES + backlog:
         return None
     text = f"maxmemory of {megabytes(limit)} leaves no room for keys once the backlog has grown to {megabytes(backlog)}"
-    return Risk(text, meant=_SMALL_BACKLOG if backlog > MEGABYTE else {})
+    return Risk(text, suggested=_SMALL_BACKLOG if backlog > MEGABYTE else {})
 
 
-def evicts(case: ConfigChange) -> bool:
+def eviction_enabled(change: ConfigChange) -> bool:
     """Return whether a server evicts keys when its memory is full."""
-    return case.number("maxmemory") > 0 and case.value("maxmemory-policy") != "noeviction"
+    return change.number("maxmemory") > 0 and change.value("maxmemory-policy") != "noeviction"
 
 
-def _evictable_keys(case: ConfigChange, usage: ResourceUsage) -> int:
-    policy = case.value("maxmemory-policy")
+def _evictable_keys(change: ConfigChange, usage: ResourceUsage) -> int:
+    policy = change.value("maxmemory-policy")
     if policy.startswith("allkeys"):
         return usage.keys
     if policy.startswith("volatile"):
@@ -227,39 +227,39 @@ def _evictable_keys(case: ConfigChange, usage: ResourceUsage) -> int:
     return 0
 
 
-def _fewer_databases(case: ConfigChange) -> Risk | None:
-    databases = case.number(case.databases_setting)
-    if case.usage is None or databases == 0:
+def _check_database_count(change: ConfigChange) -> Risk | None:
+    databases = change.number(change.databases_setting)
+    if change.usage is None or databases == 0:
         return None
-    beyond = [f"db{number}" for number in case.usage.databases if number >= databases]
-    if not beyond:
+    removed = [f"db{number}" for number in change.usage.databases if number >= databases]
+    if not removed:
         return None
     return Risk(
-        f"{case.node} has keys in {listing(beyond)}, which would be gone",
+        f"{change.node} has keys in {listing(removed)}, which would be gone",
         fatal=True,
-        meant={case.databases_setting: str(max(case.usage.databases) + 1)},
+        suggested={change.databases_setting: str(max(change.usage.databases) + 1)},
         advice="move them to another database, or delete them",
     )
 
 
-def _selected_databases(case: ConfigChange) -> Risk | None:
+def _check_selected_databases(change: ConfigChange) -> Risk | None:
     """Check for clients in databases that would be removed.
 
     A database can be empty but in use, for example by a queue. Restarted servers would apply its writes to db0.
     """
-    databases = case.number(case.databases_setting)
-    beyond = [f"db{number}" for number in sorted(case.selected) if number >= databases]
-    if databases == 0 or not beyond:
+    databases = change.number(change.databases_setting)
+    removed = [f"db{number}" for number in sorted(change.selected) if number >= databases]
+    if databases == 0 or not removed:
         return None
     return Risk(
-        f"{case.node} has clients in {listing(beyond)}, whose writes would end up in db0",
-        meant={case.databases_setting: str(max(case.selected) + 1)},
+        f"{change.node} has clients in {listing(removed)}, whose writes would end up in db0",
+        suggested={change.databases_setting: str(max(change.selected) + 1)},
         advice="disconnect them first",
     )
 
 
-def _evicting_replicas(case: ConfigChange) -> Risk | None:
-    if case.value("replica-ignore-maxmemory") == "no" and evicts(case):
+def _check_replica_eviction(change: ConfigChange) -> Risk | None:
+    if change.value("replica-ignore-maxmemory") == "no" and eviction_enabled(change):
         return Risk("replica-ignore-maxmemory no lets replicas evict keys that their primaries keep")
     return None
 
@@ -267,67 +267,67 @@ def _evicting_replicas(case: ConfigChange) -> Risk | None:
 # Risks to access.
 
 
-def _internal_connections(case: ConfigChange) -> dict[str, int]:
+def _internal_connections(change: ConfigChange) -> dict[str, int]:
     """Return the connections from other nodes that count against a primary's `maxclients`, by kind."""
-    if case.mode == "cluster":
+    if change.mode == "cluster":
         # Each node has two cluster bus links to every other one.
-        return {"links": 2 * (case.nodes - 1), "replicas": case.replicas}
-    return {"Sentinels": _SENTINEL_CONNECTIONS * case.sentinels, "replicas": case.replicas}
+        return {"links": 2 * (change.nodes - 1), "replicas": change.replicas}
+    return {"Sentinels": _SENTINEL_CONNECTIONS * change.sentinels, "replicas": change.replicas}
 
 
-def _too_few_clients(case: ConfigChange) -> Risk | None:
-    limit = case.number("maxclients")
-    internal = _internal_connections(case)
-    of_cluster = sum(internal.values())
-    taken = of_cluster
-    if case.usage:
-        taken = max(taken, case.usage.connections)
-    if limit == 0 or limit >= taken + _OWN_CONNECTIONS:
+def _check_maxclients(change: ConfigChange) -> Risk | None:
+    limit = change.number("maxclients")
+    internal = _internal_connections(change)
+    internal_total = sum(internal.values())
+    used = internal_total
+    if change.usage:
+        used = max(used, change.usage.connections)
+    if limit == 0 or limit >= used + _OWN_CONNECTIONS:
         return None
-    users = [kind for kind, count in internal.items() if count]
-    if taken > of_cluster:
-        users.append("present clients")
+    consumers = [kind for kind, count in internal.items() if count]
+    if used > internal_total:
+        consumers.append("present clients")
     reason = f"it needs {_OWN_CONNECTIONS} connections"
-    if users:
-        reason = f"{' and '.join(users)} take {taken}, and it needs {_OWN_CONNECTIONS} more"
+    if consumers:
+        reason = f"{' and '.join(consumers)} take {used}, and it needs {_OWN_CONNECTIONS} more"
     return Risk(
         f"maxclients {limit} would lock this tool out: {reason}",
         fatal=True,
-        meant={"maxclients": str(max(limit + of_cluster, taken) + _OWN_CONNECTIONS)},
+        suggested={"maxclients": str(max(limit + internal_total, used) + _OWN_CONNECTIONS)},
     )
 
 
-def _short_node_timeout(case: ConfigChange) -> Risk | None:
-    timeout = case.number("cluster-node-timeout")
-    if 0 < timeout < _SHORTEST_NODE_TIMEOUT:
-        text = f"cluster-node-timeout {timeout} is in milliseconds: nodes will take each other for dead"
-        return Risk(text, meant={"cluster-node-timeout": str(timeout * 1000)})
+def _check_node_timeout(change: ConfigChange) -> Risk | None:
+    timeout = change.number("cluster-node-timeout")
+    if 0 < timeout < _MIN_NODE_TIMEOUT:
+        message = f"cluster-node-timeout {timeout} is in milliseconds: nodes will take each other for dead"
+        return Risk(message, suggested={"cluster-node-timeout": str(timeout * 1000)})
     return None
 
 
-def _short_replication_timeout(case: ConfigChange) -> Risk | None:
-    period = case.number("repl-ping-replica-period")
-    if case.replicas and 0 < case.number("repl-timeout") <= period:
+def _check_repl_timeout(change: ConfigChange) -> Risk | None:
+    period = change.number("repl-ping-replica-period")
+    if change.replicas and 0 < change.number("repl-timeout") <= period:
         return Risk(f"repl-timeout is not above the {period} s between two pings: idle replicas will lose their link")
     return None
 
 
-def _too_few_replicas(case: ConfigChange) -> Risk | None:
-    needed = case.number("min-replicas-to-write")
-    if needed > case.replicas:
-        has = plural(case.replicas, "replica")
-        return Risk(f"min-replicas-to-write {needed} makes a primary with {has} refuse all writes")
+def _check_min_replicas(change: ConfigChange) -> Risk | None:
+    needed = change.number("min-replicas-to-write")
+    if needed > change.replicas:
+        replicas = plural(change.replicas, "replica")
+        return Risk(f"min-replicas-to-write {needed} makes a primary with {replicas} refuse all writes")
     return None
 
 
-def _unpromotable_replicas(case: ConfigChange) -> Risk | None:
-    if case.replicas and case.value("replica-priority") == "0":
+def _check_replica_priority(change: ConfigChange) -> Risk | None:
+    if change.replicas and change.value("replica-priority") == "0":
         return Risk("no automatic failover: Sentinels promote no replica with replica-priority 0")
     return None
 
 
-def _small_reply_buffer(case: ConfigChange) -> Risk | None:
-    match limits_by_class(case.value(BUFFER_LIMITS)).get("normal", "").split():
+def _check_output_buffer(change: ConfigChange) -> Risk | None:
+    match limits_by_class(change.value(BUFFER_LIMITS)).get("normal", "").split():
         case [_, hard_limit, *_] if hard_limit.isdecimal() and 0 < int(hard_limit) < MEGABYTE:
             return Risk(f"{BUFFER_LIMITS} of {megabytes(int(hard_limit))} disconnects clients with long replies")
         case _:
@@ -337,12 +337,12 @@ def _small_reply_buffer(case: ConfigChange) -> Risk | None:
 # Risks to persistence.
 
 
-def _unsaved_writes(case: ConfigChange) -> Risk | None:
-    if case.new:
+def _check_persistence(change: ConfigChange) -> Risk | None:
+    if change.new:
         return None
-    if saves_nothing(case.settings):
+    if persistence_disabled(change.settings):
         return Risk("these servers save nothing from now on: they lose their keys when they stop")
-    if not saves_every_write(case.settings):
+    if not aof_enabled(change.settings):
         return Risk("without appendonly, a server that crashes loses the writes since its last snapshot")
     return None
 
@@ -352,31 +352,31 @@ def _unsaved_writes(case: ConfigChange) -> Risk | None:
 RiskCheck = Callable[[ConfigChange], Risk | None]
 
 
-def _if_word(setting: str, word: str, effect: str) -> RiskCheck:
+def _warn_if(setting: str, token: str, effect: str) -> RiskCheck:
     """Return a check that reports a risk if the setting's value contains `token`."""
 
-    def judge(case: ConfigChange) -> Risk | None:
-        if word in case.value(setting).split():
-            return Risk(f"{setting} {word} {effect}")
+    def check(change: ConfigChange) -> Risk | None:
+        if token in change.value(setting).split():
+            return Risk(f"{setting} {token} {effect}")
         return None
 
-    return judge
+    return check
 
 
 def _if_tiny(setting: str, effect: str) -> RiskCheck:
     """Return a check that reports a size so small that its unit was probably forgotten."""
 
-    def judge(case: ConfigChange) -> Risk | None:
-        size = case.number(setting)
+    def check(change: ConfigChange) -> Risk | None:
+        size = change.number(setting)
         if 0 < size < MEGABYTE:
             return Risk(f"{setting} of {megabytes(size)} {effect}")
         return None
 
-    return judge
+    return check
 
 
 CLUSTER: tuple[Mode, ...] = ("cluster",)
-PLAIN: tuple[Mode, ...] = ("standalone", "sentinel")
+NON_CLUSTER: tuple[Mode, ...] = ("standalone", "sentinel")
 SENTINEL: tuple[Mode, ...] = ("sentinel",)
 
 
@@ -384,84 +384,84 @@ class RiskRule(NamedTuple):
     """A check, the settings that trigger it, and the modes in which it applies."""
 
     settings: tuple[str, ...]
-    stake: RiskKind
-    judge: RiskCheck
-    modes: tuple[Mode, ...] = (*CLUSTER, *PLAIN)
+    kind: RiskKind
+    check: RiskCheck
+    modes: tuple[Mode, ...] = (*CLUSTER, *NON_CLUSTER)
 
 
 KEYS, ACCESS, DISK = RiskKind
 
 # fmt: off
-COSTS = (
-    RiskRule(("maxmemory", "maxmemory-policy"), KEYS, _memory_limit),
-    RiskRule(("maxmemory", "repl-backlog-size"), KEYS, _growing_backlog),
-    RiskRule(("cluster-databases",), KEYS, _fewer_databases, CLUSTER),
-    RiskRule(("cluster-databases",), KEYS, _selected_databases, CLUSTER),
-    RiskRule(("databases",), KEYS, _fewer_databases, PLAIN),
-    RiskRule(("databases",), KEYS, _selected_databases, PLAIN),
-    RiskRule(("replica-ignore-maxmemory",), KEYS, _evicting_replicas),
+RISK_RULES = (
+    RiskRule(("maxmemory", "maxmemory-policy"), KEYS, _check_maxmemory),
+    RiskRule(("maxmemory", "repl-backlog-size"), KEYS, _check_backlog_growth),
+    RiskRule(("cluster-databases",), KEYS, _check_database_count, CLUSTER),
+    RiskRule(("cluster-databases",), KEYS, _check_selected_databases, CLUSTER),
+    RiskRule(("databases",), KEYS, _check_database_count, NON_CLUSTER),
+    RiskRule(("databases",), KEYS, _check_selected_databases, NON_CLUSTER),
+    RiskRule(("replica-ignore-maxmemory",), KEYS, _check_replica_eviction),
     RiskRule(("repl-diskless-load",), KEYS,
-        _if_word("repl-diskless-load", "flush-before-load", "empties a replica before its new copy has arrived")),
+        _warn_if("repl-diskless-load", "flush-before-load", "empties a replica before its new copy has arrived")),
     RiskRule(("replica-read-only",), KEYS,
-        _if_word("replica-read-only", "no", "lets a demoted primary acknowledge writes that are lost"), PLAIN),
+        _warn_if("replica-read-only", "no", "lets a demoted primary acknowledge writes that are lost"), NON_CLUSTER),
 
-    RiskRule(("maxclients",), ACCESS, _too_few_clients),
+    RiskRule(("maxclients",), ACCESS, _check_maxclients),
     RiskRule(("maxmemory-clients",), ACCESS, _if_tiny("maxmemory-clients", "disconnects clients with long requests")),
-    RiskRule((BUFFER_LIMITS,), ACCESS, _small_reply_buffer),
-    RiskRule(("min-replicas-to-write",), ACCESS, _too_few_replicas),
-    RiskRule(("cluster-node-timeout",), ACCESS, _short_node_timeout, CLUSTER),
+    RiskRule((BUFFER_LIMITS,), ACCESS, _check_output_buffer),
+    RiskRule(("min-replicas-to-write",), ACCESS, _check_min_replicas),
+    RiskRule(("cluster-node-timeout",), ACCESS, _check_node_timeout, CLUSTER),
     RiskRule(("cluster-link-sendbuf-limit",), ACCESS,
         _if_tiny("cluster-link-sendbuf-limit", "can cut the links between the nodes"), CLUSTER),
-    RiskRule(("repl-timeout", "repl-ping-replica-period"), ACCESS, _short_replication_timeout),
-    RiskRule(("replica-priority",), ACCESS, _unpromotable_replicas, SENTINEL),
+    RiskRule(("repl-timeout", "repl-ping-replica-period"), ACCESS, _check_repl_timeout),
+    RiskRule(("replica-priority",), ACCESS, _check_replica_priority, SENTINEL),
     RiskRule(("replica-announced",), ACCESS,
-        _if_word("replica-announced", "no", "makes Sentinels hide the replicas: readiness checks will fail"), SENTINEL),
+        _warn_if("replica-announced", "no", "makes Sentinels hide the replicas: readiness checks will fail"), SENTINEL),
 
-    RiskRule(("appendonly", "save", "shutdown-on-sigterm"), DISK, _unsaved_writes),
+    RiskRule(("appendonly", "save", "shutdown-on-sigterm"), DISK, _check_persistence),
     RiskRule(("shutdown-on-sigterm",), DISK,
-        _if_word("shutdown-on-sigterm", "force", "lets a server stop although it cannot save its keys")),
+        _warn_if("shutdown-on-sigterm", "force", "lets a server stop although it cannot save its keys")),
     RiskRule(("shutdown-on-sigterm",), DISK,
-        _if_word("shutdown-on-sigterm", "safe", "keeps `stop` from stopping primaries"), CLUSTER),
+        _warn_if("shutdown-on-sigterm", "safe", "keeps `stop` from stopping primaries"), CLUSTER),
     RiskRule(("aof-load-truncated",), DISK,
-        _if_word("aof-load-truncated", "no", "keeps a server from starting if it crashed in the middle of a write")),
+        _warn_if("aof-load-truncated", "no", "keeps a server from starting if it crashed in the middle of a write")),
 )
 # fmt: on
 
 
-def judged_settings() -> set[str]:
+def checked_settings() -> set[str]:
     """Return the settings whose values the rules read."""
-    return {*_DEFAULTS, *(name for row in COSTS for name in row.settings)}
+    return {*_DEFAULTS, *(name for rule in RISK_RULES for name in rule.settings)}
 
 
-def find_costs(cases: Iterable[ConfigChange], keys: Collection[str]) -> list[tuple[RiskKind, Risk]]:
+def find_risks(changes: Iterable[ConfigChange], keys: Collection[str]) -> list[tuple[RiskKind, Risk]]:
     """Return the risks of the settings in `keys`. Each rule contributes at most one, preferring a fatal one."""
-    names = set(map(usual_name, keys))
-    servers = list(cases)
-    found = []
-    for row in COSTS:
-        if names.isdisjoint(row.settings):
+    names = set(map(canonical_name, keys))
+    servers = list(changes)
+    results = []
+    for rule in RISK_RULES:
+        if names.isdisjoint(rule.settings):
             continue
-        affected = [case for case in servers if case.mode in row.modes]
-        costs = [cost for cost in map(row.judge, affected) if cost]
-        if costs:
-            found.append((row.stake, max(costs, key=lambda cost: cost.fatal)))
-    return found
+        affected = [change for change in servers if change.mode in rule.modes]
+        risks = [risk for risk in map(rule.check, affected) if risk]
+        if risks:
+            results.append((rule.kind, max(risks, key=lambda risk: risk.fatal)))
+    return results
 
 
-def costs_of_start(spec: ClusterSpec, keys: Collection[str]) -> list[Risk]:
+def find_startup_risks(spec: ClusterSpec, keys: Collection[str]) -> list[Risk]:
     """Return the risks of the given settings of a specification that apply regardless of the servers' data."""
-    case = replace(ConfigChange.of(spec), new=True)
-    return [cost for _, cost in find_costs([case], keys)]
+    change = replace(ConfigChange.from_spec(spec), new=True)
+    return [risk for _, risk in find_risks([change], keys)]
 
 
-def tightened(before: ConfigChange, after: ConfigChange) -> set[str]:
+def tightened_settings(before: ConfigChange, after: ConfigChange) -> set[str]:
     """Return the settings whose new values may cause data loss, depending on the servers' data."""
-    found = set()
+    names = set()
     databases = after.databases_setting
     if 0 < after.number(databases) < before.number(databases):
-        found.add(databases)
+        names.add(databases)
     same_policy = before.value("maxmemory-policy") == after.value("maxmemory-policy")
-    no_less_room = evicts(before) and same_policy and after.number("maxmemory") >= before.number("maxmemory")
-    if evicts(after) and not no_less_room:
-        found |= {"maxmemory", "maxmemory-policy"}
-    return found
+    no_stricter = eviction_enabled(before) and same_policy and after.number("maxmemory") >= before.number("maxmemory")
+    if eviction_enabled(after) and not no_stricter:
+        names |= {"maxmemory", "maxmemory-policy"}
+    return names

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 
-from valkey_bootstrap.planning.addressing import EVERYWHERE, LOOPBACK, Address, Reachability
-from valkey_bootstrap.planning.field_values import looks_like_an_address, module_words
+from valkey_bootstrap.planning.addressing import ALL_INTERFACES, LOOPBACK, Address, Reachability
+from valkey_bootstrap.planning.field_values import looks_like_ipv4, split_module_args
 from valkey_bootstrap.planning.modes import Mode
 from valkey_bootstrap.planning.plan import Node, PlannedNode
-from valkey_bootstrap.planning.quoting import quoted
+from valkey_bootstrap.planning.quoting import quote_arg
 from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
-from valkey_bootstrap.planning.settings import as_servers_read
+from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec
 
@@ -30,17 +30,17 @@ CA_FILE = "ca.crt"
 CERTIFICATE_FILE = "node.crt"
 KEY_FILE = "node.key"
 
-VOLUME_FOLDER = "/data"
+VOLUME_DIR = "/data"
 """The mount point of a container's volume, as in the official images."""
-DATA_FOLDER = f"{VOLUME_FOLDER}/server"
+DATA_DIR = f"{VOLUME_DIR}/server"
 """A containerized server's working directory. Unlike the mount point, the server's user can own it before startup."""
 
 CONTAINER_SETTINGS = {
     # The server listens on all interfaces of its container. The container's network and the published ports decide
     # which clients reach them. Protected mode is off, because it would refuse every node and client outside the
     # container.
-    "bind": EVERYWHERE,
-    "dir": DATA_FOLDER,
+    "bind": ALL_INTERFACES,
+    "dir": DATA_DIR,
     # An empty name means stdout, which the engine keeps as the container's log.
     "logfile": "",
 }
@@ -52,7 +52,7 @@ NODE_TIMEOUT = "5000"
 DEFAULT_SETTINGS: Mapping[str, str] = {"cluster-node-timeout": NODE_TIMEOUT, "appendonly": "yes"}
 """The settings that every server gets unless the specification overrides them."""
 
-REPLICATED_SETTINGS: Mapping[str, str] = {
+REPLICATION_DEFAULTS: Mapping[str, str] = {
     "appendonly": "yes",
     # With `everysec`, a server that is killed while it waits for its disk loses writes that it has acknowledged.
     "appendfsync": "no",
@@ -75,7 +75,7 @@ ConfigLine = tuple[str, ...]
 
 
 def default_settings(mode: Mode) -> Mapping[str, str]:
-    return DEFAULT_SETTINGS if mode == "cluster" else REPLICATED_SETTINGS
+    return DEFAULT_SETTINGS if mode == "cluster" else REPLICATION_DEFAULTS
 
 
 def config_file(node: Node) -> str:
@@ -87,9 +87,9 @@ def identity_file(node: Node) -> str:
     return NODES_FILE if node.in_cluster_mode else config_file(node)
 
 
-def program_arguments(node: Node, folder: str) -> list[str]:
+def server_arguments(node: Node, directory: str) -> list[str]:
     """Return the command-line arguments that start the server binary as this node, with its files in `directory`."""
-    arguments = [f"{folder}/{config_file(node)}"]
+    arguments = [f"{directory}/{config_file(node)}"]
     if node.sentinel:
         arguments.append("--sentinel")
     return arguments
@@ -101,25 +101,25 @@ def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes
     `secret` holds the lines that must not appear in a plan, such as those with passwords.
     """
     lines = [f"# {node.name}: valkey-bootstrap writes this file at every start, and your changes are lost"]
-    modules = [("loadmodule", *words) for words in node.modules]
-    lines += [" ".join((key, *map(quoted, values))) for key, *values in (*node.settings, *modules, *secret)]
+    modules = [("loadmodule", *args) for args in node.modules]
+    lines += [" ".join((key, *map(quote_arg, values))) for key, *values in (*node.settings, *modules, *secret)]
     # Earlier versions recorded values with bytes that are not UTF-8.
     return ("\n".join(lines) + "\n").encode(errors="surrogateescape")
 
 
 def server_settings(
-    spec: ClusterSpec, server: ServerInfo, node: PlannedNode, reached: Reachability | None = None
+    spec: ClusterSpec, server: ServerInfo, node: PlannedNode, reachability: Reachability | None = None
 ) -> tuple[tuple[str, str], ...]:
     """Return a node's settings in configuration file order. `reachability` is None for a local process."""
-    if reached is None:
-        found = process_settings(spec, node)
-        for_clients = node.addresses.announced
+    if reachability is None:
+        settings = process_settings(spec, node)
+        client_address = node.addresses.announced
     else:
-        found = CONTAINER_SETTINGS | dict(reached.settings)
-        for_clients = reached.for_clients
-    if for_clients:
-        found |= client_settings(for_clients, node.port, server, tls=spec.tls)
-    found |= {
+        settings = CONTAINER_SETTINGS | dict(reachability.settings)
+        client_address = reachability.client_address
+    if client_address:
+        settings |= client_settings(client_address, node.port, server, tls=spec.tls)
+    settings |= {
         **port_settings(node.port, tls=spec.tls),
         "protected-mode": "no",
         "cluster-enabled": "yes",
@@ -129,80 +129,80 @@ def server_settings(
     }
     if server.has(BUS_PROTECTION) and not spec.tls:
         # As with protected mode, the addresses and the network decide who reaches the bus.
-        found[BUS_PROTECTION] = "no"
+        settings[BUS_PROTECTION] = "no"
     if server.has("cluster-announce-human-nodename"):
-        found["cluster-announce-human-nodename"] = node.name
+        settings["cluster-announce-human-nodename"] = node.name
     if node.zone and server.has("availability-zone"):
-        found["availability-zone"] = node.zone
-    return tuple({**found, **spec.settings}.items())
+        settings["availability-zone"] = node.zone
+    return tuple({**settings, **spec.settings}.items())
 
 
-def role_lines(content: bytes) -> list[ConfigLine]:
+def replicaof_lines(content: bytes) -> list[ConfigLine]:
     """Return the line of a configuration file that makes its server a replica, if it has one."""
-    found = re.search(rb'^(?:replicaof|slaveof) "?(?P<host>[^\s"]+)"? "?(?P<port>\d+)"?$', content, re.MULTILINE)
-    if found is None:
+    match = re.search(rb'^(?:replicaof|slaveof) "?(?P<host>[^\s"]+)"? "?(?P<port>\d+)"?$', content, re.MULTILINE)
+    if match is None:
         return []
-    return [("replicaof", found["host"].decode(errors="replace"), found["port"].decode())]
+    return [("replicaof", match["host"].decode(errors="replace"), match["port"].decode())]
 
 
-def saves_every_write(settings: Mapping[str, str]) -> bool:
+def aof_enabled(settings: Mapping[str, str]) -> bool:
     return settings.get("appendonly", "yes").lower() == "yes"
 
 
-def snapshot_file(settings: Mapping[str, str]) -> str:
+def rdb_filename(settings: Mapping[str, str]) -> str:
     """Return the name of the RDB file that a server loads at startup, unless AOF is enabled."""
     return settings.get("dbfilename", "dump.rdb")
 
 
-def append_only_index(settings: Mapping[str, str]) -> str:
+def aof_manifest_path(settings: Mapping[str, str]) -> str:
     """Return the path of the manifest that lists the AOF files to load at startup."""
-    folder = settings.get("appenddirname", "appendonlydir")
+    directory = settings.get("appenddirname", "appendonlydir")
     name = settings.get("appendfilename", "appendonly.aof")
-    return f"{folder}/{name}.manifest"
+    return f"{directory}/{name}.manifest"
 
 
 def empty_data_files(settings: Mapping[str, str]) -> dict[str, bytes]:
     """Return data files that make a server start empty. Its existing AOF files are left in place."""
-    if not saves_every_write(settings):
-        return {snapshot_file(settings): _EMPTY_RDB}
-    index = append_only_index(settings)
-    folder, _, name = index.removesuffix(".manifest").rpartition("/")
+    if not aof_enabled(settings):
+        return {rdb_filename(settings): _EMPTY_RDB}
+    manifest_path = aof_manifest_path(settings)
+    directory, _, name = manifest_path.removesuffix(".manifest").rpartition("/")
     files = {f"{name}.{_EMPTY_AOF_SEQUENCE}.base.aof": "b", f"{name}.{_EMPTY_AOF_SEQUENCE}.incr.aof": "i"}
-    listed = "".join(f"file {file} seq {_EMPTY_AOF_SEQUENCE} type {kind}\n" for file, kind in files.items())
-    return {**{f"{folder}/{file}": b"" for file in files}, index: listed.encode()}
+    manifest = "".join(f"file {file} seq {_EMPTY_AOF_SEQUENCE} type {kind}\n" for file, kind in files.items())
+    return {**{f"{directory}/{file}": b"" for file in files}, manifest_path: manifest.encode()}
 
 
-def saves_nothing(settings: Mapping[str, str]) -> bool:
+def persistence_disabled(settings: Mapping[str, str]) -> bool:
     """Return whether servers with these specified settings lose their keys when they stop."""
-    if saves_every_write(settings):
+    if aof_enabled(settings):
         return False
-    values = as_servers_read(settings)
-    at_stop = values.get("shutdown-on-sigterm", "").split()
+    values = normalize_settings(settings)
+    shutdown_flags = values.get("shutdown-on-sigterm", "").split()
     # By default, a server writes an RDB snapshot at shutdown if periodic snapshots (`save`) are enabled.
-    return "nosave" in at_stop or (values.get("save") == "" and "save" not in at_stop)
+    return "nosave" in shutdown_flags or (values.get("save") == "" and "save" not in shutdown_flags)
 
 
 def relies_on_snapshots(settings: Mapping[str, str]) -> bool:
     """Return whether servers persist keys only in RDB snapshots, written periodically and at shutdown."""
-    return not (saves_every_write(settings) or saves_nothing(settings))
+    return not (aof_enabled(settings) or persistence_disabled(settings))
 
 
 def server_modules(spec: ClusterSpec, server: ServerInfo) -> tuple[tuple[str, ...], ...]:
     """Return the modules of the image and the specification. If both list a path, the latter's arguments apply."""
-    of_image: dict[str, tuple[str, ...]] = {path: (path,) for path in server.modules}
-    of_spec = {words[0]: words for words in map(module_words, spec.modules)}
-    return tuple((of_image | of_spec).values())
+    from_image: dict[str, tuple[str, ...]] = {path: (path,) for path in server.modules}
+    from_spec = {args[0]: args for args in map(split_module_args, spec.modules)}
+    return tuple((from_image | from_spec).values())
 
 
 def process_settings(spec: ClusterSpec, node: PlannedNode) -> dict[str, str]:
     # By default the server listens on the loopback interface only, because without a password it must not be reachable
     # from the network. Nodes and this package always connect there. Protected mode is off, because it would refuse the
     # connections from other machines that `bind` allows.
-    listening = spec.bind or LOOPBACK
-    if listening not in (LOOPBACK, EVERYWHERE):
-        listening = f"{LOOPBACK} {listening}"
+    bind = spec.bind or LOOPBACK
+    if bind not in (LOOPBACK, ALL_INTERFACES):
+        bind = f"{LOOPBACK} {bind}"
     return {
-        "bind": listening,
+        "bind": bind,
         "dir": f"${{folder}}/{node.name}",
         "logfile": f"${{folder}}/{node.name}/server.log",
     }
@@ -212,7 +212,7 @@ def client_settings(announced: Address, port: int, server: ServerInfo, *, tls: b
     """Return the settings that announce a different address to clients. Other nodes still use the real one."""
     # Some clients parse CLUSTER NODES. It shows a client IP address in place of the node's own, but a host name only in
     # a separate field.
-    if looks_like_an_address(announced.host) and server.has("cluster-announce-client-ipv4"):
+    if looks_like_ipv4(announced.host) and server.has("cluster-announce-client-ipv4"):
         settings = {"cluster-announce-client-ipv4": announced.host, ANNOUNCE_HOSTNAME: "", ENDPOINT_TYPE: "ip"}
     else:
         settings = {"cluster-announce-client-ipv4": "", ANNOUNCE_HOSTNAME: announced.host, ENDPOINT_TYPE: "hostname"}

@@ -23,11 +23,11 @@ MIN_MEMORY = 16 * 1024**2
 """The smallest memory limit of a container, in bytes: an empty server takes about 10 MiB."""
 
 
-def is_name(text: str) -> bool:
-    return matches(_NAME, text)
+def is_cluster_name(text: str) -> bool:
+    return matches_pattern(_NAME, text)
 
 
-def module_words(text: str) -> tuple[str, ...]:
+def split_module_args(text: str) -> tuple[str, ...]:
     """Split a module into its path and arguments. Raises `ValueError` for unbalanced quotes."""
     return tuple(shlex.split(text))
 
@@ -47,7 +47,7 @@ def is_memory_limit(text: str) -> bool:
         return False
 
 
-def matches(pattern: str, value: object) -> bool:
+def matches_pattern(pattern: str, value: object) -> bool:
     return isinstance(value, str) and re.fullmatch(pattern, value) is not None
 
 
@@ -75,13 +75,13 @@ def is_ipv4_address(value: object) -> bool:
     return True
 
 
-def looks_like_an_address(name: str) -> bool:
+def looks_like_ipv4(name: str) -> bool:
     """Return whether a host consists only of digits and dots, and would therefore be parsed as an IPv4 address."""
     return all(part.isdigit() for part in name.split("."))
 
 
-def leads_out_of_containers(name: str) -> bool:
-    return name.lower() != "localhost" and (not looks_like_an_address(name) or is_reachable_address(name))
+def is_reachable_from_containers(name: str) -> bool:
+    return name.lower() != "localhost" and (not looks_like_ipv4(name) or is_reachable_address(name))
 
 
 def is_reachable_address(text: str) -> bool:
@@ -96,7 +96,7 @@ def zone_problems(zones: object) -> Iterator[Problem]:
         yield Problem("zones", f"{zones!r} is not a list of names", "use a tuple such as ('a', 'b')")
         return
     for zone in zones:
-        if not matches(LABEL_PATTERN, zone):
+        if not matches_pattern(LABEL_PATTERN, zone):
             yield Problem("zones", f"{zone!r} is not a zone's name", "use letters, digits, dots, hyphens, underscores")
     if len(set(map(str, zones))) != len(zones):
         yield Problem(
@@ -109,19 +109,19 @@ def module_problems(modules: object) -> Iterator[Problem]:
         yield Problem("modules", f"{modules!r} is not a list of modules", "use a tuple such as ('/path/to/module.so',)")
         return
     for module in modules:
-        if not _begins_with_full_path(module):
+        if not _has_absolute_path(module):
             hint = "use a path that begins with a slash, such as `--module $PWD/module.so`"
             yield Problem("modules", f"{module!r} does not begin with the full path of a module", hint)
 
 
-def _begins_with_full_path(module: object) -> bool:
+def _has_absolute_path(module: object) -> bool:
     if not isinstance(module, str) or _has_control_characters(module):
         return False
     try:
-        words = module_words(module)
+        args = split_module_args(module)
     except ValueError:
         return False
-    return bool(words) and words[0].startswith("/")
+    return bool(args) and args[0].startswith("/")
 
 
 def _has_control_characters(text: str) -> bool:
@@ -133,7 +133,7 @@ def setting_problems(name: str, settings: object, reserved: Mapping[str, str]) -
         yield Problem(name, f"{settings!r} is not a table of settings", "use a mapping of names to values")
         return
     for key, value in settings.items():
-        if not matches(_SETTING, key):
+        if not matches_pattern(_SETTING, key):
             yield Problem(name, f"{key!r} is not the name of a server setting", "use KEY=VALUE, as in valkey.conf")
         elif key in reserved:
             yield Problem(name, f"{key} is reserved: {reserved[key]}", f"leave out {key}")

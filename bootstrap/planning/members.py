@@ -19,12 +19,12 @@ from valkey_bootstrap.planning.spec import ClusterSpec, node_name
 from valkey_bootstrap.planning.text import listing
 
 
-def new_node(cluster: str, index: int, port: int, where: FailureDomain) -> PlannedNode:
+def new_node(cluster: str, index: int, port: int, domain: FailureDomain) -> PlannedNode:
     """Return a node without a role. `build_plan` replaces its addresses."""
-    return PlannedNode(node_name(cluster, index), index, where.host, where.zone, local_addresses(port))
+    return PlannedNode(node_name(cluster, index), index, domain.host, domain.zone, local_addresses(port))
 
 
-def counted_spec(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> ClusterSpec:
+def with_node_counts(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> ClusterSpec:
     """Return the specification with its node and replica counts updated to match `nodes`.
 
     If the primaries have different numbers of replicas, the lowest is used. The specified number is never increased.
@@ -35,17 +35,17 @@ def counted_spec(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> ClusterSpec
 
 def fewest_replicas(primary_of: Mapping[str, str | None]) -> int:
     """Return the smallest number of replicas that a primary has, given each node's primary (None for a primary)."""
-    followers = Counter(primary_of.values())
-    return min((followers[name] for name, primary in primary_of.items() if primary is None), default=0)
+    counts = Counter(primary_of.values())
+    return min((counts[name] for name, primary in primary_of.items() if primary is None), default=0)
 
 
-def deal(nodes: Sequence[PlannedNode], placement: Placement) -> tuple[PlannedNode, ...]:
+def assign_roles(nodes: Sequence[PlannedNode], placement: Placement) -> tuple[PlannedNode, ...]:
     """Assign roles to nodes in placement order. The first nodes become primaries and share the slots."""
     count = len(nodes) - len(placement.primary_of)
     primaries, replicas = nodes[:count], nodes[count:]
     return (
         *(replace(node, slots=(pair,)) for node, pair in zip(primaries, slot_math.slot_ranges(count), strict=True)),
-        *(replace(node, primary=nodes[at].name) for node, at in zip(replicas, placement.primary_of, strict=True)),
+        *(replace(node, primary=nodes[index].name) for node, index in zip(replicas, placement.primary_of, strict=True)),
     )
 
 
@@ -53,7 +53,7 @@ def check_members(cluster: str, nodes: Sequence[PlannedNode]) -> None:
     """Raise `Conflict` if the nodes are inconsistent with each other. This package never writes such a record."""
     names = {node.name for node in nodes if node.primary is None}
     ranges = [pair for node in nodes for pair in node.slots]
-    wrong = {
+    defects = {
         "no primary": not names,
         "a replica without a primary": any(node.primary not in {None, *names} for node in nodes),
         "a replica with slots": any(node.slots and node.primary for node in nodes),
@@ -61,10 +61,10 @@ def check_members(cluster: str, nodes: Sequence[PlannedNode]) -> None:
         "two nodes with one port": len({node.port for node in nodes}) < len(nodes),
         "a slot with two owners": slot_math.count(slot_math.union(ranges)) < slot_math.count(ranges),
     }
-    if any(wrong.values()):
-        found = listing([what for what, true in wrong.items() if true])
+    if any(defects.values()):
+        summary = listing([defect for defect, present in defects.items() if present])
         raise Conflict(
-            f'the record of the cluster "{cluster}" is damaged: it has {found}',
+            f'the record of the cluster "{cluster}" is damaged: it has {summary}',
             code="bad-record",
             hint=f"save the data that you need, then delete the cluster: `valkey-bootstrap delete {cluster}`",
         )

@@ -29,22 +29,22 @@ DEFAULT_REPLICAS: Mapping[str, int] = {"standalone": 0, "sentinel": 2}
 DEFAULT_SENTINEL_SETTINGS: Mapping[str, str] = {"down-after-milliseconds": "5000", "failover-timeout": "2000"}
 """After a split vote, Sentinels retry after twice `failover-timeout`. With their own default, that takes 6 minutes."""
 
-SETTINGS_OF_THE_PRIMARY = frozenset({
+PER_PRIMARY_SETTINGS = frozenset({
     "down-after-milliseconds", "failover-timeout", "parallel-syncs", "notification-script", "client-reconfig-script",
     "master-reboot-down-after-period", "primary-reboot-down-after-period",
 })  # fmt: skip
 """Settings that are written as ``sentinel KEY PRIMARY VALUE`` in a Sentinel's configuration file."""
 
-SETTINGS_OF_THE_SENTINEL = frozenset({"deny-scripts-reconfig"})
+GLOBAL_SENTINEL_SETTINGS = frozenset({"deny-scripts-reconfig"})
 """Settings that are written as ``sentinel KEY VALUE``. All others use the same syntax as for a server."""
 
-_DECIDED = (
+_MANAGED_SETTINGS = (
     "sentinel", "myid", "config-epoch", "current-epoch", "leader-epoch", "known-replica", "known-slave",
     "known-sentinel", "announce-ip", "announce-port", "announce-hostnames", "resolve-hostnames", "loadmodule",
 )  # fmt: skip
 
 RESERVED_SENTINEL_SETTINGS: Mapping[str, str] = {
-    **dict.fromkeys(_DECIDED, "valkey-bootstrap sets it"),
+    **dict.fromkeys(_MANAGED_SETTINGS, "valkey-bootstrap sets it"),
     "monitor": "use --primary-name and --quorum",
     "quorum": "use --quorum",
     "port": "use --sentinel-port",
@@ -115,6 +115,6 @@ class _AnyNode(Protocol):
 N = TypeVar("N", bound=_AnyNode)
 
 
-def contacts_of(nodes: Sequence[N]) -> Sequence[N]:
+def entry_nodes(nodes: Sequence[N]) -> Sequence[N]:
     """Return the nodes that clients connect to first: the Sentinels, or all nodes if there are none."""
     return [node for node in nodes if node.sentinel] or nodes

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from valkey_bootstrap._compat_arguments import takes_old
+from valkey_bootstrap._compat_arguments import accepts_legacy_kwargs
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
@@ -77,7 +77,7 @@ class Node:
         return self.addresses.bus_port != 0
 
 
-@takes_old("role", convert=lambda _old, _others: {})  # 6cdf782; the role is derived from `primary`
+@accepts_legacy_kwargs("role", convert=lambda _old, _others: {})  # 6cdf782; the role is derived from `primary`
 @dataclass(frozen=True, slots=True)
 class PlannedNode(Node):
     """A node with its planned role and configuration.
@@ -245,14 +245,18 @@ class Plan:
     @property
     def modules(self) -> tuple[str, ...]:
         """The modules that every node loads, each as its path and its arguments."""
-        return tuple(shlex.join(words) for words in self.nodes[0].modules)
+        return tuple(shlex.join(args) for args in self.nodes[0].modules)
 
     @property
     def layout(self) -> Layout:
         """The planned shards, with nodes identified by name."""
         return make_layout(
-            Shard(each.name, each.served_slots, tuple(node.name for node in self.replicas if node.primary == each.name))
-            for each in self.primaries
+            Shard(
+                primary.name,
+                primary.served_slots,
+                tuple(node.name for node in self.replicas if node.primary == primary.name),
+            )
+            for primary in self.primaries
         )
 
     @property
@@ -278,7 +282,7 @@ class Plan:
             "arithmetic": self.arithmetic,
             "placement": list(self.placement),
             "nodes": [node.as_dict() for node in self.nodes],
-            "creates": [{"kind": each.kind, "name": each.name, "detail": each.detail} for each in self.creations],
+            "creates": [{"kind": item.kind, "name": item.name, "detail": item.detail} for item in self.creations],
             "warnings": list(self.warnings),
             "notes": list(self.notes),
             "assumptions": list(self.assumptions),
@@ -292,30 +296,30 @@ class SymbolValues:
     values: Mapping[str, str]
 
 
-def fill_symbols(plan: Plan, facts: SymbolValues) -> Plan:
-    return replace(plan, nodes=tuple(_fill_node(node, facts) for node in plan.nodes))
+def fill_symbols(plan: Plan, symbols: SymbolValues) -> Plan:
+    return replace(plan, nodes=tuple(_fill_node(node, symbols) for node in plan.nodes))
 
 
-def _fill_node(node: PlannedNode, facts: SymbolValues) -> PlannedNode:
+def _fill_node(node: PlannedNode, symbols: SymbolValues) -> PlannedNode:
     settings = []
     for key, value in node.settings:
         # Only reserved settings contain symbols. User-supplied values are left unchanged, even if they contain ``${``.
         if key in RESERVED_SETTINGS:
-            settings.append((key, _fill_text(value, facts)))
+            settings.append((key, _fill_text(value, symbols)))
         else:
             settings.append((key, value))
     container = node.container
     if container:
-        published = [_fill_address(address, facts) for address in container.published]
+        published = [_fill_address(address, symbols) for address in container.published]
         # The value of a symbol may equal another address in the list, and the engine can publish each only once.
         container = replace(container, published=tuple(dict.fromkeys(published)))
-    addresses = replace(node.addresses, meet=_fill_address(node.addresses.meet, facts))
+    addresses = replace(node.addresses, meet=_fill_address(node.addresses.meet, symbols))
     return replace(node, settings=tuple(settings), container=container, addresses=addresses)
 
 
-def _fill_address(address: Address, facts: SymbolValues) -> Address:
-    return replace(address, host=_fill_text(address.host, facts))
+def _fill_address(address: Address, symbols: SymbolValues) -> Address:
+    return replace(address, host=_fill_text(address.host, symbols))
 
 
-def _fill_text(text: str, facts: SymbolValues) -> str:
-    return re.sub(r"\$\{(?P<symbol>\w+)\}", lambda match: facts.values[match["symbol"]], text)
+def _fill_text(text: str, symbols: SymbolValues) -> str:
+    return re.sub(r"\$\{(?P<symbol>\w+)\}", lambda match: symbols.values[match["symbol"]], text)

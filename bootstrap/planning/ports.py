@@ -12,9 +12,9 @@ from valkey_bootstrap.planning.spec import BUS_OFFSET, MAX_DATA_PORT, MAX_PORT, 
 from valkey_bootstrap.planning.text import listing, plural
 
 DEFAULT_BASE_PORT = 6379
-ENDED = "a connection that has ended"
+TIME_WAIT_HOLDER = "a connection that has ended"
 """The holder reported for a port in TIME-WAIT: no process uses it, and it becomes free within a minute."""
-_LOWEST_RANDOM = 10000
+_MIN_RANDOM_PORT = 10000
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,96 +44,96 @@ def block_ports(base: int, nodes: int, use: PortUse = "all") -> tuple[int, ...]:
 def choose_block(spec: ClusterSpec, site: Site, use: PortUse = "all") -> PortBlock:
     """Choose the block of ports for a new cluster, as `ClusterSpec.base_port` describes it."""
     if spec.base_port == "auto":
-        return PortBlock(_first_free(_random_bases(spec.nodes, site), spec.nodes, site, use))
+        return PortBlock(_first_free_base(_random_bases(spec.nodes, site), spec.nodes, site, use))
     if spec.base_port is None:
         return _preferred_block(DEFAULT_BASE_PORT, spec.nodes, site, use)
     ports = block_ports(spec.base_port, spec.nodes, use)
-    taken = lasting_holders(_in_use(ports, site.taken_ports))
+    taken = without_time_wait(_in_use(ports, site.taken_ports))
     if taken:
-        raise taken_error(taken, hint="choose another --base-port, or leave it out to take the next free block")
+        raise port_taken_error(taken, hint="choose another --base-port, or leave it out to take the next free block")
     return PortBlock(spec.base_port, warning=_ephemeral_warning(ports, site))
 
 
-def choose_plain_block(
-    wanted: int | Literal["auto"] | None, count: int, usual: int, site: Site, flag: str
+def choose_data_block(
+    requested: int | Literal["auto"] | None, count: int, default: int, site: Site, flag: str
 ) -> PortBlock:
     """Choose consecutive ports for nodes without a cluster bus. `requested` is the value of `flag`."""
-    if wanted == "auto":
-        return PortBlock(_first_free(_random_bases(count, site), count, site, "data"))
-    if wanted is None:
-        return _preferred_block(usual, count, site, "data")
-    ports = block_ports(wanted, count, "data")
+    if requested == "auto":
+        return PortBlock(_first_free_base(_random_bases(count, site), count, site, "data"))
+    if requested is None:
+        return _preferred_block(default, count, site, "data")
+    ports = block_ports(requested, count, "data")
     # A user may deliberately reuse the ports of a stopped cluster, but is unlikely to think of its bus ports.
-    taken = _in_use(ports, _reserved_for_buses(site)) | lasting_holders(_in_use(ports, site.taken_ports))
+    taken = _in_use(ports, _reserved_bus_ports(site)) | without_time_wait(_in_use(ports, site.taken_ports))
     if taken:
-        raise taken_error(taken, hint=f"choose another {flag}, or leave it out to take the next free block")
-    return PortBlock(wanted, warning=_ephemeral_warning(ports, site, flag))
+        raise port_taken_error(taken, hint=f"choose another {flag}, or leave it out to take the next free block")
+    return PortBlock(requested, warning=_ephemeral_warning(ports, site, flag))
 
 
-def _reserved_for_buses(site: Site) -> dict[int, str]:
+def _reserved_bus_ports(site: Site) -> dict[int, str]:
     reserved = site.reserved_ports
     return {port: owner for port, owner in reserved.items() if reserved.get(port - BUS_OFFSET) == owner}
 
 
-def next_ports(site: Site, used: Collection[int], number: int, use: PortUse, *, base: int) -> tuple[int, ...]:
+def next_ports(site: Site, used: Collection[int], count: int, use: PortUse, *, base: int) -> tuple[int, ...]:
     """Return data ports for `count` additional nodes: the lowest free ones, starting at the cluster's base port.
 
     `used` holds the data ports of the current nodes. These may also be among the site's taken or reserved ports.
     """
     avoided = set(site.taken_ports) | set(site.reserved_ports)
-    avoided.update(port for each in used for port in block_ports(each, 1, use))
-    found: list[int] = []
+    avoided.update(port for data_port in used for port in block_ports(data_port, 1, use))
+    ports: list[int] = []
     for port in range(base, MAX_DATA_PORT + 1):
-        if len(found) == number:
+        if len(ports) == count:
             break
         needed = block_ports(port, 1, use)
         # Nodes get distinct ports even if they use no host ports, in which case `needed` is empty.
         if port not in used and avoided.isdisjoint(needed):
-            found.append(port)
+            ports.append(port)
             avoided.update(needed)
-    if len(found) < number:
-        raise _no_room(f"{plural(number, 'more node')} from port {base} on", use)
-    return tuple(found)
+    if len(ports) < count:
+        raise _no_free_ports_error(f"{plural(count, 'more node')} from port {base} on", use)
+    return tuple(ports)
 
 
-def lasting_holders(taken: Mapping[int, str]) -> dict[int, str]:
+def without_time_wait(taken: Mapping[int, str]) -> dict[int, str]:
     """Return the ports in use, except those in TIME-WAIT, which servers wait for."""
-    return {port: holder for port, holder in taken.items() if holder != ENDED}
+    return {port: holder for port, holder in taken.items() if holder != TIME_WAIT_HOLDER}
 
 
-def taken_error(taken: Mapping[int, str], *, hint: str = "") -> PortTaken:
+def port_taken_error(taken: Mapping[int, str], *, hint: str = "") -> PortTaken:
     """Return an error that lists the ports in use by holder. An empty `hint` selects the default of `PortTaken`."""
-    held: dict[str, list[str]] = {}
+    by_holder: dict[str, list[str]] = {}
     for port, holder in sorted(taken.items()):
-        held.setdefault(holder, []).append(str(port))
-    words = []
-    for holder, ports in held.items():
+        by_holder.setdefault(holder, []).append(str(port))
+    parts = []
+    for holder, ports in by_holder.items():
         if len(ports) == 1:
-            words.append(f"port {ports[0]} is held by {holder}")
+            parts.append(f"port {ports[0]} is held by {holder}")
         else:
-            words.append(f"ports {listing(ports)} are held by {holder}")
-    return PortTaken("; ".join(words), ports=taken, hint=hint)
+            parts.append(f"ports {listing(ports)} are held by {holder}")
+    return PortTaken("; ".join(parts), ports=taken, hint=hint)
 
 
-def _preferred_block(usual: int, nodes: int, site: Site, use: PortUse) -> PortBlock:
-    base = _first_free(range(usual, MAX_DATA_PORT - nodes + 2), nodes, site, use)
-    if base == usual:
+def _preferred_block(default: int, nodes: int, site: Site, use: PortUse) -> PortBlock:
+    base = _first_free_base(range(default, MAX_DATA_PORT - nodes + 2), nodes, site, use)
+    if base == default:
         return PortBlock(base)
-    taken = _in_use(block_ports(usual, nodes, use), {**site.reserved_ports, **site.taken_ports})
+    taken = _in_use(block_ports(default, nodes, use), {**site.reserved_ports, **site.taken_ports})
     # Mention only a holder in the default block, since that explains why the ports do not start there.
     port, holder = min(taken.items())
     return PortBlock(base, note=f"ports start at {base}: {port} is held by {holder}")
 
 
-def _first_free(bases: Iterable[int], nodes: int, site: Site, use: PortUse) -> int:
+def _first_free_base(bases: Iterable[int], nodes: int, site: Site, use: PortUse) -> int:
     avoided = set(site.taken_ports) | set(site.reserved_ports)
     for base in bases:
         if avoided.isdisjoint(block_ports(base, nodes, use)):
             return base
-    raise _no_room(plural(nodes, "node"), use)
+    raise _no_free_ports_error(plural(nodes, "node"), use)
 
 
-def _no_room(nodes: str, use: PortUse) -> Conflict:
+def _no_free_ports_error(nodes: str, use: PortUse) -> Conflict:
     message = f"there are not enough free ports for {nodes}"
     if use == "all":
         message += f": each needs two, PORT and PORT + {BUS_OFFSET}"
@@ -148,10 +148,10 @@ def _random_bases(nodes: int, site: Site) -> Iterator[int]:
     # Data and bus ports stay below the ephemeral range, whose ports come and go with every outgoing connection.
     first_ephemeral, _ = site.ephemeral_ports
     highest = min(first_ephemeral - 1, MAX_PORT) - BUS_OFFSET - nodes + 1
-    if highest < _LOWEST_RANDOM:
+    if highest < _MIN_RANDOM_PORT:
         highest = MAX_DATA_PORT - nodes + 1
-    span = highest - _LOWEST_RANDOM + 1
-    return (_LOWEST_RANDOM + (site.seed + step) % span for step in range(span))
+    span = highest - _MIN_RANDOM_PORT + 1
+    return (_MIN_RANDOM_PORT + (site.seed + step) % span for step in range(span))
 
 
 def _in_use(ports: Iterable[int], taken: Mapping[int, str]) -> dict[int, str]:

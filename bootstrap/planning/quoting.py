@@ -8,45 +8,45 @@ import re
 # backtracking state for each character of a long argument.
 _DOUBLE_QUOTED = rb'''"(?P<double>(?:[^"\\]++|\\.)*+)"'''
 _SINGLE_QUOTED = rb"'(?P<single>(?:\\'|(?>[^']*[^'\\])|\\)*)'"
-_WORD = re.compile(rb"""(?P<bare>[^\s"']*+)(?:%b|%b)?(?:\s+|$)""" % (_DOUBLE_QUOTED, _SINGLE_QUOTED))
+_ARGUMENT = re.compile(rb"""(?P<bare>[^\s"']*+)(?:%b|%b)?(?:\s+|$)""" % (_DOUBLE_QUOTED, _SINGLE_QUOTED))
 """One argument: an unquoted part, optionally followed by a double-quoted or single-quoted part."""
-_SECTION = re.compile(rb"(?:[^\\]++|\\x[0-9a-fA-F]{2}|\\.){1,1000}+")
+_CHUNK = re.compile(rb"(?:[^\\]++|\\x[0-9a-fA-F]{2}|\\.){1,1000}+")
 """A chunk of a quoted string that never ends inside an escape. Unescaping it all in one pass takes too much memory."""
 _ESCAPE = re.compile(rb"\\(?:x(?P<hex>[0-9a-fA-F]{2})|(?P<character>.))")
 _ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
-def quoted(value: str) -> str:
+def quote_arg(value: str) -> str:
     """Quote a value as a single argument."""
     escaped = value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n").replace("\r", "\\r")
     return f'"{escaped}"'
 
 
-def split_words(line: bytes) -> list[bytes]:
+def split_args(line: bytes) -> list[bytes]:
     """Split a line into unquoted arguments. Raises `ValueError` for a misplaced quote."""
     text = line.strip()
-    words = []
-    at = 0
-    while at < len(text):
-        word = _WORD.match(text, at)
-        if not word:
+    args = []
+    offset = 0
+    while offset < len(text):
+        match = _ARGUMENT.match(text, offset)
+        if not match:
             raise ValueError("misplaced quotation mark")
-        words.append(_unquoted(word))
-        at = word.end()
-    return words
+        args.append(_unquote(match))
+        offset = match.end()
+    return args
 
 
-def _unquoted(word: re.Match[bytes]) -> bytes:
-    bare, double_quoted, single_quoted = word.groups()
+def _unquote(match: re.Match[bytes]) -> bytes:
+    bare, double_quoted, single_quoted = match.groups()
     if double_quoted:
-        sections = (_ESCAPE.sub(_unescaped, section[0]) for section in _SECTION.finditer(double_quoted))
-        return b"".join([bare, *sections])
+        chunks = (_ESCAPE.sub(_unescape, chunk[0]) for chunk in _CHUNK.finditer(double_quoted))
+        return b"".join([bare, *chunks])
     if single_quoted:
         return bare + single_quoted.replace(b"\\'", b"'")
     return bare
 
 
-def _unescaped(escape: re.Match[bytes]) -> bytes:
+def _unescape(escape: re.Match[bytes]) -> bytes:
     if escape["hex"]:
         return bytes([int(escape["hex"], 16)])
     character = escape["character"]

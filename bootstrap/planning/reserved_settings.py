@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from valkey_bootstrap.planning.modes import Mode
 
-_DECIDED = "valkey-bootstrap sets it"
-_DECIDED_SETTINGS = (
+_MANAGED_REASON = "valkey-bootstrap sets it"
+_MANAGED_SETTINGS = (
     "bind", "daemonize", "dir", "include", "logfile", "pidfile", "protected-mode", "supervised", "tls-port",
     "cluster-enabled", "cluster-config-file", "cluster-port", "cluster-preferred-endpoint-type",
     "cluster-announce-ip", "cluster-announce-port", "cluster-announce-bus-port", "cluster-announce-tls-port",
@@ -16,17 +16,17 @@ _DECIDED_SETTINGS = (
     "cluster-announce-client-port", "cluster-announce-client-tls-port",
     "replica-announce-ip", "replica-announce-port", "slave-announce-ip", "slave-announce-port",
 )  # fmt: skip
-_LOGIN_SETTINGS = ("requirepass", "masterauth", "masteruser", "primaryauth", "primaryuser", "user", "aclfile")
+_AUTH_SETTINGS = ("requirepass", "masterauth", "masteruser", "primaryauth", "primaryuser", "user", "aclfile")
 _TLS_SETTINGS = (
     "tls-auth-clients", "tls-cluster", "tls-replication", "tls-ca-cert-dir", "tls-ca-cert-file",
     "tls-cert-file", "tls-key-file", "tls-client-cert-file", "tls-client-key-file",
 )  # fmt: skip
 RESERVED_SETTINGS: Mapping[str, str] = {
-    **dict.fromkeys(_DECIDED_SETTINGS, _DECIDED),
-    "port": f"{_DECIDED}; use --base-port",
-    "availability-zone": f"{_DECIDED}; use --zones",
+    **dict.fromkeys(_MANAGED_SETTINGS, _MANAGED_REASON),
+    "port": f"{_MANAGED_REASON}; use --base-port",
+    "availability-zone": f"{_MANAGED_REASON}; use --zones",
     **dict.fromkeys(("replicaof", "slaveof"), "valkey-bootstrap attaches the replicas"),
-    **dict.fromkeys(_LOGIN_SETTINGS, "use --password-file, --user or --acl-file"),
+    **dict.fromkeys(_AUTH_SETTINGS, "use --password-file, --user or --acl-file"),
     **dict.fromkeys(_TLS_SETTINGS, "use --tls"),
     "cluster-protocol": "valkey-bootstrap forms clusters by gossip, and nodes of another protocol join in other steps",
     "rename-command": "valkey-bootstrap needs the commands under their own names",
@@ -47,4 +47,4 @@ WARNED_SETTINGS: Mapping[str, str] = {
 def warned_settings(mode: Mode) -> Mapping[str, str]:
     if mode == "cluster":
         return WARNED_SETTINGS
-    return {key: why for key, why in WARNED_SETTINGS.items() if key != "databases"}
+    return {key: reason for key, reason in WARNED_SETTINGS.items() if key != "databases"}

@@ -23,7 +23,7 @@ class ResourceUsage:
         connections: the connections that count against `maxclients`, excluding the one used for this query.
     """
 
-    leads: bool
+    is_primary: bool
     keys: int
     expiring_keys: int
     databases: tuple[int, ...]
@@ -32,11 +32,11 @@ class ResourceUsage:
     backlog_bytes: int
     connections: int
 
-    def bytes_without_keys(self, *, most_backlog: int | None = None) -> int:
+    def bytes_without_keys(self, *, max_backlog: int | None = None) -> int:
         """Estimate the memory that the server would use after all its keys were evicted."""
         backlog = self.backlog_bytes
-        if most_backlog is not None:
-            backlog = min(backlog, most_backlog)
+        if max_backlog is not None:
+            backlog = min(backlog, max_backlog)
         return min(self.used_bytes, self.startup_bytes + _WORKING_BYTES + backlog)
 
     @property

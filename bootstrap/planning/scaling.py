@@ -14,8 +14,8 @@ from typing import Any, Literal
 
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
-from valkey_bootstrap.planning.moves import SlotMove, moves_to, rebalance, shares
-from valkey_bootstrap.planning.placement import FailureDomain, attach, clash
+from valkey_bootstrap.planning.moves import SlotMove, moves_to_counts, rebalance, slot_shares
+from valkey_bootstrap.planning.placement import FailureDomain, colocation_cost, place_replicas
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, common, count, expand, gaps, union
 from valkey_bootstrap.planning.text import listing, plural
 
@@ -25,10 +25,10 @@ class PlacedLayout:
     """The current layout, and the failure domains of its existing and joining nodes in index order."""
 
     layout: Layout
-    places: Mapping[str, FailureDomain]
+    domains: Mapping[str, FailureDomain]
 
     def rank(self, name: str) -> int:
-        return list(self.places).index(name)
+        return list(self.domains).index(name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,11 +42,11 @@ class Change:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""
-        words = {"+": "add", "~": "change", "-": "remove"}
-        return {"action": words[self.sign], "node": self.node, "text": self.text, "address": self.address or None}
+        actions = {"+": "add", "~": "change", "-": "remove"}
+        return {"action": actions[self.sign], "node": self.node, "text": self.text, "address": self.address or None}
 
 
-def scaled(current: PlacedLayout, members: Sequence[str], primaries: int) -> Layout:
+def scale_layout(current: PlacedLayout, members: Sequence[str], primaries: int) -> Layout:
     """Return the layout for `members`, passed in index order, with this number of primaries.
 
     - Primaries stay primaries where possible.
@@ -57,11 +57,11 @@ def scaled(current: PlacedLayout, members: Sequence[str], primaries: int) -> Lay
     - Replicas stay in their shards, unless other shards have fewer.
     - Slots move only if a primary deviates from its share by more than `moves.REBALANCE_THRESHOLD`.
     """
-    leaders = _leaders(current, members, primaries)
-    homes = {leader: shard for leader, shard in leaders.items() if shard is not None}
-    replicas = _replicas(current, members, leaders)
-    slots = _spread(current, list(leaders), homes)
-    return make_layout(Shard(leader, slots[leader], tuple(replicas[leader])) for leader in leaders)
+    new_primaries = _choose_primaries(current, members, primaries)
+    kept_shards = {name: shard for name, shard in new_primaries.items() if shard is not None}
+    replicas = _distribute_replicas(current, members, new_primaries)
+    slots = _balance_slots(current, list(new_primaries), kept_shards)
+    return make_layout(Shard(name, slots[name], tuple(replicas[name])) for name in new_primaries)
 
 
 def with_primaries(current: PlacedLayout, names: Sequence[str]) -> Layout:
@@ -70,29 +70,29 @@ def with_primaries(current: PlacedLayout, names: Sequence[str]) -> Layout:
     Each new primary gets an average share of the slots. The others contribute in proportion to what they own.
     """
     old = {shard.primary: count(shard.slots) for shard in current.layout.shards if shard.primary not in names}
-    weights = {name: Fraction(number) for name, number in old.items()}
-    leading = sum(number > 0 for number in old.values()) or 1
-    weights |= dict.fromkeys(names, Fraction(sum(old.values()) or SLOTS, leading))
+    weights = {name: Fraction(slots) for name, slots in old.items()}
+    owner_count = sum(slots > 0 for slots in old.values()) or 1
+    weights |= dict.fromkeys(names, Fraction(sum(old.values()) or SLOTS, owner_count))
     shards = [shard for shard in current.layout.shards if shard.primary not in names]
-    newcomers = [current.layout.shard_of(name) or Shard(name, ()) for name in names]
-    grown = make_layout([*shards, *newcomers])
+    new_shards = [current.layout.shard_of(name) or Shard(name, ()) for name in names]
+    grown = make_layout([*shards, *new_shards])
     owned = {shard.primary: count(shard.slots) for shard in grown.shards}
-    return moved(grown, moves_to(grown, shares(owned, weights)))
+    return apply_moves(grown, moves_to_counts(grown, slot_shares(owned, weights)))
 
 
-def with_replicas(current: PlacedLayout, names: Sequence[str], of: Sequence[str] = ()) -> Layout:
+def with_replicas(current: PlacedLayout, names: Sequence[str], primaries: Sequence[str] = ()) -> Layout:
     """Return the layout with additional replicas, assigned round-robin to `primaries`, or else where they fit best.
 
     The new replicas may include existing primaries without slots, whose own replicas are then reassigned too.
     """
     shards = {shard.primary: list(shard.replicas) for shard in current.layout.shards if shard.slots}
-    _refuse_unknown(of, shards, current)
+    _require_slot_owners(primaries, shards, current)
     orphans = [name for shard in current.layout.shards if shard.primary in names for name in shard.replicas]
-    if of:
+    if primaries:
         for index, name in enumerate([*names, *orphans]):
-            shards[of[index % len(of)]].append(name)
+            shards[primaries[index % len(primaries)]].append(name)
     else:
-        _attach(current, shards, [*names, *orphans])
+        _attach_replicas(current, shards, [*names, *orphans])
     return make_layout(
         Shard(shard.primary, shard.slots, tuple(shards.get(shard.primary, shard.replicas)))
         for shard in current.layout.shards
@@ -100,7 +100,7 @@ def with_replicas(current: PlacedLayout, names: Sequence[str], of: Sequence[str]
     )
 
 
-def without(current: PlacedLayout, leaving: Sequence[str], *, replicas: int, fewer: bool = False) -> Layout:
+def without_nodes(current: PlacedLayout, leaving: Sequence[str], *, replicas: int, allow_fewer: bool = False) -> Layout:
     """Return the layout without the `leaving` nodes.
 
     The slots of leaving primaries move to the remaining primaries, and their replicas to the shards with the fewest
@@ -110,7 +110,7 @@ def without(current: PlacedLayout, leaving: Sequence[str], *, replicas: int, few
     staying = [shard for shard in current.layout.shards if shard.primary not in leaving]
     if not any(shard.slots for shard in staying):
         raise _last_primary_error(current.layout, leaving)
-    homes = {shard.primary: [n for n in shard.replicas if n not in leaving] for shard in staying}
+    replicas_of = {shard.primary: [n for n in shard.replicas if n not in leaving] for shard in staying}
     orphans = [
         name
         for shard in current.layout.shards
@@ -119,18 +119,18 @@ def without(current: PlacedLayout, leaving: Sequence[str], *, replicas: int, few
         if name not in leaving
     ]
     # A replica of a primary without slots would protect nothing.
-    serving = {shard.primary: homes[shard.primary] for shard in staying if shard.slots}
+    serving = {shard.primary: replicas_of[shard.primary] for shard in staying if shard.slots}
     # Primaries with more replicas than they should have give some to those with fewer.
-    short = sum(max(0, replicas - len(found)) for found in serving.values()) - len(orphans)
-    spare = _take_spare(current, serving, replicas, short)
-    _attach(current, serving, sorted([*orphans, *spare], key=current.rank))
-    if not fewer:
-        _refuse_too_few_replicas(current.layout, serving, replicas)
+    shortfall = sum(max(0, replicas - len(names)) for names in serving.values()) - len(orphans)
+    spare = _take_spare_replicas(current, serving, replicas, shortfall)
+    _attach_replicas(current, serving, sorted([*orphans, *spare], key=current.rank))
+    if not allow_fewer:
+        _check_replica_counts(current.layout, serving, replicas)
     owned = {shard.primary: count(shard.slots) for shard in current.layout.shards}
-    weights = {name: Fraction(0 if name in leaving else number) for name, number in owned.items()}
-    spread = moved(current.layout, moves_to(current.layout, shares(owned, weights)))
-    slots = {shard.primary: shard.slots for shard in spread.shards}
-    return make_layout(Shard(primary, slots[primary], tuple(found)) for primary, found in homes.items())
+    weights = {name: Fraction(0 if name in leaving else slot_count) for name, slot_count in owned.items()}
+    rebalanced = apply_moves(current.layout, moves_to_counts(current.layout, slot_shares(owned, weights)))
+    slots = {shard.primary: shard.slots for shard in rebalanced.shards}
+    return make_layout(Shard(primary, slots[primary], tuple(names)) for primary, names in replicas_of.items())
 
 
 def _last_primary_error(layout: Layout, leaving: Sequence[str]) -> Conflict:
@@ -143,23 +143,25 @@ def _last_primary_error(layout: Layout, leaving: Sequence[str]) -> Conflict:
     return Conflict(message, code="last-primary", hint=hint)
 
 
-def _refuse_too_few_replicas(now: Layout, planned: Mapping[str, Sequence[str]], replicas: int) -> None:
+def _check_replica_counts(current: Layout, planned: Mapping[str, Sequence[str]], replicas: int) -> None:
     """Raise `Conflict` if a primary would have fewer replicas than `replicas`, and also fewer than it has now."""
-    had = {shard.primary: len(shard.replicas) for shard in now.shards}
-    worse = {primary: len(found) for primary, found in planned.items() if len(found) < min(had[primary], replicas)}
-    if not worse:
+    before = {shard.primary: len(shard.replicas) for shard in current.shards}
+    degraded = {
+        primary: len(names) for primary, names in planned.items() if len(names) < min(before[primary], replicas)
+    }
+    if not degraded:
         return
-    primary, number = next(iter(worse.items()))
-    add = f"`valkey-bootstrap add-node --replica-of {primary}`"
+    primary, remaining = next(iter(degraded.items()))
+    add_command = f"`valkey-bootstrap add-node --replica-of {primary}`"
     raise Conflict(
-        f"{primary} would be left with {plural(number, 'replica')}, but each primary should have {replicas}",
+        f"{primary} would be left with {plural(remaining, 'replica')}, but each primary should have {replicas}",
         code="too-few-replicas",
-        hint=f"add a replica first: {add}; or allow fewer with --fewer-replicas",
-        nodes={name: plural(number, "replica") for name, number in worse.items()},
+        hint=f"add a replica first: {add_command}; or allow fewer with --fewer-replicas",
+        nodes={name: plural(remaining, "replica") for name, remaining in degraded.items()},
     )
 
 
-def moved(layout: Layout, moves: Iterable[SlotMove]) -> Layout:
+def apply_moves(layout: Layout, moves: Iterable[SlotMove]) -> Layout:
     owned = {shard.primary: shard.slots for shard in layout.shards}
     for move in moves:
         owned[move.source] = common(owned[move.source], gaps(move.slots))
@@ -167,27 +169,27 @@ def moved(layout: Layout, moves: Iterable[SlotMove]) -> Layout:
     return make_layout(Shard(shard.primary, union(owned[shard.primary]), shard.replicas) for shard in layout.shards)
 
 
-def moves_between(now: Layout, goal: Layout) -> tuple[SlotMove, ...]:
+def moves_between(current: Layout, goal: Layout) -> tuple[SlotMove, ...]:
     """Return the slot moves that are needed to reach `goal` from the current layout, after any failovers.
 
     Failovers come first, because they move no slots: a replica that is a primary in the goal inherits the slots of its
     shard when promoted (see `primary_after_failover`). Slots that currently have no owner are omitted.
     """
-    wanted = {shard.primary: shard.slots for shard in goal.shards}
+    goal_slots = {shard.primary: shard.slots for shard in goal.shards}
     moves: list[SlotMove] = []
-    for shard in now.shards:
-        source = successor(shard, goal)
-        given = common(shard.slots, gaps(wanted.get(source, ())))
-        if not given:
+    for shard in current.shards:
+        source = primary_after_failover(shard, goal)
+        outgoing = common(shard.slots, gaps(goal_slots.get(source, ())))
+        if not outgoing:
             continue
-        for target, target_slots in wanted.items():
-            slots = common(given, target_slots)
+        for target, target_slots in goal_slots.items():
+            slots = common(outgoing, target_slots)
             if slots:
                 moves.append(SlotMove(source, target, slots))
     return tuple(sorted(moves, key=lambda move: move.slots))
 
 
-def successor(shard: Shard, goal: Layout) -> str:
+def primary_after_failover(shard: Shard, goal: Layout) -> str:
     """Return the node that owns a shard's slots after the failovers, before any slot moves.
 
     - If the shard's primary is also a primary in the goal, it keeps the slots.
@@ -195,24 +197,24 @@ def successor(shard: Shard, goal: Layout) -> str:
       most of these slots in the goal.
     - If no node of the shard is a primary in the goal, the current primary keeps the slots until they move.
     """
-    leading = {each.primary: each.slots for each in goal.shards if each.primary in shard.nodes}
-    if shard.primary in leading or not leading:
+    candidates = {planned.primary: planned.slots for planned in goal.shards if planned.primary in shard.nodes}
+    if shard.primary in candidates or not candidates:
         return shard.primary
-    mine = expand(shard.slots)
-    return min(leading, key=lambda name: (-len(mine & expand(leading[name])), name))
+    slots = expand(shard.slots)
+    return min(candidates, key=lambda name: (-len(slots & expand(candidates[name])), name))
 
 
-def changes(now: Layout, goal: Layout) -> tuple[Change, ...]:
+def diff_layouts(current: Layout, goal: Layout) -> tuple[Change, ...]:
     """Return what changes for each node: first the nodes that join, then those that change, then those that leave."""
-    before, after = dict(_roles(now)), dict(_roles(goal))
-    found = [Change("+", name, text) for name, text in after.items() if name not in before]
-    found += [
-        Change("~", name, f"{before[name]} -> {text}") for name, text in after.items() if before.get(name, text) != text
+    before, after = dict(_describe_roles(current)), dict(_describe_roles(goal))
+    changes = [Change("+", name, role) for name, role in after.items() if name not in before]
+    changes += [
+        Change("~", name, f"{before[name]} -> {role}") for name, role in after.items() if before.get(name, role) != role
     ]
-    return (*found, *(Change("-", name, text) for name, text in before.items() if name not in after))
+    return (*changes, *(Change("-", name, role) for name, role in before.items() if name not in after))
 
 
-def _roles(layout: Layout) -> Iterator[tuple[str, str]]:
+def _describe_roles(layout: Layout) -> Iterator[tuple[str, str]]:
     for shard in layout.shards:
         yield shard.primary, f"primary of {plural(count(shard.slots), 'slot')}"
     for shard in layout.shards:
@@ -220,112 +222,114 @@ def _roles(layout: Layout) -> Iterator[tuple[str, str]]:
             yield name, f"replica of {shard.primary}"
 
 
-def _leaders(current: PlacedLayout, members: Sequence[str], primaries: int) -> dict[str, Shard | None]:
+def _choose_primaries(current: PlacedLayout, members: Sequence[str], primaries: int) -> dict[str, Shard | None]:
     """Map each primary of the new layout to the existing shard that it inherits, or to None for a new shard."""
     order = {name: index for index, name in enumerate(members)}
-    continued: dict[str, Shard] = {}
+    inherited: dict[str, Shard] = {}
     for shard in current.layout.shards:
         kept = sorted((name for name in shard.nodes if name in order), key=order.__getitem__)
         if shard.slots and kept:
-            leader = shard.primary if shard.primary in order else kept[0]
-            continued[leader] = shard
-    kept_leaders = sorted(continued, key=order.__getitem__)[:primaries]
-    leaders: dict[str, Shard | None] = {name: continued[name] for name in kept_leaders}
-    kept_shards = [continued[name] for name in kept_leaders]
-    free = [name for name in members if not any(name in shard.nodes for shard in kept_shards)]
-    spare = {shard.primary: [n for n in members if n in shard.nodes and n not in leaders] for shard in kept_shards}
-    while len(leaders) < primaries:
+            primary = shard.primary if shard.primary in order else kept[0]
+            inherited[primary] = shard
+    kept_primaries = sorted(inherited, key=order.__getitem__)[:primaries]
+    chosen: dict[str, Shard | None] = {name: inherited[name] for name in kept_primaries}
+    kept_shards = [inherited[name] for name in kept_primaries]
+    unassigned = [name for name in members if not any(name in shard.nodes for shard in kept_shards)]
+    spare = {shard.primary: [n for n in members if n in shard.nodes and n not in chosen] for shard in kept_shards}
+    while len(chosen) < primaries:
         # Members that belong to no shard become primaries first, then the last replica of the shard with the most.
-        if free:
-            name = free.pop(0)
+        if unassigned:
+            name = unassigned.pop(0)
         else:
             most_replicas = max(reversed(spare.values()), key=len)
             name = most_replicas.pop()
-        leaders[name] = None
-    return {name: leaders[name] for name in sorted(leaders, key=order.__getitem__)}
+        chosen[name] = None
+    return {name: chosen[name] for name in sorted(chosen, key=order.__getitem__)}
 
 
-def _replicas(
-    current: PlacedLayout, members: Sequence[str], leaders: Mapping[str, Shard | None]
+def _distribute_replicas(
+    current: PlacedLayout, members: Sequence[str], primaries: Mapping[str, Shard | None]
 ) -> dict[str, list[str]]:
     """Return the replicas of each primary. They are spread evenly, and stay in their shards where possible."""
-    found = {
-        leader: [name for name in members if shard and name in shard.nodes and name not in leaders]
-        for leader, shard in leaders.items()
+    replicas = {
+        primary: [name for name in members if shard and name in shard.nodes and name not in primaries]
+        for primary, shard in primaries.items()
     }
-    share, extra = divmod(len(members) - len(leaders), len(leaders))
-    for leader in sorted(found, key=lambda leader: len(found[leader]), reverse=True):
-        names = found[leader]
+    share, extra = divmod(len(members) - len(primaries), len(primaries))
+    for primary in sorted(replicas, key=lambda primary: len(replicas[primary]), reverse=True):
+        names = replicas[primary]
         allowed = share + 1 if extra > 0 else share
         while len(names) > allowed:
-            _pop_closest(current, leader, names)
+            _pop_closest(current, primary, names)
         if len(names) > share:
             extra -= 1
-    settled = {*leaders, *(name for names in found.values() for name in names)}
-    _attach(current, found, [name for name in members if name not in settled])
-    return found
+    assigned = {*primaries, *(name for names in replicas.values() for name in names)}
+    _attach_replicas(current, replicas, [name for name in members if name not in assigned])
+    return replicas
 
 
-def _take_spare(current: PlacedLayout, shards: Mapping[str, list[str]], replicas: int, number: int) -> list[str]:
+def _take_spare_replicas(
+    current: PlacedLayout, shards: Mapping[str, list[str]], replicas: int, limit: int
+) -> list[str]:
     """Remove and return up to `limit` replicas from primaries that have more than `replicas`."""
     taken: list[str] = []
-    while len(taken) < number:
-        giver = max(shards, key=lambda primary: (len(shards[primary]), current.rank(primary)))
-        if len(shards[giver]) <= replicas:
+    while len(taken) < limit:
+        donor = max(shards, key=lambda primary: (len(shards[primary]), current.rank(primary)))
+        if len(shards[donor]) <= replicas:
             break
-        taken.append(_pop_closest(current, giver, shards[giver]))
+        taken.append(_pop_closest(current, donor, shards[donor]))
     return taken
 
 
 def _pop_closest(current: PlacedLayout, primary: str, replicas: list[str]) -> str:
     """Remove and return the replica most closely colocated with its primary, since both could fail together."""
-    place = current.places[primary]
-    name = max(replicas, key=lambda name: (clash(current.places[name], place), current.rank(name)))
+    domain = current.domains[primary]
+    name = max(replicas, key=lambda name: (colocation_cost(current.domains[name], domain), current.rank(name)))
     replicas.remove(name)
     return name
 
 
-def _attach(current: PlacedLayout, shards: Mapping[str, list[str]], names: Sequence[str]) -> None:
+def _attach_replicas(current: PlacedLayout, shards: Mapping[str, list[str]], names: Sequence[str]) -> None:
     """Add replicas to `shards`, which maps each primary to its replicas. See `placement.place_replicas`."""
-    places = current.places
+    domains = current.domains
     primaries = sorted(shards, key=current.rank)
-    present = [[places[name] for name in (primary, *shards[primary])] for primary in primaries]
-    for name, at in zip(names, attach(present, [places[name] for name in names]), strict=True):
-        shards[primaries[at]].append(name)
+    existing = [[domains[name] for name in (primary, *shards[primary])] for primary in primaries]
+    for name, index in zip(names, place_replicas(existing, [domains[name] for name in names]), strict=True):
+        shards[primaries[index]].append(name)
 
 
-def _spread(
-    current: PlacedLayout, leaders: Collection[str], homes: Mapping[str, Shard]
+def _balance_slots(
+    current: PlacedLayout, primaries: Collection[str], kept_shards: Mapping[str, Shard]
 ) -> dict[str, tuple[SlotRange, ...]]:
     """Return the slots of each primary in the new layout.
 
     A primary keeps the slots of the shard that it inherits, unless any primary deviates from its share by more than the
     threshold. In that case, all primaries are rebalanced.
     """
-    continued = {shard.primary for shard in homes.values()}
-    inherited = {leader: shard.slots for leader, shard in homes.items()}
-    new_shards = [Shard(leader, inherited.get(leader, ())) for leader in leaders]
+    kept_primaries = {shard.primary for shard in kept_shards.values()}
+    inherited = {name: shard.slots for name, shard in kept_shards.items()}
+    new_shards = [Shard(name, inherited.get(name, ())) for name in primaries]
     # Removed shards give up all their slots. The suffix keeps their names distinct from those of the new primaries.
-    ended = [
+    removed = [
         Shard(f"{shard.primary}\0", shard.slots)
         for shard in current.layout.shards
-        if shard.primary not in continued and shard.slots
+        if shard.primary not in kept_primaries and shard.slots
     ]
-    layout = make_layout([*new_shards, *ended])
-    layout = moved(layout, rebalance(layout, {shard.primary: Fraction(0) for shard in ended}))
-    return {shard.primary: shard.slots for shard in layout.shards if shard.primary in leaders}
+    layout = make_layout([*new_shards, *removed])
+    layout = apply_moves(layout, rebalance(layout, {shard.primary: Fraction(0) for shard in removed}))
+    return {shard.primary: shard.slots for shard in layout.shards if shard.primary in primaries}
 
 
-def _refuse_unknown(of: Sequence[str], shards: Collection[str], current: PlacedLayout) -> None:
-    for name in of:
+def _require_slot_owners(names: Sequence[str], shards: Collection[str], current: PlacedLayout) -> None:
+    for name in names:
         if name in shards:
             continue
-        home = current.layout.shard_of(name)
-        what = "a node without slots"
-        if home and home.primary != name:
-            what = f"a replica of {home.primary}"
+        shard = current.layout.shard_of(name)
+        role = "a node without slots"
+        if shard and shard.primary != name:
+            role = f"a replica of {shard.primary}"
         raise UsageError(
-            f"{name} cannot get replicas: it is {what}",
+            f"{name} cannot get replicas: it is {role}",
             code="not-a-primary",
             hint=f"choose from the primaries: {listing(list(shards), 12)}",
         )

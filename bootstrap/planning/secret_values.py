@@ -15,13 +15,13 @@ from itertools import pairwise
 from typing import Any
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.field_values import module_words
+from valkey_bootstrap.planning.field_values import split_module_args
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.redaction import URL_LOGIN, is_secret_name
+from valkey_bootstrap.redaction import URL_CREDENTIALS, is_secret_name
 
 VALUES_FILE = "values.json"
-_MARK = r"<secret-([1-9]\d{0,5})>"
+_PLACEHOLDER = r"<secret-([1-9]\d{0,5})>"
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class SecretValues:
     values: list[str] = field(default_factory=list, repr=False)
 
     @classmethod
-    def of(cls, files: Mapping[str, bytes]) -> SecretValues:
+    def from_files(cls, files: Mapping[str, bytes]) -> SecretValues:
         """Read the values from the secret files of a cluster."""
         return cls(json.loads(files.get(VALUES_FILE, b"[]")))
 
@@ -47,7 +47,9 @@ class SecretValues:
         """Replace secrets with placeholders. Values recorded by a released version are kept, as they are compared."""
         recorded = recorded or {}
         settings = self.conceal_settings(spec.settings, kept=recorded.get("settings", {}).items())
-        modules = [each if each in recorded.get("modules", ()) else self._conceal_module(each) for each in spec.modules]
+        modules = [
+            module if module in recorded.get("modules", ()) else self._conceal_module(module) for module in spec.modules
+        ]
         if settings == spec.settings and modules == list(spec.modules):
             return spec
         return replace(spec, settings=settings, modules=tuple(modules))
@@ -56,39 +58,39 @@ class SecretValues:
         return {key: value if (key, value) in kept else self._conceal(key, value) for key, value in settings.items()}
 
     def _conceal(self, key: str, value: str) -> str:
-        if is_secret_name(key) and value and not re.fullmatch(_MARK, value):
-            return self._mark(value)
-        return self._conceal_logins(value)
+        if is_secret_name(key) and value and not re.fullmatch(_PLACEHOLDER, value):
+            return self._placeholder_for(value)
+        return self._conceal_url_credentials(value)
 
     def _conceal_module(self, module: str) -> str:
         """Conceal secret module arguments, which have the form ``NAME VALUE`` or ``NAME=VALUE``."""
-        words = list(module_words(module))
+        args = list(split_module_args(module))
         concealed = []
-        for before, word in pairwise(["", *words]):
-            name, equals, value = word.partition("=")
+        for previous, arg in pairwise(["", *args]):
+            name, equals, value = arg.partition("=")
             if equals and is_secret_name(name):
                 concealed.append(f"{name}={self._conceal(name, value)}")
             else:
-                concealed.append(self._conceal(before, word))
-        return module if concealed == words else shlex.join(concealed)
+                concealed.append(self._conceal(previous, arg))
+        return module if concealed == args else shlex.join(concealed)
 
-    def _conceal_logins(self, text: str) -> str:
-        return re.sub(URL_LOGIN, lambda login: self._mark(login[0]), text)
+    def _conceal_url_credentials(self, text: str) -> str:
+        return re.sub(URL_CREDENTIALS, lambda match: self._placeholder_for(match[0]), text)
 
-    def _mark(self, value: str) -> str:
+    def _placeholder_for(self, value: str) -> str:
         if value not in self.values:
             self.values.append(value)
         return f"<secret-{self.values.index(value) + 1}>"
 
     def reveal(self, text: str) -> str:
         """Replace placeholders with their values. Raises `UsageError` if a value is not stored."""
-        return re.sub(_MARK, self._value, text)
+        return re.sub(_PLACEHOLDER, self._lookup_value, text)
 
-    def _value(self, mark: re.Match[str]) -> str:
-        number = int(mark[1])
+    def _lookup_value(self, match: re.Match[str]) -> str:
+        number = int(match[1])
         if number > len(self.values):
             raise UsageError(
-                f"the value of {mark[0]} in the cluster's settings is not stored on this machine for this user",
+                f"the value of {match[0]} in the cluster's settings is not stored on this machine for this user",
                 code="password-missing",
                 hint="give `valkey-bootstrap create` the --set and --module flags that the cluster was created with",
             )
@@ -99,9 +101,9 @@ class SecretValues:
 
     def reveal_node(self, node: PlannedNode) -> PlannedNode:
         settings = tuple(self.reveal_settings(dict(node.settings)).items())
-        modules = tuple(tuple(map(self.reveal, words)) for words in node.modules)
+        modules = tuple(tuple(map(self.reveal, args)) for args in node.modules)
         return replace(node, settings=settings, modules=modules)
 
 
 def is_concealed(value: str) -> bool:
-    return re.search(_MARK, value) is not None
+    return re.search(_PLACEHOLDER, value) is not None

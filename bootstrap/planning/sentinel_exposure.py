@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from valkey_bootstrap.planning.addressing import EVERYWHERE, Address, Announcement
+from valkey_bootstrap.planning.addressing import ALL_INTERFACES, Address, Announcement
 from valkey_bootstrap.planning.spec import ClusterSpec
 
 
@@ -17,8 +17,8 @@ def describe_open_sentinels(spec: ClusterSpec, announcement: Announcement | None
     host = spec.bind if announcement is None else announcement.address
     if not host or Address(host, 1).loopback:
         return ""
-    where = "their ports" if host == EVERYWHERE else host
-    return f"the Sentinels have no password: anyone who reaches {where} can reconfigure or stop them"
+    target = "their ports" if host == ALL_INTERFACES else host
+    return f"the Sentinels have no password: anyone who reaches {target} can reconfigure or stop them"
 
 
 def sentinel_auth_command(name: str) -> str:

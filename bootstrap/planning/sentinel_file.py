@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ConfigLine
-from valkey_bootstrap.planning.field_values import looks_like_an_address
+from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.modes import (
     DEFAULT_SENTINEL_SETTINGS,
-    SETTINGS_OF_THE_PRIMARY,
-    SETTINGS_OF_THE_SENTINEL,
+    GLOBAL_SENTINEL_SETTINGS,
+    PER_PRIMARY_SETTINGS,
     majority,
 )
 from valkey_bootstrap.planning.plan import Node, Plan, PlannedNode
@@ -44,56 +44,56 @@ def peer_address(plan: Plan, node: PlannedNode) -> Address:
     return node.addresses.handed_out if plan.sentinels else node.addresses.meet
 
 
-def quorum_of(spec: ClusterSpec) -> int:
+def effective_quorum(spec: ClusterSpec) -> int:
     return spec.quorum or majority(spec.sentinel_count)
 
 
-def sentinel_lines(plan: Plan, node: PlannedNode, lead: PrimaryRecord) -> list[ConfigLine]:
+def sentinel_lines(plan: Plan, node: PlannedNode, record: PrimaryRecord) -> list[ConfigLine]:
     """Return the ``sentinel`` directives of a Sentinel's configuration file, except those with credentials."""
     name = plan.spec.discovery.primary_name
     lines: list[ConfigLine] = []
-    if not looks_like_an_address(node.addresses.handed_out.host):
+    if not looks_like_ipv4(node.addresses.handed_out.host):
         lines += [("resolve-hostnames", "yes"), ("announce-hostnames", "yes")]
     lines += [
-        ("myid", _id_of(node)),
+        ("myid", _sentinel_id(node)),
         ("announce-ip", node.addresses.handed_out.host),
         ("announce-port", str(node.port)),
-        ("current-epoch", str(lead.epoch)),
-        ("monitor", name, *_words(primary_address(plan, lead.primary)), str(quorum_of(plan.spec))),
-        ("config-epoch", name, str(lead.epoch)),
+        ("current-epoch", str(record.epoch)),
+        ("monitor", name, *_address_args(primary_address(plan, record.primary)), str(effective_quorum(plan.spec))),
+        ("config-epoch", name, str(record.epoch)),
     ]
     settings = {**DEFAULT_SENTINEL_SETTINGS, "parallel-syncs": str(len(plan.servers)), **plan.spec.sentinel_settings}
-    lines += [(key, name, value) for key, value in settings.items() if key in SETTINGS_OF_THE_PRIMARY]
-    lines += [(key, value) for key, value in settings.items() if key in SETTINGS_OF_THE_SENTINEL]
+    lines += [(key, name, value) for key, value in settings.items() if key in PER_PRIMARY_SETTINGS]
+    lines += [(key, value) for key, value in settings.items() if key in GLOBAL_SENTINEL_SETTINGS]
     for server in plan.servers:
-        if server.name != lead.primary:
-            lines.append(("known-replica", name, *_words(server.addresses.handed_out)))
+        if server.name != record.primary:
+            lines.append(("known-replica", name, *_address_args(server.addresses.handed_out)))
     for peer in plan.sentinels:
         if peer.name != node.name:
-            lines.append(("known-sentinel", name, *_words(peer.addresses.handed_out), _id_of(peer)))
-    return [("sentinel", *words) for words in lines]
+            lines.append(("known-sentinel", name, *_address_args(peer.addresses.handed_out), _sentinel_id(peer)))
+    return [("sentinel", *args) for args in lines]
 
 
-def _words(address: Address) -> tuple[str, str]:
+def _address_args(address: Address) -> tuple[str, str]:
     return address.host, str(address.port)
 
 
-def _id_of(node: Node) -> str:
+def _sentinel_id(node: Node) -> str:
     """Return a stable id for a Sentinel, so that its peers recognise it after a restart."""
     return hashlib.sha1(node.name.encode(), usedforsecurity=False).hexdigest()
 
 
-def read_lead(content: bytes, names: Mapping[int, str]) -> PrimaryRecord | None:
+def parse_monitored_primary(content: bytes, names: Mapping[int, str]) -> PrimaryRecord | None:
     """Return the primary in a Sentinel's file, or None if it is not in `names`, which maps ports to server names."""
-    plain = content.replace(b'"', b"")
-    monitor = _MONITOR.search(plain)
-    epoch = _CONFIG_EPOCH.search(plain)
+    unquoted = content.replace(b'"', b"")
+    monitor = _MONITOR.search(unquoted)
+    epoch = _CONFIG_EPOCH.search(unquoted)
     if monitor is None or epoch is None or int(monitor["port"]) not in names:
         return None
     return PrimaryRecord(names[int(monitor["port"])], int(epoch["epoch"]))
 
 
-def read_current_epoch(content: bytes) -> int:
+def parse_current_epoch(content: bytes) -> int:
     """Return the epoch of the last election that a Sentinel has seen, even if it had no winner."""
-    found = _CURRENT_EPOCH.search(content.replace(b'"', b""))
-    return int(found["epoch"]) if found else 0
+    match = _CURRENT_EPOCH.search(content.replace(b'"', b""))
+    return int(match["epoch"]) if match else 0

@@ -25,13 +25,13 @@ class Release(Protocol):
     def snapshot_format(self) -> int: ...
 
 
-OLDEST: Version = (7, 0, 0)
+MIN_SERVER_VERSION: Version = (7, 0, 0)
 """The oldest supported version: the first with CLUSTER ADDSLOTSRANGE, CLUSTER LINKS and multi-section INFO."""
 
 _NEWEST_TESTED: Mapping[Flavor, tuple[int, int]] = {"valkey": (9, 1), "redis": (8, 8)}
 
 
-def release_text(server: Release) -> str:
+def format_release(server: Release) -> str:
     """Return the flavor and version without the patch number, such as ``valkey 9.1``."""
     major, minor, _ = server.version
     return f"{server.flavor} {major}.{minor}"
@@ -51,36 +51,36 @@ _FIRST_WITH_BACKPORTS: Version = (8, 2, 0)
 """Starting with this Redis series, some patch releases support `BUS_PROTECTION`."""
 
 
-class _Optional(NamedTuple):
+class _OptionalSetting(NamedTuple):
     """A setting that older servers reject at startup: a value to probe with, and the first versions that get it."""
 
     value: str
     since: Mapping[Flavor, Version]
 
 
-_OPTIONAL_SETTINGS: Mapping[str, _Optional] = {
-    "cluster-announce-human-nodename": _Optional("node", {"valkey": (7, 2, 0)}),
-    "cluster-ping-interval": _Optional("0", {"valkey": (7, 2, 0), "redis": (7, 2, 0)}),
-    "availability-zone": _Optional("zone", {"valkey": (8, 0, 0)}),
+_OPTIONAL_SETTINGS: Mapping[str, _OptionalSetting] = {
+    "cluster-announce-human-nodename": _OptionalSetting("node", {"valkey": (7, 2, 0)}),
+    "cluster-ping-interval": _OptionalSetting("0", {"valkey": (7, 2, 0), "redis": (7, 2, 0)}),
+    "availability-zone": _OptionalSetting("zone", {"valkey": (8, 0, 0)}),
     # Valkey 8.0 also supports it, but existing 8.0 clusters announce host names, and all nodes must be consistent.
-    "cluster-announce-client-ipv4": _Optional("127.0.0.1", {"valkey": (8, 1, 0)}),
-    "cluster-announce-client-port": _Optional("0", {"valkey": (9, 0, 0)}),
-    "cluster-announce-client-tls-port": _Optional("0", {"valkey": (9, 0, 0)}),
-    BUS_PROTECTION: _Optional("no", {"redis": (8, 12, 0)}),
+    "cluster-announce-client-ipv4": _OptionalSetting("127.0.0.1", {"valkey": (8, 1, 0)}),
+    "cluster-announce-client-port": _OptionalSetting("0", {"valkey": (9, 0, 0)}),
+    "cluster-announce-client-tls-port": _OptionalSetting("0", {"valkey": (9, 0, 0)}),
+    BUS_PROTECTION: _OptionalSetting("no", {"redis": (8, 12, 0)}),
 }
 
 
-def is_optional(setting: str) -> bool:
+def is_optional_setting(setting: str) -> bool:
     return setting in _OPTIONAL_SETTINGS
 
 
 def listed_settings(server: Release) -> frozenset[str]:
     """Return the optional settings that a server supports according to the table."""
-    since = {name: each.since.get(server.flavor) for name, each in _OPTIONAL_SETTINGS.items()}
+    since = {name: setting.since.get(server.flavor) for name, setting in _OPTIONAL_SETTINGS.items()}
     return frozenset(name for name, first in since.items() if first and server.version >= first)
 
 
-def ask_for_settings(server: Release, starts_with: Callable[[Mapping[str, str]], bool]) -> frozenset[str] | None:
+def probe_optional_settings(server: Release, starts_with: Callable[[Mapping[str, str]], bool]) -> frozenset[str] | None:
     """Return the optional settings that a server supports, or None to fall back to the table.
 
     Args:
@@ -91,57 +91,57 @@ def ask_for_settings(server: Release, starts_with: Callable[[Mapping[str, str]],
     def accepts(*names: str) -> bool:
         return starts_with({name: _OPTIONAL_SETTINGS[name].value for name in names})
 
-    known = listed_settings(server)
-    if is_untested(server) and not accepts(*sorted(known)):
+    supported = listed_settings(server)
+    if is_untested(server) and not accepts(*sorted(supported)):
         if not accepts():
             # The server fails even without optional settings. Starting the cluster will report why.
             return None
-        known = frozenset(filter(accepts, sorted(known)))
+        supported = frozenset(filter(accepts, sorted(supported)))
     may_be_backported = server.flavor == "redis" and server.version >= _FIRST_WITH_BACKPORTS
     if may_be_backported and BUS_PROTECTION not in listed_settings(server) and accepts(BUS_PROTECTION):
-        known |= {BUS_PROTECTION}
-    return known
+        supported |= {BUS_PROTECTION}
+    return supported
 
 
 # RDB versions, which apply to snapshots and to migrated keys (`RDB_VERSION` in rdb.h).
 
-_FORMATS: Mapping[Flavor, Mapping[tuple[int, int], int]] = {
+_RDB_VERSIONS: Mapping[Flavor, Mapping[tuple[int, int], int]] = {
     "valkey": {(0, 0): 11, (9, 0): 80, (9, 2): 81},
     "redis": {(0, 0): 9, (7, 0): 10, (7, 2): 11, (7, 4): 12, (8, 6): 13, (8, 8): 14, (8, 10): 15},
 }
 """The RDB versions, keyed by the release that introduced them."""
 
-_LAST_SHARED_FORMAT = 11
+_LAST_SHARED_RDB_VERSION = 11
 """The RDB version of Redis 7.2 and of Valkey before 9.0. Later versions are specific to one of the two."""
 
-FIRST_FORMAT_OF_VALKEY = 80
+FIRST_VALKEY_RDB_VERSION = 80
 
 
-def listed_format(server: Release) -> int:
-    return max(found for since, found in _FORMATS[server.flavor].items() if server.version >= since)
+def listed_rdb_version(server: Release) -> int:
+    return max(version for since, version in _RDB_VERSIONS[server.flavor].items() if server.version >= since)
 
 
-def key_format(server: Release) -> int:
+def rdb_version_of(server: Release) -> int:
     """Return the RDB version that a server uses to save and send keys."""
-    return server.snapshot_format or listed_format(server)
+    return server.snapshot_format or listed_rdb_version(server)
 
 
-def reads_format(server: Release, written: int) -> bool:
+def can_read_rdb(server: Release, rdb_version: int) -> bool:
     """Return whether a server can read an RDB version. Valkey rejects Redis-only ones (`rdbIsForeignVersion`)."""
-    if server.flavor == "valkey" and _LAST_SHARED_FORMAT < written < FIRST_FORMAT_OF_VALKEY:
+    if server.flavor == "valkey" and _LAST_SHARED_RDB_VERSION < rdb_version < FIRST_VALKEY_RDB_VERSION:
         return False
-    return written <= key_format(server)
+    return rdb_version <= rdb_version_of(server)
 
 
-def reads_keys_of(source: Release, target: Release) -> bool:
-    return reads_format(target, key_format(source))
+def can_transfer_keys(source: Release, target: Release) -> bool:
+    return can_read_rdb(target, rdb_version_of(source))
 
 
-def readers_of(written: int) -> str:
+def describe_rdb_readers(rdb_version: int) -> str:
     """Describe the servers that can read an RDB version."""
-    flavor: Flavor = "valkey" if written >= FIRST_FORMAT_OF_VALKEY else "redis"
-    for (major, minor), found in _FORMATS[flavor].items():
-        if found == written and major:
+    flavor: Flavor = "valkey" if rdb_version >= FIRST_VALKEY_RDB_VERSION else "redis"
+    for (major, minor), introduced in _RDB_VERSIONS[flavor].items():
+        if introduced == rdb_version and major:
             return f"{flavor.capitalize()} {major}.{minor} or newer"
     return f"the {flavor.capitalize()} that wrote it, or a newer one"
 
@@ -149,31 +149,31 @@ def readers_of(written: int) -> str:
 # Interoperability.
 
 
-def can_follow(replica: Release, primary: Release) -> bool:
+def can_replicate(replica: Release, primary: Release) -> bool:
     """Return whether a replica can load a full sync from a primary. Valkey 9.1 sends the older format to Valkey 8."""
     sends_older = primary.flavor == replica.flavor == "valkey" and primary.version >= (9, 1, 0)
-    return sends_older or reads_keys_of(primary, replica)
+    return sends_older or can_transfer_keys(primary, replica)
 
 
-def can_share_a_bus(one: Release, other: Release) -> bool:
+def is_bus_compatible(first: Release, second: Release) -> bool:
     """Return whether two servers can be nodes of the same cluster.
 
     Ping extension 4 is a client address in Valkey 8 and later, but a secret in Redis 8 and later. Valkey writes the
     secret into its `nodes.conf`, and then fails to restart.
     """
-    return one.flavor == other.flavor or min(one.version, other.version) < (8, 0, 0)
+    return first.flavor == second.flavor or min(first.version, second.version) < (8, 0, 0)
 
 
-def moves_ranges(flavor: str, version: Version) -> bool:
+def supports_atomic_migration(flavor: str, version: Version) -> bool:
     """Return whether a server can migrate whole slot ranges by itself (``CLUSTER MIGRATESLOTS``, Valkey 9.0)."""
     return flavor == "valkey" and version >= (9, 0, 0)
 
 
-def holds_setslot(flavor: str, version: Version) -> bool:
+def replicates_setslot(flavor: str, version: Version) -> bool:
     """Return whether a primary replicates SETSLOT before it replies (Valkey 8.0, `clusterCommandSetSlot`)."""
     return flavor == "valkey" and version >= (8, 0, 0)
 
 
-def brings_modules(server: Release) -> bool:
+def has_bundled_modules(server: Release) -> bool:
     """Return whether a server ships with modules: vector sets are built in, and the official image loads more."""
     return server.flavor == "redis" and server.version >= (8, 0, 0)

@@ -8,10 +8,10 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from valkey_bootstrap.errors import Problem, SpecError
-from valkey_bootstrap.planning.quoting import split_words
+from valkey_bootstrap.planning.quoting import split_args
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
-from valkey_bootstrap.redaction import HIDDEN, is_secret_name
+from valkey_bootstrap.redaction import REDACTED, is_secret_name
 
 FILE_SETTINGS = frozenset({"appendfilename", "appenddirname", "dbfilename"})
 """Settings that name the data files. If they changed, servers would start without their data."""
@@ -19,9 +19,9 @@ FILE_SETTINGS = frozenset({"appendfilename", "appenddirname", "dbfilename"})
 BUFFER_LIMITS = "client-output-buffer-limit"
 """A value sets the limits of some client classes. The server keeps its current limits for the other classes."""
 
-_WORDS_FOR_EACH_CLASS = 4
+_ARGS_PER_CLASS = 4
 
-_LISTS = frozenset({
+_MULTI_ARG_SETTINGS = frozenset({
     BUFFER_LIMITS, "save", "shutdown-on-sigint", "shutdown-on-sigterm", "oom-score-adj-values",
     "latency-tracking-info-percentiles",
 })  # fmt: skip
@@ -30,8 +30,8 @@ _LISTS = frozenset({
 _ALWAYS_WRITTEN = {"latency-tracking-info-percentiles": "50 99 99.9", "save": "3600 1 300 100 60 10000"}
 """Default values that `CONFIG REWRITE` writes, too."""
 
-_OLD_WORDS = {"slave": "replica", "master": "primary", "ziplist": "listpack"}
-_OLD_NAMES = {
+_LEGACY_TERMS = {"slave": "replica", "master": "primary", "ziplist": "listpack"}
+_LEGACY_NAMES = {
     "lua-time-limit": "busy-reply-threshold",
     "slowlog-log-slower-than": "commandlog-execution-slower-than",
     "slowlog-max-len": "commandlog-slow-execution-max-len",
@@ -42,86 +42,88 @@ _SURROGATE = r"[\ud800-\udfff]"
 """How Python represents a command-line byte that is not valid UTF-8."""
 
 
-def usual_name(key: str) -> str:
+def canonical_name(key: str) -> str:
     """Return the name that all aliases of a setting map to."""
-    return _with_new_words(_OLD_NAMES.get(key, key))
+    return _replace_legacy_terms(_LEGACY_NAMES.get(key, key))
 
 
-def _with_new_words(text: str) -> str:
-    for old, new in _OLD_WORDS.items():
+def _replace_legacy_terms(text: str) -> str:
+    for old, new in _LEGACY_TERMS.items():
         text = text.replace(old, new)
     return text
 
 
-def plain_value(value: str) -> str:
+def normalize_value(value: str) -> str:
     """Return a value in lower case, with sizes in bytes."""
     in_bytes = re.sub(r"\b(\d+)([kmg]b?|b)\b", lambda match: str(int(match[1]) * _UNITS[match[2]]), value.lower())
-    return _with_new_words(" ".join(in_bytes.split()))
+    return _replace_legacy_terms(" ".join(in_bytes.split()))
 
 
 def unquoted_value(key: str, value: str) -> str:
     """Return a value as `CONFIG SET` expects it. In a configuration file, ``save ""`` means an empty value."""
-    if key not in _LISTS:
+    if key not in _MULTI_ARG_SETTINGS:
         return value
     with suppress(ValueError):  # The server rejects such a value anyway.
-        return b" ".join(split_words(value.encode(errors="surrogateescape"))).decode(errors="surrogateescape")
+        return b" ".join(split_args(value.encode(errors="surrogateescape"))).decode(errors="surrogateescape")
     return value
 
 
-def as_servers_read(settings: Mapping[str, str]) -> dict[str, str]:
+def normalize_settings(settings: Mapping[str, str]) -> dict[str, str]:
     """Return the settings with canonical names and normalized values."""
-    return {usual_name(key): plain_value(unquoted_value(key, value)) for key, value in settings.items()}
+    return {canonical_name(key): normalize_value(unquoted_value(key, value)) for key, value in settings.items()}
 
 
 def limits_by_class(value: str) -> dict[str, str]:
     """Split a `BUFFER_LIMITS` value into parts such as ``pubsub 32mb 8mb 60``, keyed by client class."""
-    words = unquoted_value(BUFFER_LIMITS, value).split()
-    starts = range(0, len(words), _WORDS_FOR_EACH_CLASS)
-    return {plain_value(words[at]): " ".join(words[at : at + _WORDS_FOR_EACH_CLASS]) for at in starts}
+    args = unquoted_value(BUFFER_LIMITS, value).split()
+    starts = range(0, len(args), _ARGS_PER_CLASS)
+    return {normalize_value(args[start]): " ".join(args[start : start + _ARGS_PER_CLASS]) for start in starts}
 
 
-def with_changes(settings: Mapping[str, str], given: Mapping[str, str], unset: Collection[str] = ()) -> dict[str, str]:
+def merge_settings(
+    settings: Mapping[str, str], updates: Mapping[str, str], unset: Collection[str] = ()
+) -> dict[str, str]:
     """Return the startup settings that reproduce a server's configuration after `CONFIG SET` of `updates`."""
-    replaced = set(map(usual_name, (*given, *unset)))
-    changed = {key: value for key, value in settings.items() if usual_name(key) not in replaced} | {**given}
-    if BUFFER_LIMITS in given and BUFFER_LIMITS in settings:
-        merged = limits_by_class(settings[BUFFER_LIMITS]) | limits_by_class(given[BUFFER_LIMITS])
+    replaced = set(map(canonical_name, (*updates, *unset)))
+    changed = {key: value for key, value in settings.items() if canonical_name(key) not in replaced} | {**updates}
+    if BUFFER_LIMITS in updates and BUFFER_LIMITS in settings:
+        merged = limits_by_class(settings[BUFFER_LIMITS]) | limits_by_class(updates[BUFFER_LIMITS])
         changed[BUFFER_LIMITS] = " ".join(merged.values())
     return changed
 
 
-def read_rewritten(content: bytes) -> dict[str, str]:
+def parse_rewritten_config(content: bytes) -> dict[str, str]:
     """Parse a file written by `CONFIG REWRITE`, omitting secrets and the settings that this tool manages."""
-    found: dict[str, list[str]] = {}
+    settings: dict[str, list[str]] = {}
     for line in content.splitlines():
         if line.startswith(b"#"):
             continue
         with suppress(ValueError):  # an empty line
-            key, *words = (word.decode(errors="surrogateescape") for word in split_words(line))
-            found.setdefault(key, []).extend(words)
+            key, *args = (arg.decode(errors="surrogateescape") for arg in split_args(line))
+            settings.setdefault(key, []).extend(args)
     ignored = {*RESERVED_SETTINGS, BUS_PROTECTION, "loadmodule"}
-    if found.get("cluster-enabled") == ["yes"]:
+    if settings.get("cluster-enabled") == ["yes"]:
         # In cluster mode, a server overrides this setting itself.
         ignored.add("databases")
-    return {key: " ".join(words) for key, words in found.items() if key not in ignored and not is_secret_name(key)}
+    return {key: " ".join(args) for key, args in settings.items() if key not in ignored and not is_secret_name(key)}
 
 
-def deviations(present: Mapping[str, str], wanted: Mapping[str, str]) -> dict[str, str]:
+def find_config_drift(actual: Mapping[str, str], configured: Mapping[str, str]) -> dict[str, str]:
     """Return the `actual` values that differ from those of a server started with the `configured` settings.
 
     Servers also round, sort and shorten values, which this function does not account for.
     """
-    expected = as_servers_read({**_ALWAYS_WRITTEN, **wanted})
-    found = {usual_name(key): (key, value) for key, value in present.items()}
-    return {key: value for name, (key, value) in found.items() if plain_value(value) != expected.get(name)}
+    expected = normalize_settings({**_ALWAYS_WRITTEN, **configured})
+    by_name = {canonical_name(key): (key, value) for key, value in actual.items()}
+    return {key: value for name, (key, value) in by_name.items() if normalize_value(value) != expected.get(name)}
 
 
-def refuse_unwritable(settings: Mapping[str, str]) -> None:
+def require_utf8_values(settings: Mapping[str, str]) -> None:
     """Raise `SpecError` for new values that are not valid UTF-8, since exported files could not contain them."""
     problems = [
         Problem(
             "settings",
-            f"the value of {key} is not UTF-8: {_shown(key, value)}",
+            f"the value of {key} is not UTF-8: {_display_value(key, value)}",
             "switch your terminal or file to UTF-8",
         )
         for key, value in settings.items()
@@ -131,11 +133,11 @@ def refuse_unwritable(settings: Mapping[str, str]) -> None:
         raise SpecError(problems)
 
 
-def _shown(key: str, value: str) -> str:
-    return HIDDEN if is_secret_name(key) else ascii(value)
+def _display_value(key: str, value: str) -> str:
+    return REDACTED if is_secret_name(key) else ascii(value)
 
 
-def set_command(cluster: str, settings: Mapping[str, str], unset: Collection[str] = ()) -> str:
-    words = [f"{key}={value}" for key, value in settings.items()]
-    words += [f"--unset={key}" for key in unset]
-    return shlex.join(["valkey-bootstrap", "set", cluster, *words])
+def format_set_command(cluster: str, settings: Mapping[str, str], unset: Collection[str] = ()) -> str:
+    args = [f"{key}={value}" for key, value in settings.items()]
+    args += [f"--unset={key}" for key in unset]
+    return shlex.join(["valkey-bootstrap", "set", cluster, *args])

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from valkey_bootstrap.planning.server_versions import Version, brings_modules, is_optional, listed_settings
+from valkey_bootstrap.planning.server_versions import Version, has_bundled_modules, is_optional_setting, listed_settings
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
 
 ASSUMED_SERVER: Version = (9, 1, 0)
@@ -64,12 +64,12 @@ class ServerInfo:
     @property
     def brings_modules(self) -> bool:
         """Whether the official image of this server has modules, which its entry point loads."""
-        return brings_modules(self)
+        return has_bundled_modules(self)
 
     def has(self, setting: str) -> bool:
         """Return whether the server supports a setting. Only settings that older servers lack can yield False."""
-        known = listed_settings(self) if self.optional_settings is None else self.optional_settings
-        return setting in known or not is_optional(setting)
+        supported = listed_settings(self) if self.optional_settings is None else self.optional_settings
+        return setting in supported or not is_optional_setting(setting)
 
     def __str__(self) -> str:
         return f"{self.flavor} {'.'.join(map(str, self.version))}"
@@ -171,7 +171,7 @@ class Site:
                 assumptions=("servers are local processes on one host", f"the server is {assumed}", free),
             )
         image = spec.image or DEFAULT_IMAGE
-        server = server_of_tag(image) or ServerInfo("valkey", ASSUMED_SERVER, image)
+        server = server_from_tag(image) or ServerInfo("valkey", ASSUMED_SERVER, image)
         names: dict[str, ResolvedAddress] = {}
         if spec.announce_host:
             names[spec.announce_host] = ResolvedAddress("127.0.0.1", "loopback")
@@ -184,7 +184,7 @@ class Site:
             assumptions=(
                 "servers are containers of a Docker Engine on this Linux machine",
                 f"the server of {image} is {server}",
-                *modules_assumed(image),
+                *module_assumptions(image),
                 *(f"{name} leads to this machine" for name in names),
                 free,
             ),
@@ -193,9 +193,9 @@ class Site:
         )
 
 
-def modules_assumed(image: str) -> tuple[str, ...]:
+def module_assumptions(image: str) -> tuple[str, ...]:
     """Return what is assumed about the modules of an image that was not inspected."""
-    server = server_of_tag(image)
+    server = server_from_tag(image)
     if "valkey-bundle" not in image and not (server and server.brings_modules):
         return ()
     return (f"all nodes load the modules of {image}; once it is downloaded, `--dry-run --survey` lists them",)
@@ -213,7 +213,7 @@ def _version_number(part: str) -> int:
     return int(digits[:_MAX_VERSION_DIGITS] or 0)
 
 
-def server_of_tag(image: str) -> ServerInfo | None:
+def server_from_tag(image: str) -> ServerInfo | None:
     """Infer the server from an image name such as ``valkey/valkey:8.1-alpine``. Return None if that is not possible."""
     # Search after the last slash only: a registry's port (`valkey:5000/...`) looks like a version.
     match = re.search(_TAG, image.rpartition("/")[2])

@@ -15,7 +15,7 @@ SlotRange = tuple[int, int]
 _OPENING_BRACE = ord("{")
 """Searching bytes for an integer with `in` is much faster than `bytes.find`."""
 
-_RANGES_IN_A_MESSAGE = 10
+_MAX_RANGES_SHOWN = 10
 
 ALL_SLOTS: tuple[SlotRange, ...] = ((0, SLOTS - 1),)
 """What a primary without cluster mode serves: the keys of every slot."""
@@ -80,15 +80,15 @@ def expand(ranges: Iterable[SlotRange]) -> frozenset[int]:
 
 def gaps(ranges: Iterable[SlotRange]) -> tuple[SlotRange, ...]:
     """Return the slots that are in none of the ranges. The ranges may overlap, and be in any order."""
-    found: list[SlotRange] = []
-    free = 0
+    uncovered: list[SlotRange] = []
+    next_slot = 0
     for first, last in sorted(ranges):
-        if first > free:
-            found.append((free, first - 1))
-        free = max(free, last + 1)
-    if free < SLOTS:
-        found.append((free, SLOTS - 1))
-    return tuple(found)
+        if first > next_slot:
+            uncovered.append((next_slot, first - 1))
+        next_slot = max(next_slot, last + 1)
+    if next_slot < SLOTS:
+        uncovered.append((next_slot, SLOTS - 1))
+    return tuple(uncovered)
 
 
 def union(ranges: Iterable[SlotRange]) -> tuple[SlotRange, ...]:
@@ -121,8 +121,8 @@ def slots_text(slots: Iterable[int]) -> str:
     """Format slots for a message, such as ``slot 7`` or ``slots 0-5460,5500``."""
     ranges = merge(slots)
     noun = "slot" if count(ranges) == 1 else "slots"
-    if len(ranges) > _RANGES_IN_A_MESSAGE:
-        shown = ranges[:_RANGES_IN_A_MESSAGE]
+    if len(ranges) > _MAX_RANGES_SHOWN:
+        shown = ranges[:_MAX_RANGES_SHOWN]
         return f"{noun} {format_ranges(shown)} and {count(ranges) - count(shown)} more"
     return f"{noun} {format_ranges(ranges)}"
 

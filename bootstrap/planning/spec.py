@@ -16,12 +16,12 @@ from valkey_bootstrap.planning.field_values import (
     choice_problems,
     first_port_problems,
     is_between,
+    is_cluster_name,
     is_ipv4_address,
     is_memory_limit,
-    is_name,
     is_reachable_address,
-    leads_out_of_containers,
-    matches,
+    is_reachable_from_containers,
+    matches_pattern,
     module_problems,
     setting_problems,
     zone_problems,
@@ -54,7 +54,7 @@ DEFAULT_IMAGE = "valkey/valkey:9.1"
 TOOL_IMAGE = "valkey-bootstrap:9.1"
 """The image that the Dockerfile of this project builds."""
 
-MAX_ANNOUNCED = 45
+MAX_ANNOUNCED_LENGTH = 45
 """The maximum length of an announced host (`NET_IP_STR_LEN` in server.h, minus the terminating NUL)."""
 
 PASSWORD_VARIABLE = "VALKEY_BOOTSTRAP_PASSWORD"  # noqa: S105 -- a variable's name
@@ -63,7 +63,7 @@ PASSWORD_VARIABLE = "VALKEY_BOOTSTRAP_PASSWORD"  # noqa: S105 -- a variable's na
 DEFAULT_USER = "default"
 """The ACL user for clients that authenticate without a user name."""
 
-_REPLICAS_FROM_NODES = 6
+_MIN_NODES_FOR_REPLICAS = 6
 """With at least this many nodes, each primary has a replica by default."""
 
 RuntimeKind = Literal["auto", "docker", "process"]
@@ -74,7 +74,7 @@ AudienceChoice = Literal["auto", "both", "host", "network"]
 """The clients that must be able to use a cluster: see `audience` of `ClusterSpec`."""
 
 
-class _Unstated(int):
+class _DefaultNodeCount(int):
     """A node count that the user did not specify. It is derived from the mode, even after `dataclasses.replace`."""
 
     def __deepcopy__(self, memo: dict[int, object]) -> int:
@@ -82,7 +82,7 @@ class _Unstated(int):
         return int(self)
 
 
-_CLUSTER_NODES = _Unstated(6)
+_DEFAULT_CLUSTER_NODES = _DefaultNodeCount(6)
 
 BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls", "sentinel_auth", "allow_eviction")
 LIST_FIELDS = ("extra_replica_of", "zones", "modules")
@@ -193,7 +193,7 @@ class ClusterSpec:
     """
 
     name: str = "valkey"
-    nodes: int = _CLUSTER_NODES
+    nodes: int = _DEFAULT_CLUSTER_NODES
     replicas: int | None = None
     extra_replica_of: Sequence[str] = ()
     min_primaries: int = 1
@@ -241,15 +241,15 @@ class ClusterSpec:
             object.__setattr__(self, "announce", "client-address")
         if isinstance(self.sentinel_settings, Mapping):
             object.__setattr__(self, "sentinel_settings", {**self.sentinel_settings})
-        if isinstance(self.nodes, _Unstated):
-            object.__setattr__(self, "nodes", _unstated_nodes(self.mode, self.replicas))
+        if isinstance(self.nodes, _DefaultNodeCount):
+            object.__setattr__(self, "nodes", _default_node_count(self.mode, self.replicas))
 
     def __deepcopy__(self, memo: dict[int, object]) -> Self:
         # `nodes` is not copied, so that the copy still derives it from the mode: see `_DefaultNodeCount`.
         copied = copy(self)
-        for each in fields(self):
-            if each.name != "nodes":
-                object.__setattr__(copied, each.name, deepcopy(getattr(self, each.name), memo))
+        for spec_field in fields(self):
+            if spec_field.name != "nodes":
+                object.__setattr__(copied, spec_field.name, deepcopy(getattr(self, spec_field.name), memo))
         return copied
 
     @property
@@ -275,7 +275,7 @@ class ClusterSpec:
             return self.replicas
         if self.mode != "cluster":
             return self.nodes - 1
-        return 1 if self.nodes >= _REPLICAS_FROM_NODES else 0
+        return 1 if self.nodes >= _MIN_NODES_FOR_REPLICAS else 0
 
     def check(self) -> None:
         """Raise `SpecError` with all problems if the specification is invalid."""
@@ -285,35 +285,36 @@ class ClusterSpec:
 
     def problems(self) -> tuple[Problem, ...]:
         """Return all validation problems; empty if the specification is valid."""
-        wrong = tuple(_field_problems(self))
+        problems = tuple(_field_problems(self))
         # The topology and the ports can only be checked if the fields that they are calculated from are valid.
-        invalid = {problem.field for problem in wrong}
+        invalid = {problem.field for problem in problems}
         if "mode" in invalid:
-            return wrong
-        rules = _CLUSTER_RULES if self.mode == "cluster" else _REPLICATED_RULES
+            return problems
+        rules = _CLUSTER_RULES if self.mode == "cluster" else _REPLICATION_RULES
         if isinstance(self.name, str) and not invalid & {"nodes", "replicas", "min_primaries", "extra_replica_of"}:
-            wrong += tuple(rules.shape(self))
+            problems += tuple(rules.topology(self))
         if not invalid & {"nodes", "base_port", "sentinels", "sentinel_port"}:
-            wrong += tuple(rules.ports(self))
-        return wrong
+            problems += tuple(rules.ports(self))
+        return problems
 
 
-def _unstated_nodes(mode: str, replicas: object) -> _Unstated:
+def _default_node_count(mode: str, replicas: object) -> _DefaultNodeCount:
     if mode not in ("standalone", "sentinel"):
-        return _CLUSTER_NODES
+        return _DEFAULT_CLUSTER_NODES
     if isinstance(replicas, int) and 0 <= replicas < MAX_NODES:
-        return _Unstated(replicas + 1)
-    return _Unstated(DEFAULT_REPLICAS[mode] + 1)
+        return _DefaultNodeCount(replicas + 1)
+    return _DefaultNodeCount(DEFAULT_REPLICAS[mode] + 1)
 
 
-_OTHER_FLAGS = {
+_IRREGULAR_FLAGS = {
     "publish": "--no-publish",
     "modules": "--module",
     "settings": "--set",
     "sentinel_settings": "--sentinel-set",
 }
 SPEC_FLAGS: Mapping[str, str] = {
-    each.name: _OTHER_FLAGS.get(each.name, f"--{each.name.replace('_', '-')}") for each in fields(ClusterSpec)
+    spec_field.name: _IRREGULAR_FLAGS.get(spec_field.name, f"--{spec_field.name.replace('_', '-')}")
+    for spec_field in fields(ClusterSpec)
 }
 """Maps each `ClusterSpec` field to its flag. Messages refer to the flag instead of the field."""
 
@@ -333,9 +334,9 @@ def replica_counts(spec: ClusterSpec) -> tuple[int, ...]:
     """Return the number of replicas of each primary of a valid specification, extra replicas included."""
     primaries, left_over = divmod(spec.nodes, spec.replicas_each + 1)
     counts = [spec.replicas_each] * primaries
-    takers = [cast(int, primary_index(spec, ref)) for ref in spec.extra_replica_of] or list(range(primaries))
+    recipients = [cast(int, primary_index(spec, ref)) for ref in spec.extra_replica_of] or list(range(primaries))
     for extra in range(left_over):
-        counts[takers[extra % len(takers)]] += 1
+        counts[recipients[extra % len(recipients)]] += 1
     return tuple(counts)
 
 
@@ -348,13 +349,13 @@ def primary_index(spec: ClusterSpec, ref: str) -> int | None:
 
 
 def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
-    if not is_name(spec.name):
+    if not is_cluster_name(spec.name):
         hint = "use 1 to 40 lower-case letters, digits and hyphens, such as `valkey`"
         yield Problem("name", f"{spec.name!r} is not a name", hint)
-    yield from _number("nodes", spec.nodes, 1, MAX_NODES)
+    yield from _count_problems("nodes", spec.nodes, 1, MAX_NODES)
     if spec.replicas is not None:
-        yield from _number("replicas", spec.replicas, 0, MAX_NODES - 1)
-    yield from _number("min_primaries", spec.min_primaries, 1, MAX_NODES)
+        yield from _count_problems("replicas", spec.replicas, 0, MAX_NODES - 1)
+    yield from _count_problems("min_primaries", spec.min_primaries, 1, MAX_NODES)
     yield from choice_problems("runtime", spec.runtime, get_args(RuntimeKind))
     yield from choice_problems("mode", spec.mode, get_args(Mode))
     yield from first_port_problems("base_port", spec.base_port)
@@ -362,7 +363,7 @@ def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("extra_replica_of", f"{spec.extra_replica_of!r} is not a list of names", "use a tuple of names")
     yield from _container_problems(spec)
     yield from zone_problems(spec.zones)
-    if spec.user is not None and not matches(USER_PATTERN, spec.user):
+    if spec.user is not None and not matches_pattern(USER_PATTERN, spec.user):
         yield Problem("user", f"{spec.user!r} is not the name of a user", "use letters, digits, and . _ @ -")
     yield from module_problems(spec.modules)
     yield from setting_problems("settings", spec.settings, RESERVED_SETTINGS)
@@ -382,7 +383,7 @@ def _sentinel_problems(spec: ClusterSpec) -> Iterator[Problem]:
         sentinels = plural(spec.sentinel_count, "Sentinel")
         yield Problem("quorum", f"{spec.quorum!r} is no quorum of {sentinels}", f"use 1 to {spec.sentinel_count}")
     yield from first_port_problems("sentinel_port", spec.sentinel_port)
-    if spec.primary_name is not None and not matches(LABEL_PATTERN, spec.primary_name):
+    if spec.primary_name is not None and not matches_pattern(LABEL_PATTERN, spec.primary_name):
         yield Problem("primary_name", f"{spec.primary_name!r} is not a name", "use letters, digits, and . _ -")
     reserved = {**RESERVED_SETTINGS, **RESERVED_SENTINEL_SETTINGS}
     yield from setting_problems("sentinel_settings", spec.sentinel_settings, reserved)
@@ -396,7 +397,7 @@ def _container_problems(spec: ClusterSpec) -> Iterator[Problem]:
         value = getattr(spec, name)
         if not isinstance(value, bool):
             yield Problem(name, f"{value!r} is neither true nor false", "use true or false")
-    if spec.image is not None and not matches(IMAGE_PATTERN, spec.image):
+    if spec.image is not None and not matches_pattern(IMAGE_PATTERN, spec.image):
         yield Problem("image", f"{spec.image!r} is not the name of an image", f"use a name such as {DEFAULT_IMAGE}")
     if spec.memory is not None and not is_memory_limit(spec.memory):
         yield Problem("memory", f"{spec.memory!r} is not a valid memory limit", "use 16m or more, such as 256m")
@@ -407,22 +408,22 @@ def _container_problems(spec: ClusterSpec) -> Iterator[Problem]:
 
 def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
     """Yield a problem for each conflict between container-only and process-only fields."""
-    asked = containers_asked(spec)
-    if asked:
+    flag = container_only_flag(spec)
+    if flag:
         if spec.runtime == "process":
-            instead = {"--announce-host": "add --bind ADDRESS", "--expose": "use --bind ADDRESS"}
-            hint = f"{instead.get(asked, f'leave out {asked}')}, or use --runtime docker"
-            yield Problem("runtime", f"process cannot be combined with {asked}", hint)
+            alternatives = {"--announce-host": "add --bind ADDRESS", "--expose": "use --bind ADDRESS"}
+            hint = f"{alternatives.get(flag, f'leave out {flag}')}, or use --runtime docker"
+            yield Problem("runtime", f"process cannot be combined with {flag}", hint)
         for name in ("server", "bind"):
             if getattr(spec, name) is not None:
-                yield Problem(name, f"cannot be combined with {asked}", f"leave out --{name} or {asked}")
+                yield Problem(name, f"cannot be combined with {flag}", f"leave out --{name} or {flag}")
     if spec.server is not None and spec.runtime == "docker":
         yield Problem("server", "containers run an image, not a server binary", "use --image")
     if spec.bind is not None:
         yield from _bind_problems(spec.bind, spec.runtime)
 
 
-def containers_asked(spec: ClusterSpec) -> str:
+def container_only_flag(spec: ClusterSpec) -> str:
     """Return the flag of a field that is set and applies to containers only; "" if none is set."""
     default = ClusterSpec.__dataclass_fields__
     fields = ("image", "announce", "announce_host", "audience", "publish", "expose", "ephemeral", "memory")
@@ -441,15 +442,15 @@ def _announce_host_problems(spec: ClusterSpec) -> Iterator[Problem]:
         if spec.announce == "host-name":
             yield Problem("announce", "host-name needs the name to announce", "use --announce-host NAME")
         return
-    if not matches(HOST_PATTERN, name):
+    if not matches_pattern(HOST_PATTERN, name):
         yield Problem("announce_host", f"{name!r} is not a host name", "use a name such as myhost.local")
-    elif len(name) > MAX_ANNOUNCED:
+    elif len(name) > MAX_ANNOUNCED_LENGTH:
         yield Problem(
             "announce_host",
-            f"{name!r} has {len(name)} characters, and servers announce at most {MAX_ANNOUNCED}",
+            f"{name!r} has {len(name)} characters, and servers announce at most {MAX_ANNOUNCED_LENGTH}",
             "use a shorter name for this machine, or leave it out",
         )
-    elif spec.bind is None and not leads_out_of_containers(name):
+    elif spec.bind is None and not is_reachable_from_containers(name):
         hint = "use a name that resolves to this machine, such as myhost.local"
         yield Problem("announce_host", f"containers cannot reach this machine as {name}", hint)
     if spec.announce not in ("auto", "host-name"):
@@ -480,27 +481,27 @@ def _bind_problems(address: object, runtime: RuntimeKind) -> Iterator[Problem]:
         yield Problem("bind", "is for local processes", "use --expose ADDRESS for containers, or --runtime process")
 
 
-def _number(name: str, value: object, low: int, high: int) -> Iterator[Problem]:
+def _count_problems(name: str, value: object, low: int, high: int) -> Iterator[Problem]:
     hint = f"use {low} to {high}"
     if not isinstance(value, int) or isinstance(value, bool):
         yield Problem(name, f"{value!r} is not a whole number", hint)
     elif value < low:
         yield Problem(name, f"{value} is less than {low}", hint)
     elif value > high:
-        most = f"a cluster has at most {MAX_NODES} nodes, primaries and replicas together"
-        yield Problem(name, f"{value} is too many: {most}", hint)
+        limit = f"a cluster has at most {MAX_NODES} nodes, primaries and replicas together"
+        yield Problem(name, f"{value} is too many: {limit}", hint)
 
 
 def _topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
     replicas = spec.replicas_each
-    share = replicas + 1
-    primaries = spec.nodes // share
+    shard_size = replicas + 1
+    primaries = spec.nodes // shard_size
     if primaries == 0:
-        works = ", ".join(f"{share * n} ({plural(n, 'primary', 'primaries')})" for n in (1, 2, 3))
+        valid_counts = ", ".join(f"{shard_size * n} ({plural(n, 'primary', 'primaries')})" for n in (1, 2, 3))
         yield Problem(
             "nodes",
-            f"{spec.nodes} is too few for a primary with {plural(replicas, 'replica')}: that takes {share} nodes",
-            f"counts that work: {works}",
+            f"{spec.nodes} is too few for a primary with {plural(replicas, 'replica')}: that takes {shard_size} nodes",
+            f"counts that work: {valid_counts}",
         )
         return
     if primaries < spec.min_primaries:
@@ -520,8 +521,8 @@ def _extra_replica_problems(spec: ClusterSpec) -> Iterator[Problem]:
     primaries, left_over = divmod(spec.nodes, replicas + 1)
     if spec.extra_replica_of and not left_over:
         hint = f"use {spec.nodes + 1} nodes" if replicas else "use --replicas 1 and an odd number of nodes"
-        text = f"{plural(spec.nodes, 'node')} with {plural(replicas, 'replica')} per primary leave no extra replica"
-        yield Problem("extra_replica_of", text, hint)
+        message = f"{plural(spec.nodes, 'node')} with {plural(replicas, 'replica')} per primary leave no extra replica"
+        yield Problem("extra_replica_of", message, hint)
     for ref in spec.extra_replica_of:
         if primary_index(spec, ref) is None:
             hint = f"primaries are {node_name(spec.name, 0)} to {node_name(spec.name, primaries - 1)}"
@@ -537,21 +538,21 @@ def _port_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("base_port", f"{port} is not a port", f"use 1 to {highest}")
     elif port > highest:
         nodes = plural(spec.nodes, "node")
-        text = f"{port} is too high for {nodes}: each also needs the port {BUS_OFFSET} above its own"
-        yield Problem("base_port", text, f"use 1 to {highest}")
+        message = f"{port} is too high for {nodes}: each also needs the port {BUS_OFFSET} above its own"
+        yield Problem("base_port", message, f"use 1 to {highest}")
 
 
-def _replicated_shape_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _replication_topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
     if spec.nodes != spec.replicas_each + 1:
-        text = f"one primary with {plural(spec.replicas_each, 'replica')} is not {plural(spec.nodes, 'server')}"
-        yield Problem("nodes", text, "leave out --nodes or --replicas")
+        message = f"one primary with {plural(spec.replicas_each, 'replica')} is not {plural(spec.nodes, 'server')}"
+        yield Problem("nodes", message, "leave out --nodes or --replicas")
     if spec.extra_replica_of:
         yield Problem("extra_replica_of", "is only for clusters", "use --replicas")
     if spec.min_primaries > 1:
         yield Problem("min_primaries", f"--mode {spec.mode} has one primary", "leave out --min-primaries")
 
 
-def _replicated_port_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _replication_port_problems(spec: ClusterSpec) -> Iterator[Problem]:
     blocks = {"base_port": (spec.base_port, spec.nodes), "sentinel_port": (spec.sentinel_port, spec.sentinel_count)}
     used: set[int] = set()
     for name, (first, count) in blocks.items():
@@ -570,15 +571,15 @@ def _replicated_port_problems(spec: ClusterSpec) -> Iterator[Problem]:
 class _ModeRules(NamedTuple):
     """The checks that need valid fields, and differ between modes."""
 
-    shape: Callable[[ClusterSpec], Iterator[Problem]]
+    topology: Callable[[ClusterSpec], Iterator[Problem]]
     ports: Callable[[ClusterSpec], Iterator[Problem]]
 
 
 _CLUSTER_RULES = _ModeRules(_topology_problems, _port_problems)
-_REPLICATED_RULES = _ModeRules(_replicated_shape_problems, _replicated_port_problems)
+_REPLICATION_RULES = _ModeRules(_replication_topology_problems, _replication_port_problems)
 
 
-def given_ports(spec: ClusterSpec) -> frozenset[int]:
+def explicit_ports(spec: ClusterSpec) -> frozenset[int]:
     """Return the client ports that the user specified. They are never replaced by free ones."""
     ports: set[int] = set()
     if isinstance(spec.base_port, int):

@@ -27,13 +27,13 @@ _NUMBER_FIELDS = ("nodes", "replicas", "min_primaries", "base_port", "sentinels"
 def _parse_field(name: str, value: object) -> Any:
     """Convert a value to its field's type. If that fails, return it unchanged for `problems` to report."""
     if name in ("settings", "sentinel_settings") and isinstance(value, Mapping):
-        return {str(key): _setting_text(each) for key, each in value.items()}
+        return {str(key): _format_setting(item) for key, item in value.items()}
     if not isinstance(value, str):
         return value
     if name in _NUMBER_FIELDS and re.fullmatch(r"\s*-?\d+\s*", value):
         return int(value)
     if name in BOOLEAN_FIELDS:
-        return _TRUTH.get(value.lower(), value)
+        return _BOOLEAN_VALUES.get(value.lower(), value)
     if name in LIST_FIELDS:
         return _split_at_commas(value)
     return value
@@ -48,16 +48,25 @@ def _split_at_commas(text: str) -> tuple[str, ...]:
 def _unknown_field_hint(name: str) -> str:
     from difflib import get_close_matches
 
-    alike = get_close_matches(name, SPEC_FLAGS, n=1)
-    if alike:
-        return f"did you mean {alike[0]}?"
+    similar = get_close_matches(name, SPEC_FLAGS, n=1)
+    if similar:
+        return f"did you mean {similar[0]}?"
     return f"fields: {', '.join(sorted(SPEC_FLAGS))}"
 
 
-_TRUTH = {"yes": True, "true": True, "1": True, "on": True, "no": False, "false": False, "0": False, "off": False}
+_BOOLEAN_VALUES = {
+    "yes": True,
+    "true": True,
+    "1": True,
+    "on": True,
+    "no": False,
+    "false": False,
+    "0": False,
+    "off": False,
+}
 
 
-def _setting_text(value: object) -> str:
+def _format_setting(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     return str(value)

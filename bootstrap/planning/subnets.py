@@ -16,10 +16,10 @@ These private addresses (RFC 1918) are at the upper end of the range from which 
 engines start at 172.17, and use 65536 addresses per network.
 """
 
-SECOND_POOL = IPv4Network("10.214.0.0/15")
+FALLBACK_POOL = IPv4Network("10.214.0.0/15")
 """The pool to use when the preferred one is exhausted, or entirely routed elsewhere."""
 
-_FEWEST_FIXED = 32
+_MIN_FIXED_ADDRESSES = 32
 
 _RESERVED_ADDRESSES = 2
 """The first two addresses of a subnet belong to the network itself and to its gateway."""
@@ -46,10 +46,10 @@ class Network:
     def address(self, index: int) -> str:
         """Return the fixed address of the node with this index."""
         subnet = ip_network(self.subnet)
-        room = subnet.num_addresses // 2 - _RESERVED_ADDRESSES
-        if not 0 <= index < room:
+        size = subnet.num_addresses // 2 - _RESERVED_ADDRESSES
+        if not 0 <= index < size:
             raise Conflict(
-                f"the network {self.name} has no address for node {index}: it has room for the nodes 0 to {room - 1}",
+                f"the network {self.name} has no address for node {index}: it has room for the nodes 0 to {size - 1}",
                 code="network-full",
                 hint="remove a node first, or create a larger cluster with another name",
             )
@@ -71,10 +71,10 @@ def choose_network(cluster: str, nodes: int, taken: Sequence[str]) -> Network:
     The search starts at a subnet derived from the cluster's name. As a result, clusters created concurrently rarely
     choose the same subnet, and a recreated cluster usually gets its previous addresses.
     """
-    fixed = max(_FEWEST_FIXED, 1 << (2 * nodes + 1).bit_length())
+    fixed = max(_MIN_FIXED_ADDRESSES, 1 << (2 * nodes + 1).bit_length())
     prefix = IPV4LENGTH - fixed.bit_length()
     occupied = [network for network in map(ip_network, taken) if isinstance(network, IPv4Network)]
-    for pool in (POOL, SECOND_POOL):
+    for pool in (POOL, FALLBACK_POOL):
         count = 1 << (prefix - pool.prefixlen)
         size = pool.num_addresses // count
         for step in range(count):
@@ -83,7 +83,7 @@ def choose_network(cluster: str, nodes: int, taken: Sequence[str]) -> Network:
             if not any(subnet.overlaps(other) for other in occupied):
                 return make_network(cluster, subnet)
     raise Conflict(
-        f"no subnet for {nodes} nodes is free in {POOL} and {SECOND_POOL}",
+        f"no subnet for {nodes} nodes is free in {POOL} and {FALLBACK_POOL}",
         code="no-free-subnet",
         hint="remove unused networks: `docker network prune`",
     )

@@ -7,29 +7,29 @@ from collections.abc import Sequence
 MEGABYTE = 1 << 20
 
 
-def plural(count: int, one: str, many: str = "") -> str:
+def plural(count: int, singular: str, plural_form: str = "") -> str:
     """Return the count with its noun, such as ``2 primaries``. `plural_form` defaults to `singular` plus "s"."""
     if count == 1:
-        return f"{count} {one}"
-    return f"{count} {many or one + 's'}"
+        return f"{count} {singular}"
+    return f"{count} {plural_form or singular + 's'}"
 
 
-def mid_sentence(words: str) -> str:
+def mid_sentence(sentence: str) -> str:
     """Prepare a sentence for embedding in another: drop the full stop, and lower-case the first letter.
 
     A first word that begins with two capitals is treated as an abbreviation, and left unchanged.
     """
-    words = words.rstrip(".")
-    if words[1:2].islower():
-        return words[:1].lower() + words[1:]
-    return words
+    sentence = sentence.rstrip(".")
+    if sentence[1:2].islower():
+        return sentence[:1].lower() + sentence[1:]
+    return sentence
 
 
-def listing(items: Sequence[str], most: int = 5, *, separator: str = ", ") -> str:
+def listing(items: Sequence[str], limit: int = 5, *, separator: str = ", ") -> str:
     """Format a list such as ``a, b, c and 4 more``, showing at most `limit` items."""
-    shown = separator.join(items[:most])
-    if len(items) > most:
-        return f"{shown} and {len(items) - most} more"
+    shown = separator.join(items[:limit])
+    if len(items) > limit:
+        return f"{shown} and {len(items) - limit} more"
     return shown
 
 

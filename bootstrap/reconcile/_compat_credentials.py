@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from valkey_bootstrap._compat_arguments import Arguments, takes_old
+from valkey_bootstrap._compat_arguments import Arguments, accepts_legacy_kwargs
 from valkey_bootstrap.reconcile.nodes import Credentials
 
 
@@ -17,7 +17,7 @@ def _as_credentials(old: Arguments, others: Arguments) -> Arguments:
     return {"credentials": replace(credentials, **old)}
 
 
-takes_login_fields = takes_old("user", "password_file", "tls", "ca_file", convert=_as_credentials)
+accepts_legacy_credentials = accepts_legacy_kwargs("user", "password_file", "tls", "ca_file", convert=_as_credentials)
 
 
 class LegacyCredentialFields:

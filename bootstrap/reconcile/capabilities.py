@@ -6,37 +6,37 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.planning.server_versions import moves_ranges
+from valkey_bootstrap.planning.server_versions import supports_atomic_migration
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.rules.views import NodeView
 
-_FORMAT_IN_DUMP = slice(-10, -8)
+_RDB_VERSION_BYTES = slice(-10, -8)
 """The two bytes before the checksum of any dump payload hold the server's RDB version."""
 
 
-async def with_formats(nodes: Mapping[str, NodeView], clients: Clients) -> dict[str, NodeView]:
+async def with_rdb_versions(nodes: Mapping[str, NodeView], clients: Clients) -> dict[str, NodeView]:
     """Return the views with the `snapshot_format` of each server."""
 
-    async def ask(name: str) -> NodeView:
+    async def query_version(name: str) -> NodeView:
         # Unlike `DUMP`, this needs no key.
         [dump] = await clients.run_raw(name, ("FUNCTION", "DUMP"))
         if not isinstance(dump, bytes):
             return nodes[name]
-        return replace(nodes[name], snapshot_format=int.from_bytes(dump[_FORMAT_IN_DUMP], "little"))
+        return replace(nodes[name], snapshot_format=int.from_bytes(dump[_RDB_VERSION_BYTES], "little"))
 
-    asked, _ = await run_per_node(nodes, ask)
-    return {**nodes, **asked}
+    updated, _ = await run_per_node(nodes, query_version)
+    return {**nodes, **updated}
 
 
-async def moving_ranges(nodes: Mapping[str, NodeView], clients: Clients) -> set[str]:
+async def nodes_with_atomic_migration(nodes: Mapping[str, NodeView], clients: Clients) -> set[str]:
     """Return the nodes that support atomic slot migration (``CLUSTER MIGRATESLOTS``)."""
     replies, _ = await run_per_node(nodes, lambda name: clients.run(name, ("COMMAND", "INFO", "cluster|migrateslots")))
 
-    def knows_it(name: str) -> bool:
+    def is_supported(name: str) -> bool:
         match replies.get(name):
             case [[description]]:
                 return description is not None
             case _:
-                return moves_ranges(nodes[name].flavor, nodes[name].version)
+                return supports_atomic_migration(nodes[name].flavor, nodes[name].version)
 
-    return set(filter(knows_it, nodes))
+    return set(filter(is_supported, nodes))

@@ -35,11 +35,11 @@ from valkey_bootstrap.reconcile.nodes import (
     SnapshotRefused,
     StreamingClient,
     Unreachable,
-    harmless_reply,
+    escape_reply,
 )
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import parse_info
-from valkey_bootstrap.redaction import harmless
+from valkey_bootstrap.redaction import escape_control_chars
 
 if TYPE_CHECKING:
     from redis.asyncio.cluster import RedisCluster
@@ -48,31 +48,31 @@ if TYPE_CHECKING:
 SAVE_SECONDS = 3600.0
 """Timeout for a server to write an RDB snapshot to disk."""
 
-PLAIN_SECONDS = 1.0
+PLAINTEXT_PROBE_SECONDS = 1.0
 """Timeout for the plaintext probe that follows a TLS timeout."""
 
 _INCOMPLETE = object()
 """The marker that the parser returns until a complete reply has arrived."""
 
-_BUFFER = 1 << 20
+_BUFFER_BYTES = 1 << 20
 
 _REPLY_READ_BYTES = 1 << 16
 
 _SNAPSHOT_HEADER = re.compile(rb"\$(?:EOF:(?P<end_mark>.{40})|(?P<size>\d+))")
 """The line that precedes a snapshot. It contains either an EOF marker or the snapshot's size."""
 
-_LOGIN_ERRORS = ("NOAUTH ", "WRONGPASS ")
+_AUTH_ERRORS = ("NOAUTH ", "WRONGPASS ")
 
 
 def connector(credentials: Credentials | None = None, *, timeout: float = 2.0) -> Connect:
     """Return a factory for node clients. `timeout` is in seconds, and applies to connecting and to each reply."""
-    known = credentials or Credentials()
+    effective_credentials = credentials or Credentials()
     # All connections share one TLS context. Creating it takes a few milliseconds, or twenty if it has to load the
     # system's CA certificates.
-    context = known.tls_context()
+    context = effective_credentials.tls_context()
 
     async def connect(address: Address) -> NodeClient:
-        return NodeConnection(address, known, timeout, context)
+        return NodeConnection(address, effective_credentials, timeout, context)
 
     return connect
 
@@ -84,21 +84,21 @@ class _Stream:
         self._reader = reader
         self.writer = writer
         # hiredis accepts any value for an error reply, although its type hints require an exception.
-        as_value: Any = _server_error
+        error_factory: Any = _server_error
         self._parser = hiredis.Reader(
-            replyError=as_value, encoding="utf-8", errors="surrogateescape", notEnoughData=_INCOMPLETE
+            replyError=error_factory, encoding="utf-8", errors="surrogateescape", notEnoughData=_INCOMPLETE
         )
         self.last_reply: Reply = None
 
     async def send(self, commands: Iterable[RawCommand], seconds: float | None) -> None:
-        await self.write(b"".join(map(_pack, commands)), seconds)
+        await self.write(b"".join(map(_encode_command, commands)), seconds)
 
     async def write(self, packed: bytes, seconds: float | None) -> None:
         self.writer.write(packed)
         with anyio.fail_after(seconds):
             await self.writer.drain()
 
-    async def line(self) -> bytes:
+    async def read_line(self) -> bytes:
         """Return the next non-empty line. A server sends empty lines while its replica has to wait."""
         line = await self._reader.readline()
         while line == b"\n":
@@ -107,12 +107,12 @@ class _Stream:
             raise ConnectionError("connection closed by server")
         return line.rstrip()
 
-    async def piece(self, seconds: float) -> bytes:
+    async def read_chunk(self, seconds: float) -> bytes:
         with anyio.fail_after(seconds):
-            return await self._read(_BUFFER)
+            return await self._read(_BUFFER_BYTES)
 
-    async def _read(self, most_bytes: int) -> bytes:
-        data = await self._reader.read(most_bytes)
+    async def _read(self, max_bytes: int) -> bytes:
+        data = await self._reader.read(max_bytes)
         if not data:
             raise ConnectionError("connection closed by server")
         return data
@@ -122,8 +122,8 @@ class _Stream:
         replies: list[Reply] = []
         while len(replies) < count:
             replies.append(await self.receive(seconds, raw=True))
-            arrived = iter(partial(self._parser.gets, False), _INCOMPLETE)
-            replies += islice(arrived, count - len(replies))
+            buffered = iter(partial(self._parser.gets, False), _INCOMPLETE)
+            replies += islice(buffered, count - len(replies))
         return replies
 
     async def receive(self, seconds: float | None, *, raw: bool = False) -> Reply:
@@ -153,24 +153,24 @@ class NodeConnection(NodeClient, StreamingClient):
         self._stream: _Stream | None = None
 
     async def run(self, *commands: Command) -> Sequence[Reply]:
-        return [harmless_reply(reply) for reply in await self._exchange(commands, self._timeout)]
+        return [escape_reply(reply) for reply in await self._exchange(commands, self._timeout)]
 
     async def run_raw(self, *commands: RawCommand, within: float | None = None) -> Sequence[Reply]:
         seconds = self._timeout if within is None else within
         if commands and self._stream is None and self.verify_peer is not None:
             # The time that the runtime takes to verify the connection does not count against the server.
-            async with self._opened(seconds):
+            async with self._open_stream(seconds):
                 pass
         try:
             with anyio.fail_after(seconds):
                 return await self._exchange(commands, None, raw=True)
         except TimeoutError as error:
-            raise self._no_answer() from error
+            raise self._reply_timeout_error() from error
 
     async def acknowledge(self) -> None:
         # Servers reply to the first command only if they reject it. That leaves the reply to PING unread, so the
         # connection must be closed.
-        [reply] = await self._exchange([("REPLCONF", "GETACK", "*"), ("PING",)], self._timeout, unanswered=1)
+        [reply] = await self._exchange([("REPLCONF", "GETACK", "*"), ("PING",)], self._timeout, without_reply=1)
         if isinstance(reply, ServerError):
             await self.aclose()
 
@@ -183,82 +183,82 @@ class NodeConnection(NodeClient, StreamingClient):
     def streaming(self) -> StreamingClient:
         return self
 
-    async def run_packed(self, pieces: Iterable[bytes], count: int, *, within: float) -> Sequence[Reply]:
-        async with self._opened(within) as stream:
-            for piece in pieces:
-                await stream.write(piece, within)
+    async def run_packed(self, chunks: Iterable[bytes], count: int, *, within: float) -> Sequence[Reply]:
+        async with self._open_stream(within) as stream:
+            for chunk in chunks:
+                await stream.write(chunk, within)
             return await stream.receive_many(count, within)
 
     async def snapshot(
-        self, write: Callable[[bytes], Awaitable[None]], begun: Callable[[], None], seconds: float
+        self, write: Callable[[bytes], Awaitable[None]], on_start: Callable[[], None], seconds: float
     ) -> None:
         (info,) = await self.run(("INFO", "server"))
         version = parse_info(str(info)).get("valkey_version", "")
         # Without `eof`, the server would write the file to its own disk. Without `version`, it would send an older RDB
         # format, and abort at a value that this format cannot represent. Servers reject unknown options.
         await self.run(("REPLCONF", "capa", "eof"), ("REPLCONF", "rdb-only", "1"), ("REPLCONF", "version", version))
-        async with self._opened(seconds) as stream:
-            header = await self._request_snapshot(stream, begun, seconds)
+        async with self._open_stream(seconds) as stream:
+            header = await self._request_snapshot(stream, on_start, seconds)
             await _receive_snapshot(stream, header, write, seconds)
         await self.aclose()
 
-    async def _request_snapshot(self, stream: _Stream, begun: Callable[[], None], seconds: float) -> re.Match[bytes]:
+    async def _request_snapshot(self, stream: _Stream, on_start: Callable[[], None], seconds: float) -> re.Match[bytes]:
         """Request a snapshot, and return the match of its `_SNAPSHOT_HEADER`."""
         await stream.send([("PSYNC", "?", "-1")], seconds)
         with anyio.fail_after(seconds):
-            answer = await stream.line()
-        if answer.startswith(b"+"):
-            begun()
+            line = await stream.read_line()
+        if line.startswith(b"+"):
+            on_start()
             # With disk-based replication, the header arrives only after the server has written the file.
             with anyio.fail_after(max(seconds, SAVE_SECONDS)):
-                answer = await stream.line()
-        header = _SNAPSHOT_HEADER.fullmatch(answer)
+                line = await stream.read_line()
+        header = _SNAPSHOT_HEADER.fullmatch(line)
         if header is None:
-            reason = answer.decode(errors="replace").removeprefix("-").partition(", with args")[0]
+            reason = line.decode(errors="replace").removeprefix("-").partition(", with args")[0]
             hint = "the user needs the permissions +psync and +replconf, and a replica its primary"
-            is_passing = reason.startswith(("NOMASTERLINK", "NOPRIMARYLINK", "LOADING", "BUSY"))
-            kind = Unreachable if is_passing else SnapshotRefused
-            raise kind(f"{self.address} sends no snapshot: {reason}", code="refused", hint=hint)
+            is_transient = reason.startswith(("NOMASTERLINK", "NOPRIMARYLINK", "LOADING", "BUSY"))
+            error_type = Unreachable if is_transient else SnapshotRefused
+            raise error_type(f"{self.address} sends no snapshot: {reason}", code="refused", hint=hint)
         return header
 
     async def _exchange(
-        self, commands: Sequence[RawCommand], seconds: float | None, *, raw: bool = False, unanswered: int = 0
+        self, commands: Sequence[RawCommand], seconds: float | None, *, raw: bool = False, without_reply: int = 0
     ) -> list[Reply]:
         """Send commands, and return their replies. `seconds` is the timeout for each reply."""
         if not commands:
             return []
-        async with self._opened(seconds) as stream:
+        async with self._open_stream(seconds) as stream:
             await stream.send(commands, seconds)
             replies = []
-            for _ in range(len(commands) - unanswered):
+            for _ in range(len(commands) - without_reply):
                 reply = await stream.receive(seconds, raw=raw)
                 replies.append(reply)
-                if isinstance(reply, ServerError) and reply.text.startswith(_LOGIN_ERRORS):
-                    raise self._login_refused(reply)
+                if isinstance(reply, ServerError) and reply.text.startswith(_AUTH_ERRORS):
+                    raise self._auth_error(reply)
         return replies
 
     @asynccontextmanager
-    async def _opened(self, seconds: float | None) -> AsyncIterator[_Stream]:
+    async def _open_stream(self, seconds: float | None) -> AsyncIterator[_Stream]:
         """Yield the connection. If the block fails, close it, and convert network errors to `Unreachable`."""
         try:
             yield self._stream or await self._connect(seconds)
         except BaseException as error:
             # Close on cancellation too, or the next command would read the outstanding replies as its own.
-            lost = self._stream
+            stream = self._stream
             await self.aclose()
             if isinstance(error, TimeoutError):
-                raise await self._why_late(connected=lost is not None) from error
+                raise await self._diagnose_timeout(connected=stream is not None) from error
             # Invalid host names and ports raise the last two.
             if isinstance(error, OSError | hiredis.ProtocolError | UnicodeError | OverflowError):
-                last_reply = lost.last_reply if lost else None
-                raise self._why_lost(error, last_reply) from error
+                last_reply = stream.last_reply if stream else None
+                raise self._connection_error(error, last_reply) from error
             raise
 
     async def _connect(self, seconds: float | None) -> _Stream:
         try:
             with anyio.fail_after(self._timeout):
                 opened = await asyncio.open_connection(
-                    self.address.host, self.address.port, ssl=self._context, limit=_BUFFER
+                    self.address.host, self.address.port, ssl=self._context, limit=_BUFFER_BYTES
                 )
                 stream = _Stream(*opened)
                 self._stream = stream
@@ -268,70 +268,72 @@ class NodeConnection(NodeClient, StreamingClient):
             raise
         await self._verify_peer()
         if self._credentials.username or self._credentials.password:
-            await self._log_in(stream, seconds)
+            await self._authenticate(stream, seconds)
         return stream
 
     async def _verify_peer(self) -> None:
         if self.verify_peer is not None:
             await self.verify_peer()
 
-    async def _log_in(self, stream: _Stream, seconds: float | None) -> None:
+    async def _authenticate(self, stream: _Stream, seconds: float | None) -> None:
         # Through a tunnel, an announced address may reach another application, which must not get the password.
         await stream.send([("PING",)], seconds)
-        answer = await stream.receive(seconds)
-        if answer != "PONG" and not isinstance(answer, ServerError):
+        reply = await stream.receive(seconds)
+        if reply != "PONG" and not isinstance(reply, ServerError):
             raise Unreachable(f"{self.address} is no Valkey server, so it does not get the password")
         user = self._credentials.username
         password = self._credentials.password or ""
         command = ("AUTH", user, password) if user else ("AUTH", password)
         await stream.send([command], seconds)
-        answer = await stream.receive(seconds)
-        if answer != "OK":
-            raise self._login_refused(answer)
+        reply = await stream.receive(seconds)
+        if reply != "OK":
+            raise self._auth_error(reply)
 
-    def _login_refused(self, reply: Reply) -> Unreachable:
-        reason = harmless(str(reply))
-        if reason.startswith(_LOGIN_ERRORS):
+    def _auth_error(self, reply: Reply) -> Unreachable:
+        reason = escape_control_chars(str(reply))
+        if reason.startswith(_AUTH_ERRORS):
             _code, _, reason = reason.partition(" ")
         return Unreachable(f"{self.address} refuses the login: {mid_sentence(reason)}", code="login-failed")
 
-    def _no_answer(self) -> Unreachable:
+    def _reply_timeout_error(self) -> Unreachable:
         return Unreachable(f"{self.address} does not answer in time", code="no-answer")
 
-    async def _why_late(self, *, connected: bool) -> Unreachable:
+    async def _diagnose_timeout(self, *, connected: bool) -> Unreachable:
         if self._credentials.tls:
-            plain = await _try_plain_text(self.address)
-            if plain != "not connected":
+            probe_result = await _probe_plaintext(self.address)
+            if probe_result != "not connected":
                 await self._verify_peer()
-            if plain == "answered":
+            if probe_result == "answered":
                 return Unreachable(f"{self.address} answers in plain text, not in TLS", code="tls")
             # The kernel accepts connections for a frozen server, which then never completes the handshake.
-            connected = connected or plain == "connected"
+            connected = connected or probe_result == "connected"
         if not connected:
             # Packets are being dropped, or the host is down.
             return Unreachable(f"{self.address} accepts no connection in time", code="no-connection")
-        return self._no_answer()
+        return self._reply_timeout_error()
 
-    def _why_lost(self, error: Exception, last_reply: Reply) -> Unreachable:
+    def _connection_error(self, error: Exception, last_reply: Reply) -> Unreachable:
         # A server that refuses a client sends the reason, and then closes the connection.
         refusal = last_reply.text if isinstance(last_reply, ServerError) else ""
         if refusal.startswith("DENIED"):
-            text = f"{self.address} is in protected mode: it accepts only clients on its own machine"
-            return Unreachable(text, code="protected")
+            message = f"{self.address} is in protected mode: it accepts only clients on its own machine"
+            return Unreachable(message, code="protected")
         if "max number of clients" in refusal:
             return Unreachable(f"{self.address} accepts no more clients: `maxclients` is reached", code="full")
         if isinstance(error, ssl.SSLCertVerificationError):
             reason = mid_sentence(error.verify_message)
             return Unreachable(f"{self.address} shows a certificate that is not accepted: {reason}", code="certificate")
-        demanded = isinstance(error, ssl.SSLError) and "CERTIFICATE_REQUIRED" in str(error.reason)
-        lacking = self._credentials.tls and not self._credentials.certificate
-        if demanded or (lacking and isinstance(error, ConnectionResetError)):
+        cert_required = isinstance(error, ssl.SSLError) and "CERTIFICATE_REQUIRED" in str(error.reason)
+        cert_missing = self._credentials.tls and not self._credentials.certificate
+        if cert_required or (cert_missing and isinstance(error, ConnectionResetError)):
             # The server sends a TLS alert and closes the connection. The client may see either event first.
-            text = f"{self.address} closes the connection: it may require a client certificate (--tls-cert, --tls-key)"
-            return Unreachable(text)
+            message = (
+                f"{self.address} closes the connection: it may require a client certificate (--tls-cert, --tls-key)"
+            )
+            return Unreachable(message)
         if isinstance(error, ssl.SSLError):
             return Unreachable(f"{self.address} does not answer in TLS", code="tls")
-        return Unreachable(f"{self.address} cannot be reached: {_plain(error)}")
+        return Unreachable(f"{self.address} cannot be reached: {_describe_error(error)}")
 
 
 async def _receive_snapshot(
@@ -342,32 +344,32 @@ async def _receive_snapshot(
     if end_mark is None:
         bytes_left = int(header["size"])
         while bytes_left:
-            piece = (await stream.piece(seconds))[:bytes_left]
-            bytes_left -= len(piece)
-            await write(piece)
+            chunk = (await stream.read_chunk(seconds))[:bytes_left]
+            bytes_left -= len(chunk)
+            await write(chunk)
         return
-    held_back = b""  # the last bytes, which may be the start of the EOF marker
+    tail = b""  # the last bytes, which may be the start of the EOF marker
     while True:
-        data, found, _ = (held_back + await stream.piece(seconds)).partition(end_mark)
-        if found:
+        data, marker, _ = (tail + await stream.read_chunk(seconds)).partition(end_mark)
+        if marker:
             await write(data)
             return
-        held_back = data[-len(end_mark) :]
+        tail = data[-len(end_mark) :]
         await write(data[: -len(end_mark)])
 
 
-def _pack(command: RawCommand) -> bytes:
+def _encode_command(command: RawCommand) -> bytes:
     # Python decodes non-UTF-8 command-line arguments to surrogates. Encode them back to the original bytes.
-    words = [word if isinstance(word, bytes) else word.encode(errors="surrogateescape") for word in command]
-    return b"*%d\r\n%b" % (len(words), b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words]))
+    args = [arg if isinstance(arg, bytes) else arg.encode(errors="surrogateescape") for arg in command]
+    return b"*%d\r\n%b" % (len(args), b"".join([b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in args]))
 
 
-def _server_error(text: str) -> ServerError:
+def _server_error(message: str) -> ServerError:
     """Build an error reply that keeps a specific code ("NOPERM", "MOVED") but drops the generic "ERR"."""
-    return ServerError(harmless(text.removeprefix("ERR ").lstrip()))
+    return ServerError(escape_control_chars(message.removeprefix("ERR ").lstrip()))
 
 
-def _plain(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     """Return the message of a connection error without its errno and address."""
     if isinstance(error, OSError) and error.errno:
         # asyncio has its own message for a refused connection, so look up the system's message by errno. Resolver
@@ -376,13 +378,13 @@ def _plain(error: Exception) -> str:
             return os.strerror(error.errno).lower()
         return (error.strerror or str(error)).lower()
     # The error has no message if the server disconnects during the TLS handshake.
-    return mid_sentence(harmless(str(error))) or "connection reset by peer"
+    return mid_sentence(escape_control_chars(str(error))) or "connection reset by peer"
 
 
-async def _try_plain_text(address: Address) -> Literal["not connected", "connected", "answered"]:
+async def _probe_plaintext(address: Address) -> Literal["not connected", "connected", "answered"]:
     """Return how far a plaintext PING gets. A non-TLS server treats a handshake as a partial command, and waits."""
     connected = False
-    with anyio.move_on_after(PLAIN_SECONDS), suppress(OSError, anyio.EndOfStream, anyio.BrokenResourceError):
+    with anyio.move_on_after(PLAINTEXT_PROBE_SECONDS), suppress(OSError, anyio.EndOfStream, anyio.BrokenResourceError):
         async with await anyio.connect_tcp(address.host, address.port) as stream:
             connected = True
             await stream.send(b"PING\r\n")
@@ -394,7 +396,7 @@ async def _try_plain_text(address: Address) -> Literal["not connected", "connect
 def cluster_client(addresses: Iterable[Address], **options: Any) -> RedisCluster:
     from redis.asyncio.cluster import ClusterNode, RedisCluster
 
-    defaults: dict[str, Any] = {"startup_nodes": [ClusterNode(each.host, each.port) for each in addresses]}
+    defaults: dict[str, Any] = {"startup_nodes": [ClusterNode(address.host, address.port) for address in addresses]}
     if "driver_info" in inspect.signature(RedisCluster.__init__).parameters:
         # Otherwise these versions of redis-py read their own version from disk, which blocks the event loop.
         defaults["driver_info"] = None
@@ -404,5 +406,5 @@ def cluster_client(addresses: Iterable[Address], **options: Any) -> RedisCluster
 def blocking_cluster_client(addresses: Iterable[Address], **options: Any) -> BlockingRedisCluster:
     from redis.cluster import ClusterNode, RedisCluster
 
-    nodes = [ClusterNode(each.host, each.port) for each in addresses]  # type: ignore[no-untyped-call]
+    nodes = [ClusterNode(seed.host, seed.port) for seed in addresses]  # type: ignore[no-untyped-call]
     return RedisCluster(**({"startup_nodes": nodes} | options))

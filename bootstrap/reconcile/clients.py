@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import anyio
 
 from valkey_bootstrap.concurrency import run_concurrently, run_per_node
-from valkey_bootstrap.errors import BootstrapError, NodeFailed, see_log
+from valkey_bootstrap.errors import BootstrapError, NodeFailed, log_hint
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.nodes import (
     Connect,
@@ -20,16 +20,16 @@ from valkey_bootstrap.reconcile.nodes import (
     Unreachable,
 )
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.views import LATE, PollFailure, View, Views, responding_servers
-from valkey_bootstrap.redaction import shown_command
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, View, Views, responding_servers
+from valkey_bootstrap.redaction import mask_command
 
-POLLED_AT_ONCE = 32
+MAX_CONCURRENT_POLLS = 32
 """The maximum number of nodes that are polled concurrently.
 
 In a large cluster, the replies of all nodes together use more memory than the rest of this package.
 """
 
-TRIES = 3
+MAX_ATTEMPTS = 3
 """The number of attempts for a node that times out.
 
 The kernel retransmits a lost SYN after 1 s and after 3 s, so two lost packets are enough to exceed a client's default
@@ -71,11 +71,11 @@ class Clients:
 
     def only(self, names: Collection[str]) -> Clients:
         """Return the clients for a subset of the nodes. They share their connections with this object."""
-        found = Clients(
+        subset = Clients(
             {name: self._clients[name] for name in self.names if name in names}, self.addresses, self._poller
         )
-        found._locks = self._locks
-        return found
+        subset._locks = self._locks
+        return subset
 
     async def disconnect(self) -> None:
         """Close the connections before their servers stop. The next command opens a new one.
@@ -89,32 +89,34 @@ class Clients:
         """Query the state of every node. A node that cannot be queried maps to a `PollFailure`."""
         return await self._poll(self.names)
 
-    async def poll_patiently(self) -> Views:
+    async def poll_with_retries(self) -> Views:
         """Poll all nodes, and retry those that time out, for up to `MAX_ATTEMPTS` attempts in total.
 
         Use this for decisions that depend on a single poll.
         """
         views = await self._poll(self.names)
-        for _ in range(TRIES - 1):
-            late = [name for name, view in views.items() if isinstance(view, PollFailure) and view.code in LATE]
-            if not late:
+        for _ in range(MAX_ATTEMPTS - 1):
+            timed_out = [
+                name for name, view in views.items() if isinstance(view, PollFailure) and view.code in TIMEOUT_CODES
+            ]
+            if not timed_out:
                 break
-            views.update(await self._poll(late))
+            views.update(await self._poll(timed_out))
         return views
 
     async def _poll(self, names: Iterable[str]) -> dict[str, View]:
-        limit = anyio.CapacityLimiter(POLLED_AT_ONCE)
-        taken: list[float] = []
+        limiter = anyio.CapacityLimiter(MAX_CONCURRENT_POLLS)
+        durations: list[float] = []
 
         async def poll(name: str) -> View:
-            async with limit, self._locks[name]:
-                began = anyio.current_time()
+            async with limiter, self._locks[name]:
+                started_at = anyio.current_time()
                 view = await self._poller(name, self._clients[name])
-                taken.append(anyio.current_time() - began)
+                durations.append(anyio.current_time() - started_at)
                 return view
 
         views, _ = await run_per_node(names, poll)
-        self.round_trip = median(taken) if taken else 0.0
+        self.round_trip = median(durations) if durations else 0.0
         return views
 
     async def acknowledge(self, views: Views) -> None:
@@ -133,12 +135,12 @@ class Clients:
         Raises:
             Unreachable: the node cannot be queried. The error includes the node's name.
         """
-        async with self._asking(name) as client:
+        async with self._acquire(name) as client:
             return await client.run(*commands)
 
     async def run_raw(self, name: str, *commands: RawCommand, within: float | None = None) -> Sequence[Reply]:
         """Run commands like `run`, but return strings as bytes. `within` is the total timeout for all replies."""
-        async with self._asking(name) as client:
+        async with self._acquire(name) as client:
             return await client.run_raw(*commands, within=within)
 
     async def read(self, name: str, *commands: Command, within: float | None = None) -> Sequence[Reply]:
@@ -146,21 +148,21 @@ class Clients:
 
         The strings may contain control characters, and surrogates for bytes that are not UTF-8.
         """
-        return [_exact(reply) for reply in await self.run_raw(name, *commands, within=within)]
+        return [_decode_reply(reply) for reply in await self.run_raw(name, *commands, within=within)]
 
     @asynccontextmanager
     async def streaming(self, name: str) -> AsyncIterator[StreamingClient]:
         """Yield the connection to a real server, for data that does not fit in memory."""
-        async with self._asking(name) as client:
+        async with self._acquire(name) as client:
             yield client.streaming()
 
     @asynccontextmanager
-    async def _asking(self, name: str) -> AsyncIterator[NodeClient]:
+    async def _acquire(self, name: str) -> AsyncIterator[NodeClient]:
         async with self._locks[name]:
             try:
                 yield self._clients[name]
             except Unreachable as error:
-                raise error.of(name) from error
+                raise error.with_node(name) from error
 
     async def run_checked(
         self,
@@ -168,7 +170,7 @@ class Clients:
         *,
         tolerate: Collection[str] = (),
         optional: Collection[Command] = (),
-        patient: bool = False,
+        ignore_timeouts: bool = False,
     ) -> dict[str, Sequence[Reply]]:
         """Run commands on several nodes concurrently, and raise an error if a node rejects one.
 
@@ -183,39 +185,41 @@ class Clients:
             NodeFailed: nodes rejected a command or were unreachable. The error lists each with its reason.
         """
         replies, errors = await run_per_node(commands, lambda name: self.run(name, *commands[name]))
-        errors = {name: error for name, error in errors.items() if not (patient and error.code in LATE)}
-        failed = {name: error_text(name, error) for name, error in errors.items()}
-        for name, answers in replies.items():
-            for command, reply in zip(commands[name], answers, strict=True):
+        errors = {
+            name: error for name, error in errors.items() if not (ignore_timeouts and error.code in TIMEOUT_CODES)
+        }
+        failed = {name: node_error_message(name, error) for name, error in errors.items()}
+        for name, node_replies in replies.items():
+            for command, reply in zip(commands[name], node_replies, strict=True):
                 if command in optional:
                     continue
-                for refusal in _refusals(command, reply):
-                    if not any(text in refusal.text for text in tolerate):
-                        failed.setdefault(name, _refusal_text(command, refusal))
+                for refusal in _reply_errors(command, reply):
+                    if not any(fragment in refusal.text for fragment in tolerate):
+                        failed.setdefault(name, _rejection_message(command, refusal))
         if failed:
-            raise several_failed(failed, _failure_code(failed, errors))
+            raise nodes_failed_error(failed, _failure_code(failed, errors))
         return replies
 
 
-def _refusals(command: Command, reply: Reply) -> Iterator[ServerError]:
+def _reply_errors(command: Command, reply: Reply) -> Iterator[ServerError]:
     """Yield the errors in a reply. The reply to EXEC holds one reply for each command of the transaction."""
     if isinstance(reply, ServerError):
         yield reply
     elif command == ("EXEC",) and isinstance(reply, list):
-        yield from (each for each in reply if isinstance(each, ServerError))
+        yield from (item for item in reply if isinstance(item, ServerError))
 
 
-def _refusal_text(command: Command, refusal: ServerError) -> str:
+def _rejection_message(command: Command, error: ServerError) -> str:
     # The code of a function library has many lines. The first one names the library.
-    first_line, _, _ = " ".join(shown_command(command)).partition("\n")
-    return f"refused `{first_line}`: {refusal.text}"
+    first_line, _, _ = " ".join(mask_command(command)).partition("\n")
+    return f"refused `{first_line}`: {error.text}"
 
 
-def _failure_code(failed: Mapping[str, str], unasked: Mapping[str, BootstrapError]) -> str:
+def _failure_code(failed: Mapping[str, str], unreachable: Mapping[str, BootstrapError]) -> str:
     """Return one error code for all `failed` nodes. Those that are not `unreachable` rejected a command."""
-    if failed.keys() != unasked.keys():
+    if failed.keys() != unreachable.keys():
         return "refused"
-    codes = {error.code for error in unasked.values()}
+    codes = {error.code for error in unreachable.values()}
     return codes.pop() if len(codes) == 1 else "unreachable"
 
 
@@ -227,27 +231,27 @@ def median(values: Sequence[float]) -> float:
     return (lower_middle + upper_middle) / 2
 
 
-def _exact(reply: Reply) -> Reply:
+def _decode_reply(reply: Reply) -> Reply:
     """Decode all bytes in a reply losslessly."""
     if isinstance(reply, bytes):
         return reply.decode(errors="surrogateescape")
     if isinstance(reply, list):
-        return [_exact(each) for each in reply]
+        return [_decode_reply(item) for item in reply]
     return reply
 
 
-def error_text(name: str, error: BootstrapError) -> str:
+def node_error_message(name: str, error: BootstrapError) -> str:
     """Return the error message for a node without the node's name, which the caller can prepend."""
     return error.nodes.get(name, error.message)
 
 
-def several_failed(failed: Mapping[str, str], code: str) -> NodeFailed:
+def nodes_failed_error(failed: Mapping[str, str], code: str) -> NodeFailed:
     """Return one error for all nodes that rejected a command or were unreachable."""
-    node, text = next(iter(failed.items()))
+    node, reason = next(iter(failed.items()))
     return NodeFailed(
-        f"{node} {text}" if len(failed) == 1 else f"{len(failed)} nodes failed",
+        f"{node} {reason}" if len(failed) == 1 else f"{len(failed)} nodes failed",
         code=code,
-        hint=see_log(node),
+        hint=log_hint(node),
         nodes=failed,
     )
 

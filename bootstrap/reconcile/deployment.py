@@ -12,7 +12,7 @@ from typing import Self
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import NODE_TIMEOUT, default_settings, saves_nothing
+from valkey_bootstrap.planning.configuration import NODE_TIMEOUT, default_settings, persistence_disabled
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_USER, ClusterSpec
@@ -21,12 +21,12 @@ from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialField
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
 from valkey_bootstrap.reconcile.health_checkers.cluster import ClusterHealthChecker
-from valkey_bootstrap.reconcile.journal import left_by, read_entries
+from valkey_bootstrap.reconcile.journal import read_entries, unrestored_settings
 from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
 from valkey_bootstrap.reconcile.ownership import verifying_connect
-from valkey_bootstrap.reconcile.tuning import DEFAULTS, run_ids
+from valkey_bootstrap.reconcile.tuning import DEFAULTS, fetch_run_ids
 from valkey_bootstrap.runtimes.base import Record, Runtime
-from valkey_bootstrap.runtimes.records import spec_of
+from valkey_bootstrap.runtimes.records import spec_from_record
 
 
 def as_member(node: Node, ip: str = "") -> PlannedNode:
@@ -125,10 +125,10 @@ class Deployment(LegacyCredentialFields):
     @property
     def sentinel_credentials(self) -> Credentials:
         """The credentials for the Sentinels, which have no users and reject a password unless they require one."""
-        login = self.access.credentials
+        credentials = self.access.credentials
         if self.discovery.sentinel_auth:
-            return replace(login, user=DEFAULT_USER)
-        return replace(login, user=None, password=None, password_file="")
+            return replace(credentials, user=DEFAULT_USER)
+        return replace(credentials, user=None, password=None, password_file="")
 
     @property
     def logins(self) -> Mapping[str, Credentials]:
@@ -150,13 +150,13 @@ class Deployment(LegacyCredentialFields):
 
     def command(self, verb: str) -> str:
         """Return a command line for this cluster, in backticks. It includes credential flags for external servers."""
-        login = () if self.runtime else self.access.credentials.flags
-        return f"`{shlex.join(['valkey-bootstrap', verb, self.name, *login])}`"
+        auth_flags = () if self.runtime else self.access.credentials.flags
+        return f"`{shlex.join(['valkey-bootstrap', verb, self.name, *auth_flags])}`"
 
     def call(self, *command: str) -> str:
         """Return the command line that sends a server command to all nodes, in backticks."""
-        login = () if self.runtime else self.access.credentials.flags
-        return f"`{shlex.join(['valkey-bootstrap', 'call', '-c', self.name, *login, *command])}`"
+        auth_flags = () if self.runtime else self.access.credentials.flags
+        return f"`{shlex.join(['valkey-bootstrap', 'call', '-c', self.name, *auth_flags, *command])}`"
 
     @asynccontextmanager
     async def clients(self) -> AsyncIterator[Clients]:
@@ -168,11 +168,11 @@ class Deployment(LegacyCredentialFields):
     async def all_clients(self) -> AsyncIterator[Clients]:
         """Yield connections to all nodes, including Sentinels."""
         addresses = {**self.addresses, **self.sentinels}
-        logins = self.logins
+        by_node = self.logins
         # Each connector creates a TLS context, which takes milliseconds.
-        by_login = {login: self.access.with_login(login).connect for login in set(logins.values())}
-        connectors = {where: by_login[logins[name]] for name, where in addresses.items()}
-        async with open_clients(lambda where: connectors[where](where), addresses, self.topology.poll) as clients:
+        by_creds = {creds: self.access.with_login(creds).connect for creds in set(by_node.values())}
+        connectors = {address: by_creds[by_node[name]] for name, address in addresses.items()}
+        async with open_clients(lambda address: connectors[address](address), addresses, self.topology.poll) as clients:
             yield clients
 
     async def refreshed(self) -> Self:
@@ -190,15 +190,15 @@ class ManagedDeployment(Deployment):
     @classmethod
     def of(cls, record: Record, runtime: Runtime, access: Access) -> Self:
         nodes = tuple(
-            Node(each.name, each.index, each.host, each.zone, each.addresses, sentinel=each.sentinel)
-            for each in record.nodes
+            Node(node.name, node.index, node.host, node.zone, node.addresses, sentinel=node.sentinel)
+            for node in record.nodes
         )
         access = replace(access, verifying=partial(verifying_connect, record, runtime))
         return cls(record.name, runtime, access, nodes, record)
 
     @property
     def spec(self) -> ClusterSpec:
-        return spec_of(self.record)
+        return spec_from_record(self.record)
 
     @property
     def discovery(self) -> ModeInfo:
@@ -229,14 +229,14 @@ class ManagedDeployment(Deployment):
 
     @property
     def saves_nothing(self) -> bool:
-        return saves_nothing(self.spec.settings)
+        return persistence_disabled(self.spec.settings)
 
     @property
     def configured(self) -> Mapping[str, str]:
         if not self.discovery.has_slots:
             return {}
-        own = {key: value.lower() for key, value in self.spec.settings.items() if key in DEFAULTS}
-        return {**DEFAULTS, "cluster-node-timeout": NODE_TIMEOUT, **own}
+        overrides = {key: value.lower() for key, value in self.spec.settings.items() if key in DEFAULTS}
+        return {**DEFAULTS, "cluster-node-timeout": NODE_TIMEOUT, **overrides}
 
     @property
     def finishing(self) -> str:
@@ -250,41 +250,41 @@ class ManagedDeployment(Deployment):
         Raises:
             NodeFailed: the cluster was deleted. Its name may now belong to another cluster.
         """
-        record = await record_of(self.name, self.runtime)
+        record = await find_record(self.name, self.runtime)
         if record is None or record.created_at != self.created_at:
-            raise _deleted(self.name)
+            raise _deleted_error(self.name)
         return self.of(record, self.runtime, self.access)
 
 
-def managed(deployment: Deployment, action: str = "stop or start them", *, hint: str = "") -> ManagedDeployment:
+def require_managed(deployment: Deployment, action: str = "stop or start them", *, hint: str = "") -> ManagedDeployment:
     """Return the deployment if it is managed. For external servers, raise a `UsageError` that refuses the `action`."""
     if not isinstance(deployment, ManagedDeployment):
         raise UsageError(f"this tool did not start these servers, so it cannot {action}", code="not-ours", hint=hint)
     return deployment
 
 
-async def record_of(name: str, runtime: Runtime) -> Record | None:
+async def find_record(name: str, runtime: Runtime) -> Record | None:
     return next(iter(await runtime.inventory(name)), None)
 
 
-async def existing_record(name: str, runtime: Runtime) -> Record:
+async def require_record(name: str, runtime: Runtime) -> Record:
     """Return the record of a previously found cluster. Raises `NodeFailed` if it has since been deleted."""
-    record = await record_of(name, runtime)
+    record = await find_record(name, runtime)
     if record is None:
-        raise _deleted(name)
+        raise _deleted_error(name)
     return record
 
 
-def _deleted(cluster: str) -> NodeFailed:
+def _deleted_error(cluster: str) -> NodeFailed:
     hint = f"create it again: `valkey-bootstrap create {cluster}`"
     return NodeFailed(f'the cluster "{cluster}" was deleted meanwhile', code="removed", hint=hint)
 
 
-def deployment_of_others(name: str, access: Access, nodes: tuple[Node, ...]) -> Deployment:
+def external_deployment(name: str, access: Access, nodes: tuple[Node, ...]) -> Deployment:
     """Return a deployment of external servers, with the caller's credentials and TLS settings."""
-    login = access.credentials
-    if login.password is not None and login.user is None:
-        access = access.with_login(replace(login, user=DEFAULT_USER))
+    credentials = access.credentials
+    if credentials.password is not None and credentials.user is None:
+        access = access.with_login(replace(credentials, user=DEFAULT_USER))
     return Deployment(name, None, access, nodes)
 
 
@@ -303,7 +303,7 @@ class InterruptedCommand:
     recorded: bool = False
 
 
-async def interrupted(deployment: Deployment, clients: Clients) -> InterruptedCommand:
+async def find_interrupted_command(deployment: Deployment, clients: Clients) -> InterruptedCommand:
     """Return how to recover from a command that may have been interrupted on this cluster.
 
     The information comes from the record for a managed cluster, and from this user's journals for external servers.
@@ -311,54 +311,54 @@ async def interrupted(deployment: Deployment, clients: Clients) -> InterruptedCo
     if isinstance(deployment, ManagedDeployment):
         unfinished = deployment.record.underway is not None or deployment.record.blank
         return InterruptedCommand(deployment.finishing, dict.fromkeys(clients.names, deployment.configured), unfinished)
-    entries = [entry for entry in await in_thread(read_entries) if not entry.working]
+    entries = [entry for entry in await in_thread(read_entries) if not entry.active]
     if not entries:
         return InterruptedCommand()
-    runs = await run_ids(clients)
-    mine = [entry for entry in entries if entry.originals.keys() & set(runs.values())]
-    if not mine:
+    run_ids = await fetch_run_ids(clients)
+    matching = [entry for entry in entries if entry.originals.keys() & set(run_ids.values())]
+    if not matching:
         return InterruptedCommand()
-    left = left_by(mine)
-    settings = {name: left[run] for name, run in runs.items() if run in left}
+    unrestored = unrestored_settings(matching)
+    settings = {name: unrestored[run_id] for name, run_id in run_ids.items() if run_id in unrestored}
     # The journal stores no credentials, but rerunning the command needs them.
-    login = map(shlex.quote, deployment.access.credentials.flags)
-    return InterruptedCommand(" ".join([mine[0].command, *login]), settings)
+    auth_flags = map(shlex.quote, deployment.access.credentials.flags)
+    return InterruptedCommand(" ".join([matching[0].command, *auth_flags]), settings)
 
 
-ID_PREFIX = 4
+MIN_ID_PREFIX = 4
 """The minimum length of a prefix that is accepted in place of a full node id."""
 
-INDEX_DIGITS = 4
+MAX_INDEX_DIGITS = 4
 """A number of up to this many digits is an index and never an id prefix: "3" is the node with index 3."""
 
 
 def resolve_node(ref: str | int, nodes: Sequence[Node], ids: Mapping[str, str] | None = None) -> Node:
     """Return the node that a name, an index, a ``host:port`` or an id prefix refers to. `ids`: node name -> node id."""
     text = str(ref)
-    found = _matching_nodes(text, nodes, ids or {})
-    if not found:
+    matches = _matching_nodes(text, nodes, ids or {})
+    if not matches:
         names = listing([node.name for node in nodes], 12)
         raise UsageError(f"no node {text!r}", code="no-such-node", hint=f"nodes: {names}")
-    if len(found) > 1:
+    if len(matches) > 1:
         raise UsageError(
-            f"{text!r} fits several nodes: {listing([node.name for node in found])}",
+            f"{text!r} fits several nodes: {listing([node.name for node in matches])}",
             code="ambiguous-node",
             hint="give more characters of the node id",
         )
-    return found[0]
+    return matches[0]
 
 
-def _matching_nodes(text: str, nodes: Sequence[Node], ids: Mapping[str, str]) -> list[Node]:
+def _matching_nodes(ref: str, nodes: Sequence[Node], ids: Mapping[str, str]) -> list[Node]:
     """Return the nodes with this name, or else with this address, or else with this index or id prefix."""
-    by_name = [node for node in nodes if node.name == text]
+    by_name = [node for node in nodes if node.name == ref]
     if by_name:
         return by_name
-    by_address = [node for node in nodes if text in node.addresses.spellings]
+    by_address = [node for node in nodes if ref in node.addresses.spellings]
     if by_address:
         return by_address
-    if text.isdecimal() and len(text) <= INDEX_DIGITS:
-        return [node for node in nodes if node.index == int(text)]
-    if len(text) < ID_PREFIX:
+    if ref.isdecimal() and len(ref) <= MAX_INDEX_DIGITS:
+        return [node for node in nodes if node.index == int(ref)]
+    if len(ref) < MIN_ID_PREFIX:
         # Shorter strings are not id prefixes: a mistyped name must not remove a node whose id begins with it.
         return []
-    return [node for node in nodes if ids.get(node.name, "").startswith(text.lower())]
+    return [node for node in nodes if ids.get(node.name, "").startswith(ref.lower())]

@@ -16,11 +16,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from valkey_bootstrap.runtimes.file_locks import default_root, make_root, state_error
+from valkey_bootstrap.runtimes.file_locks import create_state_root, default_state_root, state_error
 
 PATTERN = ".changed-*.json"
 
-Values = Mapping[str, str]
+SettingValues = Mapping[str, str]
 
 
 class JournalEntry(NamedTuple):
@@ -28,33 +28,33 @@ class JournalEntry(NamedTuple):
 
     path: Path
     command: str  # running this command line again restores the settings
-    originals: Mapping[str, Values]  # by the `run_id` of the server
-    working: bool  # whether the command is still running: it holds a file lock, which is released when it exits
+    originals: Mapping[str, SettingValues]  # by the `run_id` of the server
+    active: bool  # whether the command is still running: it holds a file lock, which is released when it exits
 
 
 def read_entries() -> list[JournalEntry]:
     """Read the journal files of all commands of this user."""
-    found = []
-    for path in sorted(default_root().glob(PATTERN)):
+    entries = []
+    for path in sorted(default_state_root().glob(PATTERN)):
         # The command may have deleted its file meanwhile, or another version of this package may have written it.
         with suppress(FileNotFoundError, ValueError, KeyError), path.open("rb") as file:
             document = json.load(file)
-            found.append(JournalEntry(path, document["command"], document["originals"], _is_locked(file.fileno())))
-    return found
+            entries.append(JournalEntry(path, document["command"], document["originals"], _is_locked(file.fileno())))
+    return entries
 
 
-def _is_locked(file: int) -> bool:
+def _is_locked(fd: int) -> bool:
     try:
         # Use a shared lock, because several processes may check concurrently.
-        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return True
     return False
 
 
-def left_by(entries: Sequence[JournalEntry]) -> dict[str, Values]:
+def unrestored_settings(entries: Sequence[JournalEntry]) -> dict[str, SettingValues]:
     """Return the original settings that killed commands did not restore, by the `run_id` of the server."""
-    return {run: originals for entry in entries if not entry.working for run, originals in entry.originals.items()}
+    return {run_id: originals for entry in entries if not entry.active for run_id, originals in entry.originals.items()}
 
 
 class Journal:
@@ -65,26 +65,26 @@ class Journal:
     command did not restore.
     """
 
-    def __init__(self, command: str, originals: Mapping[str, Values], before: Sequence[JournalEntry]) -> None:
+    def __init__(self, command: str, originals: Mapping[str, SettingValues], previous: Sequence[JournalEntry]) -> None:
         self._command = command
-        self._originals: dict[str, Values] = {}
-        self._locked: list[int] = []
-        self._writing = threading.Lock()
-        root = default_root()
-        self._made_root = make_root(root)
+        self._originals: dict[str, SettingValues] = {}
+        self._locked_fds: list[int] = []
+        self._write_lock = threading.Lock()
+        root = default_state_root()
+        self._created_root = create_state_root(root)
         self._path = root / PATTERN.replace("*", os.urandom(8).hex())
         self.add(originals)
-        for entry in before:
-            if not entry.working and (entry.originals.keys() <= originals.keys() or entry.command == command):
+        for entry in previous:
+            if not entry.active and (entry.originals.keys() <= originals.keys() or entry.command == command):
                 entry.path.unlink(missing_ok=True)
 
-    def knows(self, run: str) -> bool:
-        return run in self._originals
+    def has_server(self, run_id: str) -> bool:
+        return run_id in self._originals
 
-    def add(self, originals: Mapping[str, Values]) -> None:
+    def add(self, originals: Mapping[str, SettingValues]) -> None:
         """Save the original settings of additional servers. Raises `RuntimeUnavailable` if the write fails."""
         # Concurrent calls would share the temporary file, and one would wait forever for its lock.
-        with self._writing:
+        with self._write_lock:
             self._originals |= originals
             self._write()
 
@@ -97,24 +97,24 @@ class Journal:
             write_private(temporary, json.dumps(document).encode())
             # Lock the file before other commands can see it. The file that it replaces stays locked, because another
             # command may still be reading it.
-            file = os.open(temporary, os.O_RDWR)
-            self._locked.append(file)
-            fcntl.flock(file, fcntl.LOCK_EX)
-            os.fsync(file)
+            fd = os.open(temporary, os.O_RDWR)
+            self._locked_fds.append(fd)
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            os.fsync(fd)
             temporary.replace(self._path)
         except OSError as error:
             raise state_error(self._path.parent, error) from error
 
     def release(self) -> None:
         """Unlock the file but keep it, so that the next command restores the settings that this one could not."""
-        while self._locked:
-            os.close(self._locked.pop())
+        while self._locked_fds:
+            os.close(self._locked_fds.pop())
 
-    def forget(self) -> None:
+    def delete(self) -> None:
         """Delete the file. Call this once all settings are restored."""
         self._path.unlink(missing_ok=True)
         self.release()
-        if self._made_root:
+        if self._created_root:
             # Remove the directory that this journal created. This fails if it contains other files.
             with suppress(OSError):
                 self._path.parent.rmdir()

@@ -18,13 +18,13 @@ from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, Health
 from valkey_bootstrap.reconcile.rules.next_steps import (
     Goal,
     NextSteps,
-    confirmed,
+    confirm_steps,
+    early_replicate_steps,
+    may_forget_leaving,
     may_move_slots,
-    may_part,
     next_steps,
-    soon,
 )
-from valkey_bootstrap.reconcile.rules.topology import members_of
+from valkey_bootstrap.reconcile.rules.topology import member_views
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 
@@ -38,23 +38,23 @@ FAILOVER_SECONDS = 6.0
 RoundCallback = Callable[[HealthReport, NextSteps, Sequence[Step]], None]
 """Called after each poll with the health report, the remaining work, and the steps that are about to run."""
 
-MEETING_SECONDS = 1.0
+MEET_RETRY_SECONDS = 1.0
 """The minimum interval between retries of a `CLUSTER MEET`.
 
 A retry makes the node reopen its link. If the peer announces an address other than its MEET address, a link that is
 still down looks as if the peer had moved, and the MEET would be repeated endlessly.
 """
 
-FASTEST_POLL = 0.03
+MIN_POLL_SECONDS = 0.03
 """The minimum poll interval."""
 
 
 def poll_seconds(nodes: int) -> float:
     """Return the poll interval. The cost of a poll is quadratic in the number of nodes."""
-    return max(FASTEST_POLL, 0.0015 * nodes)
+    return max(MIN_POLL_SECONDS, 0.0015 * nodes)
 
 
-def look_seconds(nodes: int) -> float:
+def diagnosis_interval(nodes: int) -> float:
     """Return the normal interval between diagnoses of a stalled cluster, in seconds."""
     return max(0.8, 0.02 * nodes)
 
@@ -65,52 +65,52 @@ class ReconcileLoop:
 
     clients: Clients  # to all nodes of the goal, including the leaving ones
     reporter: Reporter
-    tell: RoundCallback
+    on_round: RoundCallback
     announced: Mapping[str, Address] = field(default_factory=dict)  # where clients should connect, if known
-    tempo: PingTuner | None = None  # None leaves the settings unchanged
-    may_remain: Collection[HealthIssueKind] = ()  # may remain when the goal is reached
+    tuner: PingTuner | None = None  # None leaves the settings unchanged
+    tolerated: Collection[HealthIssueKind] = ()  # may remain when the goal is reached
     move: Callable[[Sequence[SlotMove]], Awaitable[None]] | None = None  # None if no slot has to move
     remove_servers: Callable[[Sequence[str]], Awaitable[None]] | None = None  # once no member knows them
-    progressed: Callable[[], None] = lambda: None  # called when a step has run for the first time
+    on_progress: Callable[[], None] = lambda: None  # called when a step has run for the first time
     stalls: StallDetector = field(default_factory=StallDetector)
-    last: Views = field(default_factory=dict)  # from the most recent poll
-    _failovers: dict[str, float] = field(default_factory=dict)
-    _meetings: dict[tuple[str, str], float] = field(default_factory=dict)  # time of the last MEET retry
-    _done: set[Step] = field(default_factory=set)
+    last_views: Views = field(default_factory=dict)  # from the most recent poll
+    _failover_times: dict[str, float] = field(default_factory=dict)
+    _meet_times: dict[tuple[str, str], float] = field(default_factory=dict)  # time of the last MEET retry
+    _sent_steps: set[Step] = field(default_factory=set)
 
     async def run(self, goal: Goal) -> Views:
         """Run until the goal is reached. Return the views of the last poll."""
-        doubtful: frozenset[Step] = frozenset()
-        parted = not goal.leaving
+        unconfirmed: frozenset[Step] = frozenset()
+        removed = not goal.leaving
         while True:
             views = await self.poll()
-            agreement = self.agreement(goal)
+            report = self.check_converged(goal)
             todo = next_steps(goal, views)
-            if todo.done and agreement.only(*self.may_remain):
+            if todo.done and report.only(*self.tolerated):
                 break
-            steps, doubtful = confirmed(self._due(todo.steps), doubtful)
-            self._note_meetings(steps)
-            if todo.moves and self.move is not None and may_move_slots(agreement):
+            steps, unconfirmed = confirm_steps(self._due_steps(todo.steps), unconfirmed)
+            self._record_meet_retries(steps)
+            if todo.moves and self.move is not None and may_move_slots(report):
                 await self.move(todo.moves)
                 continue
-            self.tell(agreement, todo, steps)
-            if todo.forgets and may_part(goal, agreement, views):
+            self.on_round(report, todo, steps)
+            if todo.forgets and may_forget_leaving(goal, report, views):
                 # All members forget the nodes at the same time. They refuse to learn the ids again for a minute. After
                 # that, a member that still knew an id would spread it again.
                 steps = todo.forgets
             await self.send(steps)
             if todo.forgets and steps and self.remove_servers is not None:
                 await self.remove_servers([node.name for node in goal.leaving])
-                parted = True
+                removed = True
             if any(isinstance(step, (SetEpoch, AddSlots)) for step in steps):
                 # The next steps do not depend on gossip, so there is no need to wait.
                 continue
             met = any(isinstance(step, Meet) for step in steps)
             if met:
-                await self._attach_replicas_early(goal, views, agreement, todo)
-            await self.pause(goal, agreement, met=met)
+                await self._attach_replicas_early(goal, views, report, todo)
+            await self.pause(goal, report, met=met)
         self.stalls.finish()
-        if not parted and self.remove_servers is not None:
+        if not removed and self.remove_servers is not None:
             # The leaving nodes had never joined, so no member had to forget them.
             await self.remove_servers([node.name for node in goal.leaving])
         # Without this, the first writes might reach the replicas a second later.
@@ -118,62 +118,62 @@ class ReconcileLoop:
         return views
 
     async def poll(self) -> Views:
-        self.last = await self.clients.poll()
-        self.stalls.observe(self.last)
-        return self.last
+        self.last_views = await self.clients.poll()
+        self.stalls.observe(self.last_views)
+        return self.last_views
 
-    def report(self, views: Views) -> HealthReport:
+    def report_progress(self, views: Views) -> HealthReport:
         """Report the progress in these views, for a caller that sends steps itself."""
-        agreement = check_converged(views, self.announced)
-        self.tell(agreement, NextSteps(), ())
-        return agreement
+        report = check_converged(views, self.announced)
+        self.on_round(report, NextSteps(), ())
+        return report
 
-    def agreement(self, goal: Goal) -> HealthReport:
+    def check_converged(self, goal: Goal) -> HealthReport:
         """Check the last poll for convergence. `member_views` decides which leaving and absent nodes count."""
-        return check_converged(members_of((*goal.leaving, *goal.absent), self.last), self.announced)
+        return check_converged(member_views((*goal.leaving, *goal.absent), self.last_views), self.announced)
 
-    async def _attach_replicas_early(self, goal: Goal, views: Views, agreement: HealthReport, todo: NextSteps) -> None:
+    async def _attach_replicas_early(self, goal: Goal, views: Views, report: HealthReport, todo: NextSteps) -> None:
         """Attach replicas to their primaries while handshakes are still in progress; see `early_replicate_steps`."""
-        following = soon(goal, views)
-        if following:
-            self.tell(agreement, todo, following)
-            await self.send_when_known(following)
+        steps = early_replicate_steps(goal, views)
+        if steps:
+            self.on_round(report, todo, steps)
+            await self.send_when_known(steps)
 
-    async def pause(self, goal: Goal, agreement: HealthReport, *, met: bool) -> None:
+    async def pause(self, goal: Goal, report: HealthReport, *, met: bool) -> None:
         """Adjust the gossip timing, and wait until the next poll is due."""
-        if self.tempo is not None:
-            pinged = await self.tempo.keep(self.last, agreement, met=met, round_trip=self.clients.round_trip)
+        if self.tuner is not None:
+            pinged = await self.tuner.adjust(self.last_views, report, met=met, round_trip=self.clients.round_trip)
             if pinged:
                 return
         await anyio.sleep(poll_seconds(len(goal.members)))
 
-    def _due(self, steps: Sequence[Step]) -> list[Step]:
+    def _due_steps(self, steps: Sequence[Step]) -> list[Step]:
         """Filter out the failovers and MEET retries that are still in progress."""
         now = anyio.current_time()
 
         def is_due(step: Step) -> bool:
             if isinstance(step, Failover):
-                return now - self._failovers.get(step.node, -FAILOVER_SECONDS) >= FAILOVER_SECONDS
+                return now - self._failover_times.get(step.node, -FAILOVER_SECONDS) >= FAILOVER_SECONDS
             if isinstance(step, Meet):
-                return now - self._meetings.get((step.node, step.peer), -MEETING_SECONDS) >= MEETING_SECONDS
+                return now - self._meet_times.get((step.node, step.peer), -MEET_RETRY_SECONDS) >= MEET_RETRY_SECONDS
             return True
 
         due = list(filter(is_due, steps))
-        self._failovers |= {step.node: now for step in due if isinstance(step, Failover)}
+        self._failover_times |= {step.node: now for step in due if isinstance(step, Failover)}
         return due
 
-    def _note_meetings(self, steps: Sequence[Step]) -> None:
+    def _record_meet_retries(self, steps: Sequence[Step]) -> None:
         now = anyio.current_time()
-        self._meetings |= {(step.node, step.peer): now for step in steps if isinstance(step, Meet) and step.again}
+        self._meet_times |= {(step.node, step.peer): now for step in steps if isinstance(step, Meet) and step.confirm}
 
     async def send(self, steps: Sequence[Step]) -> None:
         """Run steps, and count new ones as progress."""
         if steps:
             await run_steps(self.clients, self.reporter, steps)
-        if not self._done.issuperset(steps):
-            self._done |= set(steps)
-            self.stalls.note_progress()
-            self.progressed()
+        if not self._sent_steps.issuperset(steps):
+            self._sent_steps |= set(steps)
+            self.stalls.record_progress()
+            self.on_progress()
 
     async def send_when_known(self, steps: Sequence[Replicate]) -> None:
         """Retry for a limited time until each replica knows its primary. The next poll shows which succeeded."""
@@ -183,19 +183,19 @@ class ReconcileLoop:
         commands = {step.node: step.command for step in steps}
         total = len(self.clients.names)
 
-        async def follow(node: str) -> None:
+        async def attach_replica(node: str) -> None:
             reply: object = ServerError("Unknown node")
             while isinstance(reply, ServerError) and "Unknown node" in reply.text:
                 await anyio.sleep(poll_seconds(total) / 3)
                 [reply] = await self.clients.run(node, commands[node])
             if not isinstance(reply, ServerError):
-                self.stalls.note_progress()
+                self.stalls.record_progress()
 
         with anyio.move_on_after(max(2.0, 0.05 * total)):
-            await run_per_node(commands, follow)
+            await run_per_node(commands, attach_replica)
 
 
-EXPECTED_REFUSALS = (
+EXPECTED_ERRORS = (
     # The other nodes may have connected to a node that lost its data. Then that node refuses a config epoch.
     "only when the node does not know any other node",
     # The node may have forgotten the id already, or gossip may not have brought the id of the new primary yet.
@@ -218,7 +218,7 @@ async def run_steps(clients: Clients, reporter: Reporter, steps: Sequence[Step])
     for step in steps:
         commands.setdefault(step.node, []).append(step.command)
     optional = {step.command for step in steps if step.optional}
-    await clients.run_checked(commands, tolerate=EXPECTED_REFUSALS, optional=optional, patient=True)
+    await clients.run_checked(commands, tolerate=EXPECTED_ERRORS, optional=optional, ignore_timeouts=True)
 
 
 def _report_steps(reporter: Reporter, steps: Sequence[Step]) -> None:

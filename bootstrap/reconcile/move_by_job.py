@@ -20,32 +20,32 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.migrations import Migration, move_failed, newest, read_migrations
-from valkey_bootstrap.reconcile.rules.views import LATE, parse_nodes
+from valkey_bootstrap.reconcile.rules.migrations import Migration, find_new_job, migration_error, parse_migrations
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, parse_nodes
 
 POLL_SECONDS = 0.005
 """The initial interval for polling a job's progress; see `_next_interval`."""
 
-SLOWEST_POLL = 0.25
+MAX_POLL_SECONDS = 0.25
 
 CANCEL_SECONDS = 5.0
 """Timeout for cancelling a job after this command was interrupted."""
 
-AGREE_SECONDS = 15.0
+OWNERSHIP_SECONDS = 15.0
 """Timeout for both the source and the target to report the new slot owner after a job has succeeded."""
 
 
 class JobProgressCallback(Protocol):
-    def __call__(self, slots: int, text: str, jobs: Sequence[Migration] = (), /) -> None:
+    def __call__(self, slots: int, message: str, jobs: Sequence[Migration] = (), /) -> None:
         """Report the number of slots migrated since the last call, and a message about the running `jobs`."""
 
 
-def _longer(pause: float) -> float:
+def _next_interval(interval: float) -> float:
     """Return the next poll interval. The backoff adds at most 5 % to the time until a job is seen to finish."""
-    return min(SLOWEST_POLL, pause * 1.05)
+    return min(MAX_POLL_SECONDS, interval * 1.05)
 
 
-async def _ask(clients: Clients, node: str, command: Command, tell: JobProgressCallback) -> Reply:
+async def _query_with_retries(clients: Clients, node: str, command: Command, on_progress: JobProgressCallback) -> Reply:
     """Run a read-only command on a node, and retry while the node times out or is busy.
 
     The caller sets a deadline. `on_progress` is called with the reason for the delay.
@@ -56,60 +56,62 @@ async def _ask(clients: Clients, node: str, command: Command, tell: JobProgressC
             if not isinstance(reply, ServerError):
                 return reply
             if not reply.text.startswith(("BUSY", "LOADING")):
-                raise move_failed(f"{node} refused `{' '.join(command)}`: {reply}", node, reply.text)
-            tell(0, f"{node} answers {reply}")
+                raise migration_error(f"{node} refused `{' '.join(command)}`: {reply}", node, reply.text)
+            on_progress(0, f"{node} answers {reply}")
         except Unreachable as error:
-            if error.code not in LATE:
+            if error.code not in TIMEOUT_CODES:
                 raise
-            tell(0, error.message)
-        await anyio.sleep(SLOWEST_POLL)
+            on_progress(0, error.message)
+        await anyio.sleep(MAX_POLL_SECONDS)
 
 
-async def _jobs_of(clients: Clients, node: str, tell: JobProgressCallback) -> tuple[Migration, ...]:
+async def _list_jobs(clients: Clients, node: str, on_progress: JobProgressCallback) -> tuple[Migration, ...]:
     """Return all jobs that a node lists, the newest first."""
-    reply = await _ask(clients, node, ("CLUSTER", "GETSLOTMIGRATIONS"), tell)
+    reply = await _query_with_retries(clients, node, ("CLUSTER", "GETSLOTMIGRATIONS"), on_progress)
     try:
-        return read_migrations(reply)
+        return parse_migrations(reply)
     except ValueError as error:
-        raise move_failed(
+        raise migration_error(
             f"{node} sent an unreadable reply to `CLUSTER GETSLOTMIGRATIONS`: {error}", node, str(error)
         ) from error
 
 
-async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], tell: JobProgressCallback) -> bool:
+async def wait_for_jobs(clients: Clients, ids: Mapping[str, str], on_progress: JobProgressCallback) -> bool:
     """Wait for the jobs on these nodes (name -> id), and return whether there were any. The caller sets a deadline."""
     waited = False
-    pause = POLL_SECONDS
-    texts = JobTexts()
+    interval = POLL_SECONDS
+    formatter = JobFormatter()
     while True:
-        found, errors = await run_per_node(ids, lambda node: _jobs_of(clients, node, tell))
+        jobs_by_node, errors = await run_per_node(ids, lambda node: _list_jobs(clients, node, on_progress))
         for error in errors.values():
             raise error
-        running = [(node, job) for node, jobs in found.items() for job in jobs if not job.ended]
+        running = [(node, job) for node, jobs in jobs_by_node.items() for job in jobs if not job.ended]
         if not running:
             return waited
         waited = True
         # The target and the replicas list a job too. Report them only if the source does not list it.
-        named = [(node, job) for node, job in running if job.source == ids[node]] or running
-        tell(0, "; ".join(f"{node}: {texts.of(job)}" for node, job in named), [job for _, job in named])
-        await anyio.sleep(pause)
-        pause = _longer(pause)
+        shown = [(node, job) for node, job in running if job.source == ids[node]] or running
+        on_progress(
+            0, "; ".join(f"{node}: {formatter.describe(job)}" for node, job in shown), [job for _, job in shown]
+        )
+        await anyio.sleep(interval)
+        interval = _next_interval(interval)
 
 
-class _Seen(NamedTuple):
+class _JobProgress(NamedTuple):
     """When a job was first seen in a state, and its lowest number of remaining bytes in that state."""
 
     since: float
-    least_bytes: int
+    min_remaining: int
 
 
-class JobTexts:
+class JobFormatter:
     """Formats job status messages. A message changes only if the server shows that the job has made progress."""
 
     def __init__(self) -> None:
-        self._seen: dict[tuple[str, str], _Seen] = {}  # by job name and state
+        self._seen: dict[tuple[str, str], _JobProgress] = {}  # by job name and state
 
-    def of(self, job: Migration) -> str:
+    def describe(self, job: Migration) -> str:
         """Describe a job's state, with its lowest number of remaining bytes in that state.
 
         Client writes add to the remaining bytes, so the current number changes even while a job is stalled.
@@ -119,31 +121,31 @@ class JobTexts:
         has another child process.
         """
         now = anyio.current_time()
-        before = self._seen.get((job.name, job.state), _Seen(now, job.remaining))
-        seen = _Seen(before.since, min(before.least_bytes, job.remaining))
+        before = self._seen.get((job.name, job.state), _JobProgress(now, job.remaining))
+        seen = _JobProgress(before.since, min(before.min_remaining, job.remaining))
         self._seen[job.name, job.state] = seen
         state = job.state.replace("-", " ").replace("_", " ")
-        text = f"{plural(count(job.slots), 'slot')}, {state}"
+        message = f"{plural(count(job.slots), 'slot')}, {state}"
         if job.state == "waiting-to-snapshot":
-            text += ", while another child process of the server saves data"
+            message += ", while another child process of the server saves data"
         elif "snapshot" in job.state:
             seconds = now - seen.since
             if seconds > 1:
-                text += f" for {seconds:.0f} s"
-        elif seen.least_bytes:
-            text += f", {seen.least_bytes:,} bytes to send"
-        return text
+                message += f" for {seconds:.0f} s"
+        elif seen.min_remaining:
+            message += f", {seen.min_remaining:,} bytes to send"
+        return message
 
 
 @dataclass(slots=True)
-class JobMoves:
+class AtomicMigrator:
     """Migrates slots from one source by sequential jobs, because a source sends only one job's snapshot at a time."""
 
     clients: Clients
     ids: Mapping[str, str]
     """Node name -> node id."""
-    tell: JobProgressCallback
-    _under_way: SlotMove | None = None
+    on_progress: JobProgressCallback
+    _current_move: SlotMove | None = None
 
     async def run(self, moves: Sequence[SlotMove]) -> None:
         """Run one job for each move.
@@ -152,61 +154,61 @@ class JobMoves:
         """
         try:
             for number, move in enumerate(moves, 1):
-                self._under_way = move
-                which = f"job {number} of {len(moves)}, " if len(moves) > 1 else ""
-                await self._run_one(move, which)
-                self._under_way = None
+                self._current_move = move
+                prefix = f"job {number} of {len(moves)}, " if len(moves) > 1 else ""
+                await self._run_job(move, prefix)
+                self._current_move = None
         except BaseException:
-            if self._under_way is not None:
-                await run_shielded(self._give_up)
+            if self._current_move is not None:
+                await run_shielded(self._abort)
             raise
 
-    async def _run_one(self, move: SlotMove, which: str) -> None:
+    async def _run_job(self, move: SlotMove, prefix: str) -> None:
         source = move.source
         target_id = self.ids[move.target]
-        known = {job.name for job in await _jobs_of(self.clients, source, self.tell)}
+        known = {job.name for job in await _list_jobs(self.clients, source, self.on_progress)}
         bounds = [str(bound) for pair in move.slots for bound in pair]
         command = ("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *bounds, "NODE", target_id)
         # Even if the reply times out, the source's job list shows the new job.
-        await self.clients.run_checked({source: [command]}, patient=True)
-        pause = POLL_SECONDS
-        texts = JobTexts()
+        await self.clients.run_checked({source: [command]}, ignore_timeouts=True)
+        interval = POLL_SECONDS
+        formatter = JobFormatter()
         while True:
-            job = newest(await _jobs_of(self.clients, source, self.tell), known, target_id)
+            job = find_new_job(await _list_jobs(self.clients, source, self.on_progress), known, target_id)
             if job is None or job.state == "success":
                 # Servers remove old jobs from the list, so a missing job has ended. Whether its slots have arrived is
                 # checked below.
                 break
             if job.ended:
-                why = await self._why_failed(job, move.target)
-                raise move_failed(
-                    f"{source} could not move {plural(move.count, 'slot')} to {move.target}: {why}", source, why
+                reason = await self._failure_reason(job, move.target)
+                raise migration_error(
+                    f"{source} could not move {plural(move.count, 'slot')} to {move.target}: {reason}", source, reason
                 )
-            self.tell(0, f"{source} to {move.target}: {which}{texts.of(job)}", [job])
-            await anyio.sleep(pause)
-            pause = _longer(pause)
-        await self._await_agreement(move)
-        self.tell(move.count, "")
+            self.on_progress(0, f"{source} to {move.target}: {prefix}{formatter.describe(job)}", [job])
+            await anyio.sleep(interval)
+            interval = _next_interval(interval)
+        await self._wait_for_new_owner(move)
+        self.on_progress(move.count, "")
 
-    async def _why_failed(self, job: Migration, target: str) -> str:
+    async def _failure_reason(self, job: Migration, target: str) -> str:
         """Return why a job failed. Both servers list it, and the source often knows only that the target aborted."""
         with suppress(NodeFailed):
-            for listed in await _jobs_of(self.clients, target, self.tell):
+            for listed in await _list_jobs(self.clients, target, self.on_progress):
                 if listed.name == job.name and listed.message:
                     return listed.message
         return job.message or job.state
 
-    async def _await_agreement(self, move: SlotMove) -> None:
+    async def _wait_for_new_owner(self, move: SlotMove) -> None:
         """Wait until the source and the target both show the target as owner of the slots."""
         waiting = [move.target, move.source]
-        with anyio.move_on_after(AGREE_SECONDS):
+        with anyio.move_on_after(OWNERSHIP_SECONDS):
             while waiting:
                 if await self._shows_new_owner(waiting[-1], move):
                     waiting.pop()
                 else:
                     await anyio.sleep(POLL_SECONDS)
         if waiting:
-            raise move_failed(
+            raise migration_error(
                 f"{waiting[-1]} does not show {move.target} as the owner of the {plural(move.count, 'slot')} that"
                 f" {move.source} has sent",
                 waiting[-1],
@@ -214,42 +216,42 @@ class JobMoves:
             )
 
     async def _shows_new_owner(self, node: str, move: SlotMove) -> bool:
-        reply = await _ask(self.clients, node, ("CLUSTER", "NODES"), self.tell)
+        reply = await _query_with_retries(self.clients, node, ("CLUSTER", "NODES"), self.on_progress)
         try:
             peer = parse_nodes(str(reply)).get(self.ids[move.target])
         except ValueError as error:
-            raise move_failed(
+            raise migration_error(
                 f"{node} sent an unreadable reply to `CLUSTER NODES`: {error}", node, str(error)
             ) from error
         return peer is not None and union((*peer.slots, *move.slots)) == union(peer.slots)
 
-    async def _give_up(self) -> None:
+    async def _abort(self) -> None:
         """Cancel the current job unless it is about to succeed, and wait until it has ended on both servers.
 
         A server can only cancel all of its jobs together. This command runs one job at a time on each source.
         """
-        move = self._under_way
+        move = self._current_move
         assert move is not None
         with anyio.move_on_after(CANCEL_SECONDS):
             await run_per_node([move.source], self._cancel)
             # The source tells the target that the job was cancelled.
-            await run_per_node([move.source, move.target], self._await_end)
+            await run_per_node([move.source, move.target], self._wait_until_ended)
 
     async def _cancel(self, node: str) -> None:
         # At the end of a job the source pauses writes, and the target takes ownership (`failover-paused`,
         # `failover-granted`). Cancelling at that point would let the source accept writes that are then lost.
-        if not any(job.state.startswith("failover-") for job in await self._running(node)):
+        if not any(job.state.startswith("failover-") for job in await self._running_jobs(node)):
             # A server without a running job replies with an error, which does not matter.
             await self.clients.run(node, ("CLUSTER", "CANCELSLOTMIGRATIONS"))
 
-    async def _await_end(self, node: str) -> None:
-        while await self._running(node):
+    async def _wait_until_ended(self, node: str) -> None:
+        while await self._running_jobs(node):
             await anyio.sleep(POLL_SECONDS)
 
-    async def _running(self, node: str) -> list[Migration]:
+    async def _running_jobs(self, node: str) -> list[Migration]:
         """Return the running jobs between the two nodes of the current move, as one of them lists them."""
-        move = self._under_way
+        move = self._current_move
         assert move is not None
         pair = (self.ids[move.source], self.ids[move.target])
-        jobs = await _jobs_of(self.clients, node, lambda *_: None)
+        jobs = await _list_jobs(self.clients, node, lambda *_: None)
         return [job for job in jobs if not job.ended and (job.source, job.target) == pair]

@@ -11,20 +11,20 @@ import anyio
 
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.server_versions import holds_setslot
+from valkey_bootstrap.planning.server_versions import replicates_setslot
 from valkey_bootstrap.reconcile.clients import CLOSE_SECONDS
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials, NodeClient, RawCommand, Reply, ServerError, Unreachable
-from valkey_bootstrap.reconcile.rules.migrations import lost_keys, move_failed
+from valkey_bootstrap.reconcile.rules.migrations import key_migration_conflict, migration_error
 from valkey_bootstrap.reconcile.rules.views import NodeView
 
-LANES = 32
+POOL_SIZE = 32
 """The number of connections that share the SETSLOTs for a primary that replicates them before it replies.
 
 For any other primary one connection is best, because it writes nodes.conf once per batch of commands that it reads.
 """
 
-ANSWER_SECONDS = 90.0
+REPLY_SECONDS = 90.0
 """The reply timeout, which allows for a server that is busy with large values."""
 
 REPLICA_SECONDS = 20.0
@@ -38,26 +38,26 @@ class MigrationConnection:
     name: str
     client: NodeClient
 
-    async def ask(self, *commands: RawCommand, within: float = ANSWER_SECONDS) -> Sequence[Reply]:
+    async def run(self, *commands: RawCommand, within: float = REPLY_SECONDS) -> Sequence[Reply]:
         """Run commands and return their replies, error replies included."""
         try:
             return await self.client.run_raw(*commands, within=within)
         except Unreachable as error:
-            raise error.of(self.name) from error
+            raise error.with_node(self.name) from error
 
-    async def tell(self, commands: Sequence[RawCommand]) -> Sequence[Reply]:
+    async def run_checked(self, commands: Sequence[RawCommand]) -> Sequence[Reply]:
         """Run commands, if there are any, and return their replies. Raises `NodeFailed` if one is refused."""
         if not commands:
             return ()
-        replies = await self.ask(*commands)
+        replies = await self.run(*commands)
         for command, reply in zip(commands, replies, strict=True):
-            self.check(command, reply)
+            self.check_reply(command, reply)
         return replies
 
-    def check(self, command: RawCommand, reply: Reply) -> None:
+    def check_reply(self, command: RawCommand, reply: Reply) -> None:
         if isinstance(reply, ServerError):
-            words = " ".join(word if isinstance(word, str) else "KEY" for word in command)
-            raise move_failed(f"{self.name} refused `{words}`: {reply.text}", self.name, reply.text)
+            command_line = " ".join(arg if isinstance(arg, str) else "KEY" for arg in command)
+            raise migration_error(f"{self.name} refused `{command_line}`: {reply.text}", self.name, reply.text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +76,10 @@ class MigrationEndpoints:
     source: MigrationConnection
     target: MigrationConnection
     sender: MigrationConnection
-    giving: Sequence[MigrationConnection]
-    taking: Sequence[MigrationConnection]
+    source_pool: Sequence[MigrationConnection]
+    target_pool: Sequence[MigrationConnection]
     ids: Mapping[str, str]
-    meet: Address
+    target_address: Address
     credentials: Credentials = field(repr=False)
 
 
@@ -92,31 +92,33 @@ class MigrationConnector:
         self.ids = {name: view.id for name, view in nodes.items()}
 
     @asynccontextmanager
-    async def between(self, source: str, target: str, side_by_side: int = 1) -> AsyncIterator[MigrationEndpoints]:
+    async def open_endpoints(self, source: str, target: str, concurrency: int = 1) -> AsyncIterator[MigrationEndpoints]:
         """Open the connections for one of `concurrency` migrations between two nodes, which share `POOL_SIZE`."""
-        error = lost_keys(source, target, self._nodes)
+        error = key_migration_conflict(source, target, self._nodes)
         if error:
             raise error
-        meet = next(node.addresses.meet for node in self._deployment.nodes if node.name == target)
+        address = next(node.addresses.meet for node in self._deployment.nodes if node.name == target)
         async with (
-            self.lanes(source, side_by_side) as giving,
-            self.lanes(target, side_by_side) as taking,
-            self._link(source) as sender,
+            self.open_pool(source, concurrency) as source_pool,
+            self.open_pool(target, concurrency) as target_pool,
+            self._connect(source) as sender,
         ):
             credentials = self._deployment.access.credentials
-            yield MigrationEndpoints(giving[0], taking[0], sender, giving, taking, self.ids, meet, credentials)
+            yield MigrationEndpoints(
+                source_pool[0], target_pool[0], sender, source_pool, target_pool, self.ids, address, credentials
+            )
 
     @asynccontextmanager
-    async def lanes(self, name: str, side_by_side: int = 1) -> AsyncIterator[list[MigrationConnection]]:
+    async def open_pool(self, name: str, concurrency: int = 1) -> AsyncIterator[list[MigrationConnection]]:
         """Open the connections that share the SETSLOTs for a node."""
         view = self._nodes[name]
-        followed = any(other.myself.primary == view.id for other in self._nodes.values())
-        number = LANES // side_by_side if followed and holds_setslot(view.flavor, view.version) else 1
+        has_replicas = any(other.myself.primary == view.id for other in self._nodes.values())
+        size = POOL_SIZE // concurrency if has_replicas and replicates_setslot(view.flavor, view.version) else 1
         async with AsyncExitStack() as stack:
-            yield [await stack.enter_async_context(self._link(name)) for _ in range(number)]
+            yield [await stack.enter_async_context(self._connect(name)) for _ in range(size)]
 
     @asynccontextmanager
-    async def _link(self, name: str) -> AsyncIterator[MigrationConnection]:
+    async def _connect(self, name: str) -> AsyncIterator[MigrationConnection]:
         client = await self._deployment.access.connect(self._deployment.addresses[name])
         try:
             yield MigrationConnection(name, client)
@@ -125,35 +127,37 @@ class MigrationConnector:
                 await client.aclose()
 
 
-def setslot(slots: Iterable[int], *words: str) -> list[RawCommand]:
+def setslot_commands(slots: Iterable[int], *args: str) -> list[RawCommand]:
     """Return one SETSLOT for each slot, since the command takes only one slot."""
-    return [("CLUSTER", "SETSLOT", str(slot), *words) for slot in slots]
+    return [("CLUSTER", "SETSLOT", str(slot), *args) for slot in slots]
 
 
-async def tell_dealt(links: Sequence[MigrationConnection], commands: Sequence[RawCommand]) -> None:
+async def run_setslots(pool: Sequence[MigrationConnection], commands: Sequence[RawCommand]) -> None:
     """Run SETSLOTs on one server, spread evenly over several connections.
 
     Since Valkey 8.0, a primary replies to a SETSLOT only after its replicas have acknowledged it, and blocks the
     connection until then (`clusterCommandSetSlot`). On a single connection, 128 SETSLOTs would take 128 round trips to
     the replicas.
     """
-    parts = [commands[at :: len(links)] for at in range(min(len(links), len(commands)))]
-    await run_concurrently(partial(_tell_patiently, link, part) for link, part in zip(links, parts, strict=False))
+    parts = [commands[index :: len(pool)] for index in range(min(len(pool), len(commands)))]
+    await run_concurrently(
+        partial(_run_with_retries, connection, part) for connection, part in zip(pool, parts, strict=False)
+    )
 
 
-async def _tell_patiently(link: MigrationConnection, commands: Sequence[RawCommand]) -> None:
+async def _run_with_retries(connection: MigrationConnection, commands: Sequence[RawCommand]) -> None:
     """Run SETSLOTs, and retry those that the replicas did not acknowledge in time.
 
     These fail with NOREPLICAS after 2 s (`CLUSTER_OPERATION_TIMEOUT`). The replicas may have run them by then, or run
     them later, which is harmless because SETSLOT is idempotent. A retry does not wait for replicas that have since
     disconnected.
     """
-    end = anyio.current_time() + REPLICA_SECONDS
+    deadline = anyio.current_time() + REPLICA_SECONDS
     while commands:
-        late = []
-        for command, reply in zip(commands, await link.ask(*commands), strict=True):
-            if "NOREPLICAS" in str(reply) and anyio.current_time() < end:
-                late.append(command)
+        timed_out = []
+        for command, reply in zip(commands, await connection.run(*commands), strict=True):
+            if "NOREPLICAS" in str(reply) and anyio.current_time() < deadline:
+                timed_out.append(command)
             else:
-                link.check(command, reply)
-        commands = late
+                connection.check_reply(command, reply)
+        commands = timed_out

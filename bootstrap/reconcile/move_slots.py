@@ -16,22 +16,22 @@ import anyio
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import NodeFailed, NotConverged
 from valkey_bootstrap.events import PhaseReporter
-from valkey_bootstrap.planning.moves import SlotMove, split
+from valkey_bootstrap.planning.moves import SlotMove, split_move
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import SlotRange, common, count, expand
-from valkey_bootstrap.reconcile.capabilities import moving_ranges, with_formats
+from valkey_bootstrap.reconcile.capabilities import nodes_with_atomic_migration, with_rdb_versions
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.keyspace_stats import take_census
-from valkey_bootstrap.reconcile.move_by_job import JobMoves, wait_for_jobs
+from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats
+from valkey_bootstrap.reconcile.move_by_job import AtomicMigrator, wait_for_jobs
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.rules.batches import slots_in_job
+from valkey_bootstrap.reconcile.rules.batches import slots_per_job
 from valkey_bootstrap.reconcile.rules.capacity import may_evict
-from valkey_bootstrap.reconcile.rules.migrations import Migration, lost_keys, modules_allow_jobs
-from valkey_bootstrap.reconcile.rules.topology import without
+from valkey_bootstrap.reconcile.rules.migrations import Migration, key_migration_conflict, modules_allow_jobs
+from valkey_bootstrap.reconcile.rules.topology import exclude_nodes
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, Views, parse_info, responding_servers
 
-ROUNDS = 5
+REPAIR_ROUNDS = 5
 """The maximum number of rounds of finding and repairing open slots.
 
 One repair may enable the next, once gossip has propagated it to the other nodes.
@@ -39,7 +39,7 @@ One repair may enable the next, once gossip has propagated it to the other nodes
 
 ROUND_SECONDS = 0.3
 
-AGAIN = "run the same command again"
+RETRY_HINT = "run the same command again"
 
 
 class MoveFailed(NodeFailed):
@@ -53,9 +53,9 @@ async def move_slots(  # noqa: PLR0913 - the last five are optional
     phase: PhaseReporter,
     *,
     views: Views | None = None,
-    at_once: int | None = None,
+    max_slots: int | None = None,
     timeout: float = 60.0,
-    again: str = AGAIN,
+    retry_hint: str = RETRY_HINT,
     on_progress: Callable[[], None] = lambda: None,
 ) -> None:
     """Move slots, concurrently across sources and sequentially for each source.
@@ -72,33 +72,35 @@ async def move_slots(  # noqa: PLR0913 - the last five are optional
         retry_hint: the phrase that tells the user how to resume.
         on_progress: called whenever slots or keys have moved.
     """
-    views = views or await clients.poll_patiently()
-    with _supervised(phase, timeout, again) as progress:
+    views = views or await clients.poll_with_retries()
+    with _track_progress(phase, timeout, retry_hint) as progress:
         progress.on_progress = on_progress
-        ends = _answers(views, [name for move in moves for name in (move.source, move.target)])
-        able = await _able(clients, ends)
+        nodes = _require_views(views, [name for move in moves for name in (move.source, move.target)])
+        job_capable = await _job_capable_nodes(clients, nodes)
 
-        evicting = await _evicting_targets(clients.only(able), moves)
+        evicting = await _evicting_targets(clients.only(job_capable), moves)
         by_key: list[SlotMove] = []
 
         async def move_by_jobs(source: str) -> None:
             for move in (move for move in moves if move.source == source):
-                left = move.slots
+                remaining = move.slots
                 # Only jobs move the keys of other databases.
-                only_first_database = ends[source].keys.keys() <= {"db0"}
-                if {source, move.target} <= able and not (move.target in evicting and only_first_database):
-                    left = await _move_by_jobs(clients, move, ends, progress, at_once)
-                if left:
-                    by_key.append(replace(move, slots=left))
+                only_first_database = nodes[source].keys.keys() <= {"db0"}
+                if {source, move.target} <= job_capable and not (move.target in evicting and only_first_database):
+                    remaining = await _move_by_jobs(clients, move, nodes, progress, max_slots)
+                if remaining:
+                    by_key.append(replace(move, slots=remaining))
 
         async def move_by_key(source: str) -> None:
             from valkey_bootstrap.reconcile.move_by_key import move_keys
             from valkey_bootstrap.reconcile.move_links import MigrationConnector
 
-            links = MigrationConnector(deployment, responding_servers(views))
+            connector = MigrationConnector(deployment, responding_servers(views))
             for move in (move for move in by_key if move.source == source):
-                tell = partial(progress.keys, source, move.target)
-                await move_keys(links, source, move.target, sorted(expand(move.slots)), tell, at_once=at_once)
+                on_keys = partial(progress.add_keys, source, move.target)
+                await move_keys(
+                    connector, source, move.target, sorted(expand(move.slots)), on_keys, max_slots=max_slots
+                )
 
         # A server rejects jobs while it has open slots, and vice versa, so the two methods run in sequence.
         await run_concurrently(partial(move_by_jobs, source) for source in dict.fromkeys(move.source for move in moves))
@@ -111,29 +113,29 @@ async def _evicting_targets(clients: Clients, moves: Sequence[SlotMove]) -> set[
     A server cannot evict keys that a job is importing. It would evict all of its own keys instead, and then abort the
     job.
     """
-    census = await take_census(clients)
-    found = set()
-    for target in {move.target for move in moves} & census.keys():
-        sources = {move.source for move in moves if move.target == target} & census.keys()
-        if may_evict(census[target], [census[name] for name in sources]):
-            found.add(target)
-    return found
+    stats = await fetch_keyspace_stats(clients)
+    targets = set()
+    for target in {move.target for move in moves} & stats.keys():
+        sources = {move.source for move in moves if move.target == target} & stats.keys()
+        if may_evict(stats[target], [stats[name] for name in sources]):
+            targets.add(target)
+    return targets
 
 
 async def _move_by_jobs(
-    clients: Clients, move: SlotMove, nodes: Mapping[str, NodeView], progress: _Progress, at_once: int | None
+    clients: Clients, move: SlotMove, nodes: Mapping[str, NodeView], progress: _MigrationProgress, max_slots: int | None
 ) -> tuple[SlotRange, ...]:
     """Move slots by atomic migration. Return the slots that remain to be moved key by key."""
-    parts = split(move, at_once or await _slots_in_job(clients, move, nodes[move.source]))
+    parts = split_move(move, max_slots or await _slots_in_job(clients, move, nodes[move.source]))
     ids = {name: view.id for name, view in nodes.items()}
     try:
-        await JobMoves(clients, ids, partial(progress.tell, (move.source, move.target))).run(parts)
+        await AtomicMigrator(clients, ids, partial(progress.update, (move.source, move.target))).run(parts)
     except NodeFailed as error:
         # With I/O threads, jobs fail under heavy write load (valkey-io/valkey issue 4545). Other causes, such as a
         # missing permission, appear only in a log. Key-by-key migration either succeeds or reports the cause.
         if "Failed to process command" not in error.nodes.get(move.source, ""):
             raise
-        source = _answers(await clients.poll_patiently(), [move.source])[move.source]
+        source = _require_views(await clients.poll_with_retries(), [move.source])[move.source]
         return common(move.slots, source.myself.slots)
     return ()
 
@@ -143,25 +145,25 @@ async def _slots_in_job(clients: Clients, move: SlotMove, source: NodeView) -> i
     used_memory = parse_info(str(reply)).get("used_memory", "")
     # If the server does not report how much memory it uses, all slots go in one job.
     used_bytes = int(used_memory) if used_memory.isdecimal() else 0
-    return slots_in_job(move.count, count(source.myself.slots), used_bytes)
+    return slots_per_job(move.count, count(source.myself.slots), used_bytes)
 
 
-async def refuse_moves(clients: Clients, views: Views, moves: Sequence[SlotMove], cluster: Deployment) -> None:
+async def check_moves(clients: Clients, views: Views, moves: Sequence[SlotMove], cluster: Deployment) -> None:
     """Raise `Conflict` if keys could not be migrated with their slots. New servers may be missing from `views`."""
     if not moves:
         return
-    nodes = await with_formats(responding_servers(views), clients)
+    nodes = await with_rdb_versions(responding_servers(views), clients)
     for move in moves:
         if move.source not in nodes:
             continue
-        error = lost_keys(move.source, move.target, nodes)
+        error = key_migration_conflict(move.source, move.target, nodes)
         if error is None:
             continue
         if error.code == "older-server":
             error.hint = same_server_hint(cluster) or error.hint
             raise error
-        ends = {name: nodes[name] for name in (move.source, move.target) if name in nodes}
-        if not ends.keys() <= await _able(clients, ends):
+        endpoints = {name: nodes[name] for name in (move.source, move.target) if name in nodes}
+        if not endpoints.keys() <= await _job_capable_nodes(clients, endpoints):
             raise error
 
 
@@ -172,38 +174,40 @@ def same_server_hint(cluster: Deployment) -> str:
     return f"first give all nodes the same server: `valkey-bootstrap restart {cluster.name}`"
 
 
-async def _able(clients: Clients, nodes: Mapping[str, NodeView]) -> set[str]:
+async def _job_capable_nodes(clients: Clients, nodes: Mapping[str, NodeView]) -> set[str]:
     """Return the nodes whose server and modules support atomic slot migration."""
-    replies = await clients.run_checked({name: [("INFO", "modules")] for name in await moving_ranges(nodes, clients)})
+    replies = await clients.run_checked(
+        {name: [("INFO", "modules")] for name in await nodes_with_atomic_migration(nodes, clients)}
+    )
     return {name for name, (info,) in replies.items() if modules_allow_jobs(str(info))}
 
 
-def _answers(views: Views, names: Collection[str]) -> dict[str, NodeView]:
+def _require_views(views: Views, names: Collection[str]) -> dict[str, NodeView]:
     """Return the views of the named nodes. Raise `Unreachable` if one of them did not respond."""
-    found = responding_servers(views)
-    absent = [name for name in names if name not in found]
-    missing = {name: _why_absent(views.get(name)) for name in absent}
+    responding = responding_servers(views)
+    absent = [name for name in names if name not in responding]
+    missing = {name: _absence_reason(views.get(name)) for name in absent}
     if missing:
         node, reason = next(iter(missing.items()))
         raise Unreachable(f"{node} {reason}", nodes=missing)
-    return {name: found[name] for name in names}
+    return {name: responding[name] for name in names}
 
 
-def _why_absent(view: View | None) -> str:
+def _absence_reason(view: View | None) -> str:
     if isinstance(view, PollFailure):
         return view.reason
     return "is not a node of a cluster"
 
 
-async def settle(
+async def finish_pending_moves(
     deployment: Deployment,
     clients: Clients,
     views: Views,
     phase: PhaseReporter,
     *,
-    given_up: Sequence[PlannedNode] = (),
+    abandoned: Sequence[PlannedNode] = (),
     timeout: float = 60.0,
-    again: str = AGAIN,
+    retry_hint: str = RETRY_HINT,
 ) -> bool:
     """Finish slot moves that another command left incomplete. Return whether there were any.
 
@@ -214,91 +218,91 @@ async def settle(
         abandoned: unresponsive nodes whose data the user agreed to lose. Their moves are resolved without them.
     """
     nodes = responding_servers(views)
-    with_jobs = await moving_ranges(nodes, clients)
-    able = {name: view.id for name, view in nodes.items() if name in with_jobs}
-    with _supervised(phase, timeout, again) as progress:
-        waited = await wait_for_jobs(clients, able, partial(progress.tell, ()))
-        done = waited
+    with_jobs = await nodes_with_atomic_migration(nodes, clients)
+    job_capable = {name: view.id for name, view in nodes.items() if name in with_jobs}
+    with _track_progress(phase, timeout, retry_hint) as progress:
+        waited = await wait_for_jobs(clients, job_capable, partial(progress.update, ()))
+        had_moves = waited
         progress.reports.clear()
-        for number in range(ROUNDS):
-            if waited or number > 0:
+        for attempt in range(REPAIR_ROUNDS):
+            if waited or attempt > 0:
                 views = await clients.poll()
-            views = without(given_up, views)
+            views = exclude_nodes(abandoned, views)
             if not any(view.myself.open_slots for view in responding_servers(views).values()):
                 break
             from valkey_bootstrap.reconcile.repair_slots import repair_slots, stuck_error
 
-            repaired, stuck = await repair_slots(deployment, clients, views, progress.keys)
-            if stuck and number == ROUNDS - 1:
-                silent = [name for name in views if name not in responding_servers(views)]
-                raise stuck_error(stuck, deployment.name, silent, again)
-            done = done or repaired
-            await anyio.sleep(0 if number == 0 else ROUND_SECONDS)
-    return done
+            repaired, stuck = await repair_slots(deployment, clients, views, progress.add_keys)
+            if stuck and attempt == REPAIR_ROUNDS - 1:
+                unresponsive = [name for name in views if name not in responding_servers(views)]
+                raise stuck_error(stuck, deployment.name, unresponsive, retry_hint)
+            had_moves = had_moves or repaired
+            await anyio.sleep(0 if attempt == 0 else ROUND_SECONDS)
+    return had_moves
 
 
-class _Report(NamedTuple):
+class _MoveStatus(NamedTuple):
     """The latest progress message of a move, and its running jobs."""
 
     text: str
     jobs: Sequence[Migration]
 
 
-class _Progress:
+class _MigrationProgress:
     """Reports the progress of all moves as one phase, and cancels `scope` after `seconds` without progress."""
 
     def __init__(self, phase: PhaseReporter, seconds: float) -> None:
         self._phase = phase
         self._seconds = seconds
         self.scope = anyio.CancelScope(deadline=anyio.current_time() + seconds)
-        self.reports: dict[tuple[str, ...], _Report] = {}  # by source and target
+        self.reports: dict[tuple[str, ...], _MoveStatus] = {}  # by source and target
         self.on_progress: Callable[[], None] = lambda: None
         self._slots = 0
         self._keys: dict[tuple[str, str], int] = {}
-        self._told: set[tuple[int, str]] = set()
+        self._reported: set[tuple[int, str]] = set()
 
     @property
     def text(self) -> str:
         return "; ".join(report.text for report in self.reports.values() if report.text)
 
     @property
-    def held_up_by_writes(self) -> bool:
+    def is_blocked_by_writes(self) -> bool:
         """Whether a source cannot pause its clients, because the target does not catch up with their writes."""
         return any(job.state == "waiting-to-pause" for report in self.reports.values() for job in report.jobs)
 
-    def keys(self, source: str, target: str, slots: int, keys: int) -> None:
+    def add_keys(self, source: str, target: str, slots: int, keys: int) -> None:
         """Report the slots and keys migrated since the last report."""
         total = self._keys.get((source, target), 0) + keys
         self._keys[source, target] = total
-        self.tell((source, target), slots, f"{source} to {target}: {total:,} keys")
+        self.update((source, target), slots, f"{source} to {target}: {total:,} keys")
 
-    def tell(self, pair: tuple[str, ...], slots: int, text: str, jobs: Sequence[Migration] = ()) -> None:
+    def update(self, pair: tuple[str, ...], slots: int, text: str, jobs: Sequence[Migration] = ()) -> None:
         self._slots += slots
-        self.reports[pair] = _Report(text, jobs)
+        self.reports[pair] = _MoveStatus(text, jobs)
         # Reports from several nodes interleave, so comparing with the last one is not enough.
-        if (self._slots, self.text) not in self._told:
-            self._told.add((self._slots, self.text))
+        if (self._slots, self.text) not in self._reported:
+            self._reported.add((self._slots, self.text))
             self.scope.deadline = anyio.current_time() + self._seconds
             self.on_progress()
         self._phase.progress(self._slots, self.text)
 
 
 @contextmanager
-def _supervised(phase: PhaseReporter, seconds: float, again: str) -> Iterator[_Progress]:
+def _track_progress(phase: PhaseReporter, seconds: float, retry_hint: str) -> Iterator[_MigrationProgress]:
     """Raise `NotConverged` if the block makes no progress for `seconds`. Add a resume hint to its errors."""
-    progress = _Progress(phase, seconds)
-    finish = f"{again}: it finishes the move; `valkey-bootstrap doctor` says what is wrong"
+    progress = _MigrationProgress(phase, seconds)
+    resume_hint = f"{retry_hint}: it finishes the move; `valkey-bootstrap doctor` says what is wrong"
     try:
         with progress.scope:
             yield progress
     except NodeFailed as error:
         if error.hint and error.code != "migration-failed":
             raise
-        hint = f"{error.hint}; then {finish}" if error.hint else finish
+        hint = f"{error.hint}; then {resume_hint}" if error.hint else resume_hint
         raise MoveFailed(error.message, code=error.code, hint=hint, nodes=error.nodes) from error
     if progress.scope.cancelled_caught:
         message = f"no slot or key has moved for {seconds:g} s"
         if progress.text:
             message += f": {progress.text}"
-        hint = f"let clients write less, and {again}" if progress.held_up_by_writes else finish
+        hint = f"let clients write less, and {retry_hint}" if progress.is_blocked_by_writes else resume_hint
         raise NotConverged(message, hint=hint)

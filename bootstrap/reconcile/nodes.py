@@ -24,7 +24,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     parse_info,
     version_of,
 )
-from valkey_bootstrap.redaction import harmless
+from valkey_bootstrap.redaction import escape_control_chars
 
 if TYPE_CHECKING:
     import ssl
@@ -47,12 +47,12 @@ Reply = Any
 """A decoded reply: a string, a number, None, a list of replies, or a `ServerError`."""
 
 
-def harmless_reply(reply: Reply) -> Reply:
+def escape_reply(reply: Reply) -> Reply:
     """Return a reply with its control characters escaped, so that it is safe to print to a terminal."""
     if isinstance(reply, str):
-        return harmless(reply)
+        return escape_control_chars(reply)
     if isinstance(reply, list):
-        return [harmless_reply(each) for each in reply]
+        return [escape_reply(item) for item in reply]
     return reply
 
 
@@ -65,7 +65,7 @@ class Unreachable(NodeFailed):
 
     default_code = "unreachable"
 
-    def of(self, name: str) -> Unreachable:
+    def with_node(self, name: str) -> Unreachable:
         """Return a copy of this error that includes the node's name as well as its address."""
         message = self.message if self.message.startswith(name) else f"{name} at {self.message}"
         return type(self)(message, code=self.code, hint=self.hint, nodes={name: self.message.removeprefix(f"{name} ")})
@@ -120,7 +120,7 @@ class Credentials:
     @property
     def flags(self) -> tuple[str, ...]:
         """The command-line flags for these credentials. A password without a file comes from the environment."""
-        given = {
+        values = {
             "--user": self.username,
             "--password-file": self.password_file,
             "--tls-ca": self.ca_file,
@@ -128,13 +128,13 @@ class Credentials:
             "--tls-key": self.key,
             "--tls-key-password-file": self.key_password_file,
         }
-        words = []
+        args = []
         if self.tls:
-            words.append("--tls")
-        for flag, value in given.items():
+            args.append("--tls")
+        for flag, value in values.items():
             if value:
-                words += [flag, value]
-        return tuple(words)
+                args += [flag, value]
+        return tuple(args)
 
     @property
     def cli_variable(self) -> str:
@@ -156,18 +156,18 @@ class Credentials:
         Args:
             ca_file: the path at which ``valkey-cli`` finds the certificates to trust; "" for `self.ca_file`.
         """
-        words = []
+        args = []
         if self.username:
-            words += ["--user", self.username]
+            args += ["--user", self.username]
         if self.tls:
-            words.append("--tls")
+            args.append("--tls")
             if self.ca_file:
-                words += ["--cacert", ca_file or self.ca_file]
+                args += ["--cacert", ca_file or self.ca_file]
             if self.certificate:
-                words += ["--cert", self.certificate]
+                args += ["--cert", self.certificate]
             if self.key:
-                words += ["--key", self.key]
-        return "".join(f"{shlex.quote(word)} " for word in words)
+                args += ["--key", self.key]
+        return "".join(f"{shlex.quote(arg)} " for arg in args)
 
     def tls_context(self) -> ssl.SSLContext | None:
         """Return a new TLS context with these settings, or None for plain text.
@@ -183,15 +183,15 @@ class Credentials:
         # begin with a byte order mark.
         trusted = self.ca.encode("ascii", "ignore").decode()
         try:
-            made = ssl.create_default_context(cadata=trusted or None)
+            context = ssl.create_default_context(cadata=trusted or None)
         except ssl.SSLError as error:
-            raise not_pem("CA certificate") from error
+            raise not_pem_error("CA certificate") from error
         # Since Python 3.13, the default flags reject CAs that servers and other clients accept.
-        made.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self.certificate:
             try:
                 # Without a password, OpenSSL would prompt for one on the terminal.
-                made.load_cert_chain(self.certificate, self.key or None, self.key_password or "")
+                context.load_cert_chain(self.certificate, self.key or None, self.key_password or "")
             except OSError as error:  # includes `ssl.SSLError`
                 raise UsageError(
                     f"the client certificate `{self.certificate}` cannot be used: {error.strerror or error}",
@@ -199,23 +199,23 @@ class Credentials:
                     hint="give PEM files that belong together: --tls-cert FILE --tls-key FILE; if the key has a"
                     " passphrase, add --tls-key-password-file FILE",
                 ) from error
-        return made
+        return context
 
 
-def not_pem(what: str) -> UsageError:
+def not_pem_error(description: str) -> UsageError:
     """Return the error for a certificate that was passed in a non-PEM format, or as a file path."""
     hint = "give the content of a PEM file, which contains `-----BEGIN CERTIFICATE-----`"
-    return UsageError(f"the {what} is not PEM text", code="bad-certificates", hint=hint)
+    return UsageError(f"the {description} is not PEM text", code="bad-certificates", hint=hint)
 
 
 class StreamingClient(Protocol):
     """A connection that sends and receives data in chunks; see `NodeClient.streaming`."""
 
-    async def run_packed(self, pieces: Iterable[bytes], count: int, *, within: float) -> Sequence[Reply]:
+    async def run_packed(self, chunks: Iterable[bytes], count: int, *, within: float) -> Sequence[Reply]:
         """Run `count` pre-encoded commands like `run_raw`, without holding all of them in memory."""
 
     async def snapshot(
-        self, write: Callable[[bytes], Awaitable[None]], begun: Callable[[], None], seconds: float
+        self, write: Callable[[bytes], Awaitable[None]], on_start: Callable[[], None], seconds: float
     ) -> None:
         """Receive an RDB snapshot, as a replica would. `on_start` is called at the point in time that it captures."""
 
@@ -249,15 +249,15 @@ class NodeClient(Protocol):
     async def poll(self) -> View:
         """Query the node for a `NodeView`. On failure, return a `PollFailure` instead of raising."""
         try:
-            return read_poll(await self.run(*POLL_COMMANDS))
+            return parse_poll(await self.run(*POLL_COMMANDS))
         except Unreachable as error:
-            return silence(error)
+            return failure_from_error(error)
 
     async def aclose(self) -> None:
         """Close the connection."""
 
 
-def silence(error: Unreachable) -> PollFailure:
+def failure_from_error(error: Unreachable) -> PollFailure:
     """Return the view of a node that could not be queried."""
     _address, _, reason = error.message.partition(" ")
     if isinstance(error, ForeignServer):
@@ -294,13 +294,13 @@ def _readable_key_counts(info: Mapping[str, str]) -> dict[str, int]:
         return {}
 
 
-def read_poll(replies: Sequence[Reply]) -> View:
+def parse_poll(replies: Sequence[Reply]) -> View:
     """Parse the replies to `POLL_COMMANDS` into a view. An invalid reply results in a `PollFailure` that quotes it."""
     *sections, cluster, nodes, slots, functions = replies
     for reply in sections:
         if isinstance(reply, ServerError):
-            return refused_poll(reply)
-    info: Mapping[str, str] = {key: value for text in sections for key, value in parse_info(str(text)).items()}
+            return failure_from_reply(reply)
+    info: Mapping[str, str] = {key: value for section in sections for key, value in parse_info(str(section)).items()}
     if info.get("cluster_enabled") != "1":
         return NodeView(
             id="",
@@ -315,10 +315,10 @@ def read_poll(replies: Sequence[Reply]) -> View:
     required = (nodes, slots) if hidden else (cluster, nodes, slots)
     for reply in required:
         if isinstance(reply, ServerError):
-            return refused_poll(reply)
+            return failure_from_reply(reply)
     if isinstance(functions, ServerError) and functions.text.startswith("LOADING"):
         # Since Valkey 8, a loading server accepts the other poll commands, but does not know all its keys yet.
-        return refused_poll(functions)
+        return failure_from_reply(functions)
     cluster_info = {"cluster_state": HIDDEN} if hidden else parse_info(str(cluster))
     state = cluster_info.get("cluster_state", "fail")
     try:
@@ -327,7 +327,7 @@ def read_poll(replies: Sequence[Reply]) -> View:
         return PollFailure(f"its replies cannot be read: {error}", "garbage")
 
 
-def refused_poll(error: ServerError) -> PollFailure:
+def failure_from_reply(error: ServerError) -> PollFailure:
     """Return the view of a node that replied to a poll with an error."""
     if error.text.startswith(("NOAUTH", "WRONGPASS")):
         return PollFailure(f"refuses the login: {error.text}", "login")

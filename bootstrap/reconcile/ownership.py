@@ -18,33 +18,33 @@ from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.nodes import Connect, ForeignServer, NodeClient, Unreachable
-from valkey_bootstrap.reconcile.rules.views import LATE, parse_info
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, parse_info
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
-_DIAL_SECONDS = 1.0
+_PROBE_SECONDS = 1.0
 
 
 def verifying_connect(record: Record, runtime: Runtime, connect: Connect) -> Connect:
     """Return a `Connect` whose clients raise `ForeignServer` if another process has the address of a recorded node."""
-    return _Verifier(record, runtime, connect).connect
+    return _PeerVerifier(record, runtime, connect).connect
 
 
 @dataclass(slots=True)
-class _Query:
+class _RunningQuery:
     """One call to `Runtime.are_running`, shared by all connections that were opened before it began."""
 
     nodes: set[str] = field(default_factory=set)
-    answers: Mapping[str, bool | None] | None = None
+    results: Mapping[str, bool | None] | None = None
 
 
-class _Verifier:
+class _PeerVerifier:
     def __init__(self, record: Record, runtime: Runtime, connect: Connect) -> None:
         self._record = record
         self._runtime = runtime
         self._connect_unverified = connect
         self._nodes = {node.addresses.control: node.name for node in record.nodes}
-        self._next_query = _Query()
-        self._querying = anyio.Lock()
+        self._next_query = _RunningQuery()
+        self._query_lock = anyio.Lock()
 
     async def connect(self, address: Address) -> NodeClient:
         client = await self._connect_unverified(address)
@@ -57,20 +57,20 @@ class _Verifier:
         if running is None:
             running = await self._has_config_of(node, address)
         if not running:
-            raise await self._refusal(address)
+            raise await self._verification_error(address)
 
     async def _is_running(self, node: str) -> bool | None:
         """Query the runtime. Concurrent connections share one query, but results are never cached for later ones."""
         query = self._next_query
         query.nodes.add(node)
-        async with self._querying:
+        async with self._query_lock:
             if query is self._next_query:
-                self._next_query = _Query()
-            if query.answers is None:
-                query.answers = await self._ask_runtime(query.nodes)
-        return query.answers[node]
+                self._next_query = _RunningQuery()
+            if query.results is None:
+                query.results = await self._query_runtime(query.nodes)
+        return query.results[node]
 
-    async def _ask_runtime(self, nodes: set[str]) -> Mapping[str, bool | None]:
+    async def _query_runtime(self, nodes: set[str]) -> Mapping[str, bool | None]:
         try:
             return await self._runtime.are_running(self._record.name, nodes)
         except RuntimeUnavailable:
@@ -83,15 +83,15 @@ class _Verifier:
             async with open_clients(self._connect_unverified, {str(address): address}) as clients:
                 [info] = await clients.run(str(address), ("INFO", "server"))
         except Unreachable as error:
-            if error.code in LATE:
+            if error.code in TIMEOUT_CODES:
                 raise
             return False
         return parse_info(str(info)).get("config_file", "").startswith(f"{self._record.folder}/{node}/")
 
-    async def _refusal(self, address: Address) -> Unreachable:
-        this_machine, *_ = self._runtime.vantages(self._record)
-        contact = await this_machine.dial(address.host, address.port, timeout=_DIAL_SECONDS)
-        if contact.outcome != "open":
+    async def _verification_error(self, address: Address) -> Unreachable:
+        local_origin, *_ = self._runtime.vantages(self._record)
+        probe = await local_origin.dial(address.host, address.port, timeout=_PROBE_SECONDS)
+        if probe.outcome != "open":
             # The node itself accepted the connection, and has since exited.
             return Unreachable(f"{address} cannot be reached: connection refused")
         holder = "another process"

@@ -9,15 +9,15 @@ import anyio
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.planning.slots import expand, gaps
-from valkey_bootstrap.reconcile.clients import Clients, error_text
+from valkey_bootstrap.reconcile.clients import Clients, node_error_message
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.views import LATE, Views, responding_servers
-from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, only_reads, refusals, write_probes
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.writes import PROBE_TIMED_OUT, filter_refusals, is_read_only_user, write_probes
 
 PROBE_SECONDS = 1.0
 """The minimum timeout for a write probe."""
 
-ROUND_TRIPS = 10
+PROBE_ROUND_TRIPS = 10
 """The write probe timeout as a multiple of the poll round trip. On an overloaded host it exceeds `PROBE_SECONDS`."""
 
 
@@ -31,51 +31,54 @@ class HealthCheck(NamedTuple):
 
 
 async def check_health(
-    clients: Clients, watcher: str = "", *, probe_if: Callable[[Views], bool] | None = None
+    clients: Clients, monitor_user: str = "", *, probe_if: Callable[[Views], bool] | None = None
 ) -> HealthCheck:
     """Poll all nodes, and probe whether the primaries accept writes. `probe_if` can skip the probe for some views."""
     views = await clients.poll()
     if probe_if is not None and not probe_if(views):
         return HealthCheck(views, {}, probed=False)
-    refused = await refused_writes(clients, views)
-    if only_reads(refused, views, watcher):
+    refused = await probe_writes(clients, views)
+    if is_read_only_user(refused, views, monitor_user):
         return HealthCheck(views, {}, read_only=True)
     return HealthCheck(views, refused)
 
 
-async def refused_writes(clients: Clients, views: Views, watcher: str = "") -> dict[str, str]:
+async def probe_writes(clients: Clients, views: Views, monitor_user: str = "") -> dict[str, str]:
     """Return the primaries that reject writes, each with the server's error message.
 
     A server may reject writes from the user of these connections but accept them from others. Pass that user as
     `monitor_user` if it is allowed to be read-only; see `is_read_only_user`.
     """
     probes = write_probes(views)
-    seconds = max(PROBE_SECONDS, ROUND_TRIPS * clients.round_trip)
+    seconds = max(PROBE_SECONDS, PROBE_ROUND_TRIPS * clients.round_trip)
 
     async def probe(name: str) -> str:
         # A timeout closes the connection. The next command opens a new one, so it is not blocked.
         with anyio.move_on_after(seconds):
             [reply] = await clients.run(name, probes[name])
             return reply.text if isinstance(reply, ServerError) else ""
-        return NO_ANSWER
+        return PROBE_TIMED_OUT
 
     replies, errors = await run_per_node(probes, probe)
-    lost = {name: NO_ANSWER if error.code in LATE else error_text(name, error) for name, error in errors.items()}
-    found = refusals({name: text for name, text in {**replies, **lost}.items() if text})
-    if only_reads(found, views, watcher):
+    unreachable = {
+        name: PROBE_TIMED_OUT if error.code in TIMEOUT_CODES else node_error_message(name, error)
+        for name, error in errors.items()
+    }
+    refused = filter_refusals({name: reason for name, reason in {**replies, **unreachable}.items() if reason})
+    if is_read_only_user(refused, views, monitor_user):
         return {}
-    return found
+    return refused
 
 
-async def read_holders(clients: Clients, views: Views) -> dict[int, str]:
+async def find_key_holders(clients: Clients, views: Views) -> dict[int, str]:
     """Return the primaries that have keys in slots that no node claims: slot -> node name."""
     nodes = responding_servers(views)
-    free = sorted(expand(gaps(pair for view in nodes.values() for pair in view.myself.slots)))
-    asked = [name for name, view in nodes.items() if free and view.keys and view.myself.role == "primary"]
+    unclaimed = sorted(expand(gaps(pair for view in nodes.values() for pair in view.myself.slots)))
+    primaries = [name for name, view in nodes.items() if unclaimed and view.keys and view.myself.role == "primary"]
 
-    async def filled_slots(name: str) -> list[int]:
-        replies = await clients.run(name, *(("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in free))
-        return [slot for slot, reply in zip(free, replies, strict=True) if isinstance(reply, int) and reply]
+    async def slots_with_keys(name: str) -> list[int]:
+        replies = await clients.run(name, *(("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in unclaimed))
+        return [slot for slot, reply in zip(unclaimed, replies, strict=True) if isinstance(reply, int) and reply]
 
-    results, _ = await run_per_node(asked, filled_slots)
+    results, _ = await run_per_node(primaries, slots_with_keys)
     return {slot: name for name, slots in results.items() for slot in slots}

@@ -24,7 +24,7 @@ class PhaseLabels(NamedTuple):
     done: str
 
 
-AGREE = PhaseLabels("agree", "Waiting for every node to agree", "Every node agrees")
+CONVERGENCE_PHASE = PhaseLabels("agree", "Waiting for every node to agree", "Every node agrees")
 
 
 class PhaseSequence(ExitStack):
@@ -58,7 +58,7 @@ def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[RoundCallback]:
     planned = {node.name for node in plan.replicas}
     nodes = plural(total, "node")
     replicas = plural(len(planned), "replica")
-    clears: dict[PhaseLabels, tuple[HealthIssueKind, ...]] = {
+    blocking_issues: dict[PhaseLabels, tuple[HealthIssueKind, ...]] = {
         PhaseLabels("slots", "Assigning 16384 slots", "Assigned 16384 slots"): ("coverage",),
         PhaseLabels("meet", f"Connecting {nodes}", f"Connected {nodes}"): ("unknown", "link"),
         PhaseLabels("replicas", f"Syncing {replicas}", f"Synced {replicas}"): ("belief", "replication"),
@@ -66,46 +66,46 @@ def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[RoundCallback]:
             ("state", "flag", "stranger", "open", "address", "hidden")
         ),
     }
-    left = [phase for phase in clears if planned or phase.name != "replicas"]
+    remaining = [phase for phase in blocking_issues if planned or phase.name != "replicas"]
 
-    def tell(agreement: HealthReport, _todo: NextSteps, _steps: Sequence[Step]) -> None:
+    def on_round(report: HealthReport, _todo: NextSteps, _steps: Sequence[Step]) -> None:
         # All nodes may agree that the planned replicas are still primaries without slots. The report then has no
         # issues, although the replicas are not attached yet.
-        shards = agreement.layout.shards if agreement.layout else ()
+        shards = report.layout.shards if report.layout else ()
         unattached = any(not shard.slots and shard.primary in planned for shard in shards)
-        while left:
-            phase = left[0]
+        while remaining:
+            phase = remaining[0]
             # An unresponsive node blocks every phase, because its state is unknown.
-            doubts = agreement.of("silent", "mode", *clears[phase])
-            if doubts or (unattached and phase.name == "replicas"):
-                ready = max(0, total - len({doubt.node for doubt in doubts}))
-                reason = summarize(replace(agreement, doubts=doubts), total) or summarize(agreement, total)
+            issues = report.of("silent", "mode", *blocking_issues[phase])
+            if issues or (unattached and phase.name == "replicas"):
+                ready = max(0, total - len({issue.node for issue in issues}))
+                reason = summarize(replace(report, doubts=issues), total) or summarize(report, total)
                 phases.show(phase, total=total).progress(ready, reason)
                 return
-            left.pop(0)
+            remaining.pop(0)
             phases.close()
 
     with PhaseSequence(reporter) as phases:
-        yield tell
+        yield on_round
 
 
 def change_phases(goal: Goal, phases: PhaseSequence) -> RoundCallback:
     """Return `ReconcileLoop.on_round` for a topology change. Each phase is started by certain kinds of steps."""
-    stepped: list[Step] = []  # in the running phase
+    phase_steps: list[Step] = []  # in the running phase
 
-    def tell(agreement: HealthReport, todo: NextSteps, steps: Sequence[Step]) -> None:
+    def on_round(report: HealthReport, todo: NextSteps, steps: Sequence[Step]) -> None:
         running = phases.running.name if phases.running else ""
-        name = _begun_by(steps, todo) or running or "agree"
+        name = _phase_started_by(steps, todo) or running or "agree"
         if name != running:
-            stepped.clear()
-        stepped.extend(steps)
-        reason = summarize(agreement, len(goal.members)) or todo.waiting_for
-        phases.show(_change_phase(name, stepped, goal)).progress(0, reason)
+            phase_steps.clear()
+        phase_steps.extend(steps)
+        reason = summarize(report, len(goal.members)) or todo.waiting_for
+        phases.show(_change_phase(name, phase_steps, goal)).progress(0, reason)
 
-    return tell
+    return on_round
 
 
-def _begun_by(steps: Sequence[Step], todo: NextSteps) -> str:
+def _phase_started_by(steps: Sequence[Step], todo: NextSteps) -> str:
     """Return the name of the phase that these steps begin, "" if they begin none."""
     if any(isinstance(step, SetEpoch | Meet) for step in steps):
         return "join"
@@ -119,21 +119,21 @@ def _begun_by(steps: Sequence[Step], todo: NextSteps) -> str:
 
 
 def _change_phase(name: str, steps: Sequence[Step], goal: Goal) -> PhaseLabels:
-    def counted(title: str, done: str, what: str, number: int) -> PhaseLabels:
-        objects = plural(number, what) if number else f"{what}s"
+    def make_labels(title: str, done: str, noun: str, number: int) -> PhaseLabels:
+        objects = plural(number, noun) if number else f"{noun}s"
         return PhaseLabels(name, f"{title} {objects}", f"{done} {objects}")
 
-    def nodes_with(kind: type[Step]) -> int:
+    def count_nodes(kind: type[Step]) -> int:
         return len({step.node for step in steps if isinstance(step, kind)})
 
     match name:
         case "join":
-            return counted("Connecting", "Connected", "node", nodes_with(SetEpoch))
+            return make_labels("Connecting", "Connected", "node", count_nodes(SetEpoch))
         case "take-over":
-            return counted("Promoting", "Promoted", "replica", nodes_with(Failover))
+            return make_labels("Promoting", "Promoted", "replica", count_nodes(Failover))
         case "replicas":
-            return counted("Syncing", "Synced", "replica", nodes_with(Replicate))
+            return make_labels("Syncing", "Synced", "replica", count_nodes(Replicate))
         case "forget":
-            return counted("Removing", "Removed", "node", len(goal.leaving))
+            return make_labels("Removing", "Removed", "node", len(goal.leaving))
         case _:
-            return AGREE._replace(name=name)
+            return CONVERGENCE_PHASE._replace(name=name)

@@ -5,24 +5,24 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.errors import NodeFailed, see_log
+from valkey_bootstrap.errors import NodeFailed, log_hint
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import SlotRange, covering_key
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.clients import TRIES, Clients
+from valkey_bootstrap.reconcile.clients import MAX_ATTEMPTS, Clients
 from valkey_bootstrap.reconcile.nodes import Connect, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.convergence import (
     announced_address,
 )
-from valkey_bootstrap.reconcile.rules.views import LATE, NodeView
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, NodeView
 
-PROOF_KEY = "valkey-bootstrap:proof"
+READINESS_KEY = "valkey-bootstrap:proof"
 
-DIAL_MILLISECONDS = 1000
+PROBE_MILLISECONDS = 1000
 """Timeout for a node to connect to another node."""
 
 
@@ -33,9 +33,9 @@ async def check_modules(plan: Plan, clients: Clients) -> None:
     missing = {name: sorted(set(wanted[name]) - module_paths(reply)) for name, (reply,) in replies.items()}
     failed = {name: f"has not loaded the module {listing(paths)}" for name, paths in missing.items() if paths}
     if failed:
-        node, text = next(iter(failed.items()))
+        node, reason = next(iter(failed.items()))
         raise NodeFailed(
-            f"{node} {text}" if len(failed) == 1 else f"{len(failed)} nodes have not loaded all modules",
+            f"{node} {reason}" if len(failed) == 1 else f"{len(failed)} nodes have not loaded all modules",
             code="module-missing",
             nodes=failed,
             hint=f"restart the servers, which loads them again: `valkey-bootstrap restart {plan.name}`",
@@ -49,36 +49,36 @@ def module_paths(reply: Reply) -> set[str]:
     return {str(module[module.index("path") + 1]) for module in reply if "path" in module}
 
 
-async def write_everywhere(
+async def verify_writes(
     layout: Layout, nodes: Mapping[str, NodeView], clients: Clients, connect: Connect, reporter: Reporter
 ) -> None:
     """Write, read and delete a key on every primary, at the address that the `nodes` announce for it to clients."""
-    proofs = {shard.primary: proof_commands(shard.slots) for shard in layout.shards if shard.slots}
+    commands = {shard.primary: write_check_commands(shard.slots) for shard in layout.shards if shard.slots}
 
     async def write_to(name: str) -> None:
         # A node learns its own address from other nodes, so a single-node cluster has no announced address.
         announced = announced_address(name, nodes) or clients.addresses[name]
         try:
-            await _write(proofs[name], announced, connect)
+            await _verify_write(commands[name], announced, connect)
         except Unreachable as error:
             if announced == clients.addresses[name]:
                 raise
             # The announced address may be meant for clients on other machines. The write itself must still succeed.
             _address, _, reason = error.message.partition(" ")
             reporter.warn(f"{name} announces {announced} to clients, but from this machine that address {reason}")
-            await _write(proofs[name], clients.addresses[name], connect)
+            await _verify_write(commands[name], clients.addresses[name], connect)
 
-    _, errors = await run_per_node(proofs, write_to)
+    _, errors = await run_per_node(commands, write_to)
     if errors:
         raise NodeFailed(
-            f"a test write failed on {len(errors)} of {plural(len(proofs), 'primary', 'primaries')}",
+            f"a test write failed on {len(errors)} of {plural(len(commands), 'primary', 'primaries')}",
             code="proof-failed",
             nodes={name: error.message for name, error in errors.items()},
-            hint=see_log(next(iter(errors))),
+            hint=log_hint(next(iter(errors))),
         )
 
 
-async def dial_inside(plan: Plan, layout: Layout, clients: Clients) -> None:
+async def verify_container_network(plan: Plan, layout: Layout, clients: Clients) -> None:
     """Check that the announced address of every node is reachable from inside the container network.
 
     `verify_writes` tests the announced addresses from this machine only. Inside the network a server has to make the
@@ -88,12 +88,12 @@ async def dial_inside(plan: Plan, layout: Layout, clients: Clients) -> None:
     failed: dict[str, str] = {}
     # One probe at a time: a server blocks while it waits for another, so two servers that probe each other would
     # deadlock.
-    for source, targets in inside_dials(plan, layout).items():
+    for source, targets in plan_network_probes(plan, layout).items():
         shard = layout.shard_of(source)
         assert shard is not None
-        key = covering_key(*shard.slots[0], PROOF_KEY)
+        key = covering_key(*shard.slots[0], READINESS_KEY)
         for target, address in targets:
-            written, reply, _ = await clients.run(source, *dial_commands(key, address))
+            written, reply, _ = await clients.run(source, *network_probe_commands(key, address))
             if isinstance(written, ServerError):
                 raise NodeFailed(f"{source} refused SET: {written}", code="proof-failed", nodes={source: str(written)})
             if not (isinstance(reply, ServerError) and "Target instance replied" in reply.text):
@@ -107,38 +107,38 @@ async def dial_inside(plan: Plan, layout: Layout, clients: Clients) -> None:
         )
 
 
-def inside_dials(plan: Plan, layout: Layout) -> dict[str, list[tuple[str, Address]]]:
+def plan_network_probes(plan: Plan, layout: Layout) -> dict[str, list[tuple[str, Address]]]:
     """Return which primary probes which nodes.
 
     Each node is probed once, by another node. Nodes that clients inside the network cannot use are skipped.
     """
     sources = [shard.primary for shard in layout.shards if shard.slots]
-    found: dict[str, list[tuple[str, Address]]] = {source: [] for source in sources}
+    probes: dict[str, list[tuple[str, Address]]] = {source: [] for source in sources}
     for index, node in enumerate(plan.nodes):
         others = [source for source in sources if source != node.name]
         if others and node.addresses.network is not None and node.addresses.announced is not None:
-            found[others[index % len(others)]].append((node.name, node.addresses.announced))
-    return {source: targets for source, targets in found.items() if targets}
+            probes[others[index % len(others)]].append((node.name, node.addresses.announced))
+    return {source: targets for source, targets in probes.items() if targets}
 
 
-def dial_commands(key: str, address: Address) -> tuple[Command, ...]:
+def network_probe_commands(key: str, address: Address) -> tuple[Command, ...]:
     """Return the commands that make a server connect to an address. MIGRATE needs a key to send."""
-    migrate = ("MIGRATE", address.host, str(address.port), key, "0", str(DIAL_MILLISECONDS), "COPY")
+    migrate = ("MIGRATE", address.host, str(address.port), key, "0", str(PROBE_MILLISECONDS), "COPY")
     return (("SET", key, "1"), migrate, ("DEL", key))
 
 
-def proof_commands(slots: Sequence[SlotRange]) -> tuple[Command, ...]:
-    key = covering_key(*slots[0], PROOF_KEY)
+def write_check_commands(slots: Sequence[SlotRange]) -> tuple[Command, ...]:
+    key = covering_key(*slots[0], READINESS_KEY)
     return (("SET", key, "1"), ("GET", key), ("DEL", key))
 
 
-async def run_patiently(commands: Sequence[Command], address: Address, connect: Connect) -> Sequence[Reply]:
+async def run_with_retries(commands: Sequence[Command], address: Address, connect: Connect) -> Sequence[Reply]:
     """Run commands on the node at an address, with up to `MAX_ATTEMPTS` attempts if it times out."""
-    for _ in range(TRIES - 1):
+    for _ in range(MAX_ATTEMPTS - 1):
         try:
             return await _run_once(commands, address, connect)
         except Unreachable as error:
-            if error.code not in LATE:
+            if error.code not in TIMEOUT_CODES:
                 raise
     return await _run_once(commands, address, connect)
 
@@ -151,8 +151,8 @@ async def _run_once(commands: Sequence[Command], address: Address, connect: Conn
         await client.aclose()
 
 
-async def _write(commands: Sequence[Command], address: Address, connect: Connect) -> None:
-    replies = await run_patiently(commands, address, connect)
+async def _verify_write(commands: Sequence[Command], address: Address, connect: Connect) -> None:
+    replies = await run_with_retries(commands, address, connect)
     for command, reply in zip(commands, replies, strict=True):
         if isinstance(reply, ServerError):
             raise NodeFailed(f"{address} refused {command[0]}: {reply.text}", code="proof-failed")

@@ -30,7 +30,7 @@ async def forbidden_commands(
     """Return the commands that a user may not run, each with the server's reason, or None if the check fails."""
     replies = await clients.run(server, *(("ACL", "DRYRUN", user, *command) for command in commands))
     # A denial is a string reply. An error means an unknown command, or that this connection may not run the check.
-    answers = {command: reply for command, reply in zip(commands, replies, strict=True) if isinstance(reply, str)}
-    if not answers:
+    results = {command: reply for command, reply in zip(commands, replies, strict=True) if isinstance(reply, str)}
+    if not results:
         return None
-    return {command: reply for command, reply in answers.items() if reply != "OK"}
+    return {command: reply for command, reply in results.items() if reply != "OK"}

@@ -12,7 +12,7 @@ import anyio
 from valkey_bootstrap.reconcile.rules.convergence_progress import ConvergenceProgress, measure_convergence
 from valkey_bootstrap.reconcile.rules.views import Views
 
-SMALL_UP_TO = 16
+MAX_SMALL_NODES = 16
 """In a larger cluster, only a poll can show a stall: on a busy machine, the poll itself may take many seconds."""
 
 _CHECK_SECONDS = 0.1
@@ -42,9 +42,9 @@ class StallDetector:
         best = measure_convergence(views).best_of(self._best or ConvergenceProgress())
         if best != self._best:
             self._best = best
-            self.note_progress()
+            self.record_progress()
 
-    def note_progress(self) -> None:
+    def record_progress(self) -> None:
         """Count progress that polls do not show, such as keys that have moved."""
         self._stalls_at = anyio.current_time() + stall_seconds(self._nodes)
 
@@ -59,5 +59,5 @@ class StallDetector:
             await anyio.sleep(_CHECK_SECONDS)
 
     def _has_stalled(self) -> bool:
-        known_until = anyio.current_time() if self._nodes <= SMALL_UP_TO else self._polled_at
+        known_until = anyio.current_time() if self._nodes <= MAX_SMALL_NODES else self._polled_at
         return known_until >= self._stalls_at

@@ -54,7 +54,7 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Runt
         RuntimeUnavailable: the engine is unusable, or there is none and the specification has container-only options.
     """
     from valkey_bootstrap.errors import RuntimeUnavailable
-    from valkey_bootstrap.planning.spec import containers_asked
+    from valkey_bootstrap.planning.spec import container_only_flag
 
     if spec.runtime != "auto":
         return RuntimeChoice(runtime_for(spec, spec.runtime, owner=owner))
@@ -62,16 +62,16 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Runt
     if await processes.inventory(spec.name):
         return RuntimeChoice(processes, f'servers run as local processes, like the existing servers of "{spec.name}"')
     flag = next((name for name in ("server", "bind") if getattr(spec, name) is not None), "")
-    if flag and not (await list_clusters("auto", state_root=spec.state_root, name=spec.name)).found:
+    if flag and not (await list_clusters("auto", state_root=spec.state_root, name=spec.name)).clusters:
         return RuntimeChoice(processes, f"servers run as local processes, because --{flag} was given")
-    asked = containers_asked(spec)
+    needs_containers = container_only_flag(spec)
     try:
         from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
         engine = EngineRuntime(spec.state_root, image=spec.image, pull=spec.pull, owner=owner)
         return RuntimeChoice(engine, f"servers run in containers: found {await engine.describe()}")
     except RuntimeUnavailable as error:
-        if asked or error.code != "no-engine":
+        if needs_containers or error.code != "no-engine":
             raise
         reason = f"servers run as local processes: {error.message}"
         if owner is None and shutil.which("docker"):
@@ -100,8 +100,8 @@ class Inventory:
         stopped_engine: whether Docker is installed but not running, in which case its clusters are not listed.
     """
 
-    found: Sequence[ListedCluster]
-    answered: Sequence[Runtime]
+    clusters: Sequence[ListedCluster]
+    runtimes: Sequence[Runtime]
     errors: Sequence[RuntimeUnavailable] = ()
     stopped_engine: bool = False
 
@@ -121,18 +121,18 @@ async def list_clusters(kind: str = "auto", *, state_root: str | None = None, na
     from valkey_bootstrap.planning.spec import ClusterSpec
 
     spec = ClusterSpec(state_root=state_root)
-    found: list[ListedCluster] = []
-    answered: list[Runtime] = []
+    clusters: list[ListedCluster] = []
+    runtimes: list[Runtime] = []
     errors: list[RuntimeUnavailable] = []
     stopped_engine = False
     kinds = [kind]
     if kind == "auto":
         kinds = ["docker", "process"]
-    for each in kinds:
+    for entry in kinds:
         try:
-            runtime = runtime_for(spec, each)
-            found += [ListedCluster(record, runtime) for record in await runtime.inventory(name)]
-            answered.append(runtime)
+            runtime = runtime_for(spec, entry)
+            clusters += [ListedCluster(record, runtime) for record in await runtime.inventory(name)]
+            runtimes.append(runtime)
         except RuntimeUnavailable as error:
             if kind != "auto":
                 raise
@@ -140,4 +140,4 @@ async def list_clusters(kind: str = "auto", *, state_root: str | None = None, na
                 errors.append(error)
             else:
                 stopped_engine = await in_thread(shutil.which, "docker") is not None
-    return Inventory(sorted(found, key=lambda each: each.record.name), answered, errors, stopped_engine)
+    return Inventory(sorted(clusters, key=lambda entry: entry.record.name), runtimes, errors, stopped_engine)

@@ -29,10 +29,10 @@ LOG_LINES = 200
 STOP_SECONDS = 300.0
 """Seconds that a server may take to stop. It first saves its data, which may be many gigabytes."""
 
-NOTHING: Mapping[str, bytes] = MappingProxyType({})
+NO_FILES: Mapping[str, bytes] = MappingProxyType({})
 """The empty default for optional files."""
 
-Action = Literal["stop", "kill", "pause", "resume"]
+ControlAction = Literal["stop", "kill", "pause", "resume"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class Record:
     def program(self) -> ServerInfo:
         """The recorded server binary, including its build if any node runs it."""
         recorded = ServerInfo.named(self.server, self.server_path, self.server_modules)
-        build = next((each.build for each in self.programs.values() if each.is_same(recorded)), "")
+        build = next((binary.build for binary in self.programs.values() if binary.is_same(recorded)), "")
         return replace(recorded, build=build)
 
     def program_of(self, node: str) -> ServerInfo:
@@ -144,11 +144,11 @@ class Record:
 def with_listed_nodes(record: Record) -> Record:
     """Return the record with each node converted to a `ListedNode`."""
 
-    def listed(node: PlannedNode) -> ListedNode:
-        planned = {each.name: getattr(node, each.name) for each in fields(PlannedNode)}
+    def to_listed_node(node: PlannedNode) -> ListedNode:
+        planned = {attribute.name: getattr(node, attribute.name) for attribute in fields(PlannedNode)}
         return ListedNode(**planned, running=node.name in record.running)
 
-    return replace(record, nodes=tuple(map(listed, record.nodes)))
+    return replace(record, nodes=tuple(map(to_listed_node, record.nodes)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +261,7 @@ class Runtime(Protocol):
         """
 
     async def start(
-        self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NOTHING
+        self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NO_FILES
     ) -> None:
         """Start a node of the named cluster, creating it if necessary. Do nothing if it is already running.
 
@@ -299,7 +299,7 @@ class Runtime(Protocol):
     async def stored_secrets(self, name: str) -> Secrets:
         """Return the stored secret files. There are none if another user or machine stored them."""
 
-    async def control(self, name: str, node: str, action: Action, *, timeout: float = STOP_SECONDS) -> None:
+    async def control(self, name: str, node: str, action: ControlAction, *, timeout: float = STOP_SECONDS) -> None:
         """Stop, kill, pause or resume a node. Stopping lets the server save its data, and never escalates to a kill.
 
         Raises:
@@ -331,6 +331,6 @@ class Runtime(Protocol):
         """Return the available probe origins: this machine, and the network of each container."""
 
 
-def no_network(name: str) -> UsageError:
+def no_network_error(name: str) -> UsageError:
     """Return the error of `Runtime.cut` and `Runtime.partition` for nodes that share the network of this machine."""
     return UsageError(f'the nodes of "{name}" have no network of their own', code="fault-impossible")

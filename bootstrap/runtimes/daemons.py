@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from valkey_bootstrap.errors import RuntimeUnavailable
-from valkey_bootstrap.runtimes.base import Action
+from valkey_bootstrap.runtimes.base import ControlAction
 from valkey_bootstrap.runtimes.binaries import server_environment
 
 if TYPE_CHECKING:
@@ -30,16 +30,16 @@ PROCESS_FILE = "process.json"
 LOG_FILE = "server.log"
 KILL_SECONDS = 10.0
 PAUSE_SECONDS = 1.0
-END_SECONDS = 2.0
+LOG_RELEASE_SECONDS = 2.0
 """Seconds that the log may stay open after a server is killed. A background save process exits a second later."""
-OLDEST_SECONDS = 24 * 3600
+STALE_SECONDS = 24 * 3600
 """Seconds after which a process on another machine may be presumed dead. Migrating many slots can take hours."""
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _MACHINE_ID = Path("/etc/machine-id")
 
 
-def spawn(server: str, arguments: Sequence[str], folder: Path) -> int:
+def spawn_server(server: str, arguments: Sequence[str], directory: Path) -> int:
     """Start a server in a new session, and return its PID.
 
     The server appends its output to its log file, which stays locked until it exits (see `is_in_use`). It inherits no
@@ -47,7 +47,7 @@ def spawn(server: str, arguments: Sequence[str], folder: Path) -> int:
     """
     import subprocess
 
-    log = os.open(folder / LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    log = os.open(directory / LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     # The server inherits this thread's signal mask, and could not be stopped if SIGTERM were blocked.
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, blocked) if blocked else None
@@ -55,7 +55,7 @@ def spawn(server: str, arguments: Sequence[str], folder: Path) -> int:
         with suppress(OSError):  # The file system may not support locks.
             fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # In conda-forge's Python, `os.posix_spawn` cannot start a new session.
-        started = subprocess.Popen(
+        process = subprocess.Popen(
             [server, *arguments],
             env=server_environment(),
             stdin=subprocess.DEVNULL,
@@ -73,24 +73,24 @@ def spawn(server: str, arguments: Sequence[str], folder: Path) -> int:
     finally:
         os.close(log)
     # The server outlives the `Popen` object, which would otherwise warn about that and might reap the server later.
-    started.returncode = 0
-    pid = started.pid
-    document = {"pid": pid, "started": process_start(pid), "folder": _identity(folder)}
-    replace_private(folder / PROCESS_FILE, json.dumps(document).encode())
+    process.returncode = 0
+    pid = process.pid
+    document = {"pid": pid, "started": process_start_time(pid), "folder": _directory_id(directory)}
+    replace_private(directory / PROCESS_FILE, json.dumps(document).encode())
     return pid
 
 
-def _identity(folder: Path) -> list[int]:
+def _directory_id(directory: Path) -> list[int]:
     """Return the device and inode of a directory, which survive a move but differ for a copy."""
-    found = folder.stat()
-    return [found.st_dev, found.st_ino]
+    stat = directory.stat()
+    return [stat.st_dev, stat.st_ino]
 
 
-def _is_locked(log: int) -> bool | None:
+def _is_locked(log_fd: int) -> bool | None:
     """Return whether a server has locked an open log, or None if the file system does not support locks."""
     try:
         # With an exclusive lock, two commands that check concurrently would mistake each other for the server.
-        fcntl.flock(log, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(log_fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return True
     except OSError:
@@ -107,13 +107,13 @@ def has_locked_log(directory: Path) -> bool | None:
         return None
 
 
-def in_use(folder: Path) -> bool:
+def is_in_use(directory: Path) -> bool:
     """Return whether a server is writing to the directory's log, even if this process cannot see the server.
 
     It may run on another machine that shares the directory, in another container, or as another user.
     """
-    with suppress(FileNotFoundError), (folder / LOG_FILE).open("r+b") as log:
-        deadline = time.monotonic() + END_SECONDS
+    with suppress(FileNotFoundError), (directory / LOG_FILE).open("r+b") as log:
+        deadline = time.monotonic() + LOG_RELEASE_SECONDS
         while _is_locked(log.fileno()):
             if time.monotonic() >= deadline:
                 return True
@@ -121,7 +121,7 @@ def in_use(folder: Path) -> bool:
     return False
 
 
-def process_start(pid: int) -> str | None:
+def process_start_time(pid: int) -> str | None:
     """Return the start time of a process as an opaque string, or None if it has exited or is a zombie.
 
     On Linux the string holds the boot id and the time since boot, so clock changes do not affect it.
@@ -144,28 +144,32 @@ def process_start(pid: int) -> str | None:
     return None
 
 
-def running(folders: Sequence[Path]) -> dict[Path, int]:
+def find_running(directories: Sequence[Path]) -> dict[Path, int]:
     """Return the PID of each directory's server, omitting directories without a running server.
 
     PIDs are reused, so a recorded PID is trusted only if the start time or the working directory also matches. The
     start time is ignored in a copy of the directory. If this tool was killed right after starting a server, the PID was
     never recorded, and the server is found by its log.
     """
-    recorded = {folder: _recorded(folder) for folder in folders}
-    found = {folder: pid for folder, pid in recorded.items() if pid is not None}
+    recorded = {directory: _recorded_pid(directory) for directory in directories}
+    pids = {directory: pid for directory, pid in recorded.items() if pid is not None}
     # A directory without a log never had a server.
-    missing = {folder.resolve(): folder for folder in folders if folder not in found and (folder / LOG_FILE).exists()}
+    missing = {
+        directory.resolve(): directory
+        for directory in directories
+        if directory not in pids and (directory / LOG_FILE).exists()
+    }
     if missing:
         import psutil
 
         for process in psutil.process_iter():
-            folder = _folder_of(process)
-            if folder in missing and _is_server(process, folder):
-                found[missing[folder]] = process.pid
-    return found
+            directory = _node_dir_of(process)
+            if directory in missing and _is_server(process, directory):
+                pids[missing[directory]] = process.pid
+    return pids
 
 
-def started_manually(directories: Sequence[Path]) -> set[Path]:
+def find_manually_started(directories: Sequence[Path]) -> set[Path]:
     """Return the node directories in which a user has started a server with the node's configuration file.
 
     Such a server has that working directory and, unlike a shell or a background save process, listens on a port.
@@ -187,7 +191,7 @@ def started_manually(directories: Sequence[Path]) -> set[Path]:
     return started
 
 
-def _folder_of(process: psutil.Process) -> Path | None:
+def _node_dir_of(process: psutil.Process) -> Path | None:
     """Return the node directory that a process would have if it were a server, or None for a zombie.
 
     On Linux this is the directory of its stdout file, which is set from the start. Elsewhere it is the working
@@ -203,26 +207,26 @@ def _folder_of(process: psutil.Process) -> Path | None:
         return None
 
 
-def lost(cluster: Path) -> dict[int, str]:
+def find_lost_servers(cluster_dir: Path) -> dict[int, str]:
     """Find the servers of a cluster whose directories were deleted manually, and return their node names by PID.
 
     This works only on Linux, which still shows the path of the deleted log.
     """
     import psutil
 
-    found: dict[int, str] = {}
-    folder = cluster.resolve()
+    nodes_by_pid: dict[int, str] = {}
+    resolved_dir = cluster_dir.resolve()
     for pid in psutil.pids():
         with suppress(OSError):
             log = Path(f"/proc/{pid}/fd/1").readlink()
             # In another container, the same path refers to a different file.
-            here = Path(f"/proc/{pid}/ns/mnt").samefile("/proc/self/ns/mnt")
-            if here and (log.parent.parent, log.name) == (folder, f"{LOG_FILE} (deleted)"):
-                found[pid] = log.parent.name
-    return found
+            same_namespace = Path(f"/proc/{pid}/ns/mnt").samefile("/proc/self/ns/mnt")
+            if same_namespace and (log.parent.parent, log.name) == (resolved_dir, f"{LOG_FILE} (deleted)"):
+                nodes_by_pid[pid] = log.parent.name
+    return nodes_by_pid
 
 
-_SIGNALS: Mapping[Action, tuple[signal.Signals, ...]] = {
+_SIGNALS: Mapping[ControlAction, tuple[signal.Signals, ...]] = {
     # A paused process handles SIGTERM only after it was resumed.
     "stop": (signal.SIGTERM, signal.SIGCONT),
     "kill": (signal.SIGKILL,),
@@ -231,7 +235,7 @@ _SIGNALS: Mapping[Action, tuple[signal.Signals, ...]] = {
 }
 
 
-def control_process(pid: int, action: Action) -> Callable[[], bool]:
+def control_process(pid: int, action: ControlAction) -> Callable[[], bool]:
     """Stop, kill, pause or resume a process. Return a function that checks whether it has exited."""
     import psutil
 
@@ -241,25 +245,25 @@ def control_process(pid: int, action: Action) -> Callable[[], bool]:
             process.send_signal(signum)
         # On a busy machine, a process keeps running for a few milliseconds before the signal is delivered.
         deadline = time.monotonic() + PAUSE_SECONDS
-        while action == "pause" and not paused(pid) and time.monotonic() < deadline:
+        while action == "pause" and not is_paused(pid) and time.monotonic() < deadline:
             time.sleep(0.001)
     except psutil.NoSuchProcess:
         return lambda: True
-    return partial(_ended, process)
+    return partial(_has_exited, process)
 
 
-def kill(pids: Iterable[int]) -> tuple[int, ...]:
+def kill_processes(pids: Iterable[int]) -> tuple[int, ...]:
     """Kill processes and wait for them to exit. Return the PIDs of those still running after `KILL_SECONDS`."""
     alive = {pid: control_process(pid, "kill") for pid in pids}
     deadline = time.monotonic() + KILL_SECONDS
     while True:
-        alive = {pid: ended for pid, ended in alive.items() if not ended()}
+        alive = {pid: has_exited for pid, has_exited in alive.items() if not has_exited()}
         if not alive or time.monotonic() >= deadline:
             return tuple(alive)
         time.sleep(0.01)
 
 
-def _ended(process: psutil.Process) -> bool:
+def _has_exited(process: psutil.Process) -> bool:
     import psutil
 
     with suppress(ChildProcessError):
@@ -274,7 +278,7 @@ def _ended(process: psutil.Process) -> bool:
         return True
 
 
-def paused(pid: int) -> bool:
+def is_paused(pid: int) -> bool:
     """Return whether a process is suspended by a signal."""
     import psutil
 
@@ -284,34 +288,34 @@ def paused(pid: int) -> bool:
         return False
 
 
-def _recorded(folder: Path) -> int | None:
+def _recorded_pid(directory: Path) -> int | None:
     try:
-        document = json.loads((folder / PROCESS_FILE).read_text())
+        document = json.loads((directory / PROCESS_FILE).read_text())
         pid = int(document["pid"])
-        started = document["started"]
-        copied = document["folder"] != _identity(folder)
+        recorded_start = document["started"]
+        copied = document["folder"] != _directory_id(directory)
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    now = process_start(pid)
-    if now is None:
+    actual_start = process_start_time(pid)
+    if actual_start is None:
         with suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)  # Reap an exited child, which would otherwise remain a zombie.
         return None
-    if (now == started and not copied) or _works_in(pid, folder):
+    if (actual_start == recorded_start and not copied) or _has_cwd(pid, directory):
         return pid
     return None
 
 
-def _works_in(pid: int, folder: Path) -> bool:
+def _has_cwd(pid: int, directory: Path) -> bool:
     import psutil
 
     try:
-        return psutil.Process(pid).cwd() == str(folder.resolve())
+        return psutil.Process(pid).cwd() == str(directory.resolve())
     except psutil.Error:
         return False
 
 
-def _is_server(process: psutil.Process, folder: Path) -> bool:
+def _is_server(process: psutil.Process, directory: Path) -> bool:
     """Return whether a process is the server of a node directory.
 
     Unlike a shell opened in the directory, a server writes its output to the log. It also has its own session, unlike a
@@ -319,7 +323,7 @@ def _is_server(process: psutil.Process, folder: Path) -> bool:
     """
     import psutil
 
-    log = folder / LOG_FILE
+    log = directory / LOG_FILE
     try:
         if os.getsid(process.pid) != process.pid:
             return False
@@ -355,13 +359,13 @@ def replace_private(path: Path, content: bytes) -> None:
     temporary.replace(path)
 
 
-def owner(pid: int | None = None) -> dict[str, Any]:
+def owner_info(pid: int | None = None) -> dict[str, Any]:
     """Return the PID, start time and machine of the process that owns a cluster or lock, by default this process."""
     pid = pid or os.getpid()
-    return {"pid": pid, "started": process_start(pid), "machine": _machine()}
+    return {"pid": pid, "started": process_start_time(pid), "machine": _machine_identity()}
 
 
-def _machine() -> str:
+def _machine_identity() -> str:
     """Return a string that identifies this machine and, on Linux, this container.
 
     Host names are not unique, for example among machines cloned from one image, so the machine id is included. It is
@@ -378,20 +382,20 @@ def _machine() -> str:
     return " ".join(parts)
 
 
-def owner_gone(owner: Mapping[str, Any]) -> bool:
+def has_owner_exited(owner: Mapping[str, Any]) -> bool:
     """Return whether an owner (see `owner_info`) has exited. A process on another machine is assumed to be alive."""
     if isinstance(owner.get("started"), float):
-        return _old_owner_gone(owner)
-    if not owner or owner.get("machine") != _machine():
+        return _has_legacy_owner_exited(owner)
+    if not owner or owner.get("machine") != _machine_identity():
         return False
     pid = int(owner["pid"])
-    started = process_start(pid)
+    started = process_start_time(pid)
     if started is None:
-        return not _hidden(pid)
+        return not _is_hidden(pid)
     return bool(started != owner["started"])
 
 
-def _old_owner_gone(owner: Mapping[str, Any]) -> bool:
+def _has_legacy_owner_exited(owner: Mapping[str, Any]) -> bool:
     """Implement `has_owner_exited` for an owner recorded by 6cdf782, with a host name and a start time in seconds."""
     import psutil
 
@@ -403,7 +407,7 @@ def _old_owner_gone(owner: Mapping[str, Any]) -> bool:
         return True
 
 
-def _hidden(pid: int) -> bool:
+def _is_hidden(pid: int) -> bool:
     """Return whether this PID belongs to another user's process, which some systems hide in /proc."""
     try:
         os.kill(pid, 0)
@@ -412,12 +416,12 @@ def _hidden(pid: int) -> bool:
     return False
 
 
-def outdated(owner: Mapping[str, Any], since: str) -> bool:
+def is_stale(owner: Mapping[str, Any], since: str) -> bool:
     """Return whether a resource that an owner created at `since` (ISO 8601) is older than `STALE_SECONDS`.
 
     This applies only to an owner on another machine or in another container, whose process cannot be checked.
     """
-    here = _machine()
-    if owner.get("machine", here) == here:
+    this_machine = _machine_identity()
+    if owner.get("machine", this_machine) == this_machine:
         return False
-    return (datetime.now(UTC) - datetime.fromisoformat(since)).total_seconds() > OLDEST_SECONDS
+    return (datetime.now(UTC) - datetime.fromisoformat(since)).total_seconds() > STALE_SECONDS

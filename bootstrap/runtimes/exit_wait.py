@@ -10,11 +10,13 @@ import anyio
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import NodeFailed
 
-REPEAT_SECONDS = 1.0
+RESEND_SECONDS = 1.0
 """Seconds until the shutdown signal is first resent. The interval doubles each time."""
 
 
-async def await_end(node: str, ended: Callable[[], bool], send_again: Callable[[], object], *, timeout: float) -> None:
+async def wait_for_exit(
+    node: str, has_exited: Callable[[], bool], resend: Callable[[], object], *, timeout: float
+) -> None:
     """Wait for a server to exit. If the caller is cancelled, a server that is saving its data still exits.
 
     A server that cannot currently save its data discards the signal and keeps running. This happens if the disk is
@@ -28,18 +30,18 @@ async def await_end(node: str, ended: Callable[[], bool], send_again: Callable[[
     Raises:
         NodeFailed: the server is still running. It is not killed, because it may be saving its data.
     """
-    pause = 0.01
-    sent = anyio.current_time()
-    again = REPEAT_SECONDS
+    poll_interval = 0.01
+    sent_at = anyio.current_time()
+    resend_interval = RESEND_SECONDS
     with anyio.move_on_after(timeout):
-        while not await in_thread(ended):
-            await anyio.sleep(pause)
-            pause = min(2 * pause, 0.2)
-            if anyio.current_time() - sent > again:
+        while not await in_thread(has_exited):
+            await anyio.sleep(poll_interval)
+            poll_interval = min(2 * poll_interval, 0.2)
+            if anyio.current_time() - sent_at > resend_interval:
                 with suppress(NodeFailed):
-                    await in_thread(send_again)
-                sent = anyio.current_time()
-                again = 2 * again
+                    await in_thread(resend)
+                sent_at = anyio.current_time()
+                resend_interval = 2 * resend_interval
         return
     raise NodeFailed(
         f"{node} did not stop within {timeout:g} s",

@@ -20,7 +20,7 @@ ROOT_HINT = "choose another folder with --state-root"
 
 
 @asynccontextmanager
-async def claimed(root: Path, file: str, name: str) -> AsyncIterator[None]:
+async def cluster_file_lock(root: Path, file: str, name: str) -> AsyncIterator[None]:
     """Hold the lock on a cluster's name for the duration of the block.
 
     The lock file is removed afterwards. An empty `root` is also removed if this call created it or it is the default.
@@ -31,14 +31,14 @@ async def claimed(root: Path, file: str, name: str) -> AsyncIterator[None]:
         await in_thread(lambda: held.append(_acquire(root, file, name)))
         yield
     finally:
-        for lock, made in held:
-            await run_shielded(partial(in_thread, _release, lock, root, made=made))
+        for lock, created_root in held:
+            await run_shielded(partial(in_thread, _release, lock, root, created_root=created_root))
 
 
 def _acquire(root: Path, file: str, name: str) -> tuple[FileLock, bool]:
     from filelock import FileLock, Timeout
 
-    made = make_root(root)
+    created_root = create_state_root(root)
     lock = FileLock(root / file, timeout=0, thread_local=False)
     try:
         lock.acquire()
@@ -50,22 +50,22 @@ def _acquire(root: Path, file: str, name: str) -> tuple[FileLock, bool]:
         ) from None
     except OSError as error:
         raise state_error(root, error) from error
-    return lock, made
+    return lock, created_root
 
 
-def _release(lock: FileLock, root: Path, *, made: bool) -> None:
+def _release(lock: FileLock, root: Path, *, created_root: bool) -> None:
     if not lock.is_locked:
         return  # an earlier call released it, and another command may have the file by now
     # Remove the file while holding the lock. A command waiting for the lock detects this and opens a new file.
     Path(lock.lock_file).unlink(missing_ok=True)
     lock.release()
-    if made or root == default_root():
+    if created_root or root == default_state_root():
         # `rmdir` fails if the directory is not empty, for example if it contains a cluster.
         with suppress(OSError):
             root.rmdir()
 
 
-def make_root(root: Path) -> bool:
+def create_state_root(root: Path) -> bool:
     """Create a directory that only its owner can read, and return True. Return False if it already exists."""
     try:
         if root.is_dir():
@@ -84,13 +84,13 @@ def make_root(root: Path) -> bool:
 
 def state_error(path: Path, error: OSError) -> RuntimeUnavailable:
     """Return the error for a state directory that cannot be read or written."""
-    place = Path(error.filename or path)
+    failed_path = Path(error.filename or path)
     reason = (error.strerror or str(error)).lower()
     hint = ROOT_HINT
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         hint = f"free some space on this disk, and run the same command again; or for a new cluster, {ROOT_HINT}"
     if isinstance(error, PermissionError):
-        existing = next(each for each in (place, *place.parents) if os.access(each, os.F_OK))
+        existing = next(candidate for candidate in (failed_path, *failed_path.parents) if os.access(candidate, os.F_OK))
         owner = existing.stat().st_uid
         user = os.getuid()
         if owner != user:
@@ -99,7 +99,7 @@ def state_error(path: Path, error: OSError) -> RuntimeUnavailable:
                 f"{ROOT_HINT}; or make user {user} the owner of this one; or for a container: `docker run --user "
                 f"{owner}`, in Kubernetes `fsGroup: {user}`"
             )
-    return RuntimeUnavailable(f"cannot store files in {place}: {reason}", code="state-root", hint=hint)
+    return RuntimeUnavailable(f"cannot store files in {failed_path}: {reason}", code="state-root", hint=hint)
 
 
 @contextmanager
@@ -110,7 +110,7 @@ def state_errors(path: Path) -> Iterator[None]:
         raise state_error(path, error) from error
 
 
-def deleted_meanwhile(name: str) -> RuntimeUnavailable:
+def cluster_deleted_error(name: str) -> RuntimeUnavailable:
     return RuntimeUnavailable(
         f'the cluster "{name}" was deleted while this command was working on it',
         code="not-prepared",
@@ -118,15 +118,15 @@ def deleted_meanwhile(name: str) -> RuntimeUnavailable:
     )
 
 
-def default_root() -> Path:
+def default_state_root() -> Path:
     """Return the user's state directory, for example ``~/.local/state/valkey-bootstrap``."""
     import platformdirs
 
     return Path(platformdirs.user_state_dir("valkey-bootstrap", appauthor=False))
 
 
-def root_of(given: str | os.PathLike[str] | None) -> Path:
+def resolve_state_root(root: str | os.PathLike[str] | None) -> Path:
     """Return the state directory as an absolute path, or the default directory if `root` is None."""
-    if given is None:
-        return default_root()
-    return Path(given).expanduser().absolute()
+    if root is None:
+        return default_state_root()
+    return Path(root).expanduser().absolute()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 
-def check_types(value: Any, types: Any, key: str = "the record") -> None:
+def check_types(value: Any, schema: Any, key: str = "the record") -> None:
     """Raise `TypeError` or `KeyError` unless a JSON value matches a schema.
 
     ========================  ====================================================
@@ -15,22 +15,22 @@ def check_types(value: Any, types: Any, key: str = "the record") -> None:
     ``int``                   a non-negative integer
     ========================  ====================================================
     """
-    if isinstance(types, dict):
+    if isinstance(schema, dict):
         check_types(value, dict, key)
-        wanted = dict.fromkeys(value, types[str]) if str in types else types
-        for inner_key, inner_types in wanted.items():
-            check_types(value[inner_key], inner_types, inner_key)
-    elif isinstance(types, list):
+        fields = dict.fromkeys(value, schema[str]) if str in schema else schema
+        for inner_key, inner_schema in fields.items():
+            check_types(value[inner_key], inner_schema, inner_key)
+    elif isinstance(schema, list):
         check_types(value, list, key)
         for item in value:
-            check_types(item, types[0], key)
-    elif not _has_type(value, types):
+            check_types(item, schema[0], key)
+    elif not _has_type(value, schema):
         raise TypeError(f"{key} cannot be {value!r}")
 
 
-def _has_type(value: Any, wanted: Any) -> bool:
+def _has_type(value: Any, expected: Any) -> bool:
     if isinstance(value, bool):
-        return wanted is bool
-    if wanted is int:
+        return expected is bool
+    if expected is int:
         return isinstance(value, int) and value >= 0
-    return isinstance(value, wanted)
+    return isinstance(value, expected)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-def _operator(name: str) -> Callable[[frozenset[str], object], Any]:
+def _make_operator(name: str) -> Callable[[frozenset[str], object], Any]:
     """Return an operator for `NodeNames` that uses the count if the other operand is a number, and else the set."""
 
     def apply(names: frozenset[str], other: object) -> Any:
@@ -25,14 +25,14 @@ def _operator(name: str) -> Callable[[frozenset[str], object], Any]:
 class NodeNames(frozenset[str]):
     """A set of node names that can also be used as their count, for compatibility of `Record.running`."""
 
-    __eq__, __ne__ = _operator("__eq__"), _operator("__ne__")
-    __lt__, __le__ = _operator("__lt__"), _operator("__le__")
-    __gt__, __ge__ = _operator("__gt__"), _operator("__ge__")
-    __add__, __radd__ = _operator("__add__"), _operator("__radd__")
-    __sub__, __rsub__ = _operator("__sub__"), _operator("__rsub__")
-    __mul__, __rmul__ = _operator("__mul__"), _operator("__rmul__")
-    __truediv__, __rtruediv__ = _operator("__truediv__"), _operator("__rtruediv__")
-    __floordiv__, __mod__ = _operator("__floordiv__"), _operator("__mod__")
+    __eq__, __ne__ = _make_operator("__eq__"), _make_operator("__ne__")
+    __lt__, __le__ = _make_operator("__lt__"), _make_operator("__le__")
+    __gt__, __ge__ = _make_operator("__gt__"), _make_operator("__ge__")
+    __add__, __radd__ = _make_operator("__add__"), _make_operator("__radd__")
+    __sub__, __rsub__ = _make_operator("__sub__"), _make_operator("__rsub__")
+    __mul__, __rmul__ = _make_operator("__mul__"), _make_operator("__rmul__")
+    __truediv__, __rtruediv__ = _make_operator("__truediv__"), _make_operator("__rtruediv__")
+    __floordiv__, __mod__ = _make_operator("__floordiv__"), _make_operator("__mod__")
     __hash__ = frozenset.__hash__
 
     def __index__(self) -> int:

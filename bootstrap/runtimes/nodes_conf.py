@@ -9,7 +9,7 @@ _SHARD = rb"(?<=,shard-id=)[0-9a-f]{40}\b"
 _ZONE = rb",availability-zone=[^, ]*"
 
 
-def with_equal_shards(content: bytes) -> bytes:
+def repair_shard_ids(content: bytes) -> bytes:
     """Return a `nodes.conf` in which every replica has the shard id of its primary.
 
     Shard ids converge a few seconds after a cluster is created. A server that is stopped earlier has inconsistent ids
@@ -30,7 +30,7 @@ def with_equal_shards(content: bytes) -> bytes:
     return b"".join(lines)
 
 
-def for_another_program(content: bytes) -> bytes:
+def strip_availability_zones(content: bytes) -> bytes:
     """Return a `nodes.conf` without the availability zones that Valkey 9.1 writes, which crash older servers.
 
     Servers that support zones relearn them from the pings of other nodes.

@@ -10,18 +10,18 @@ from typing import Literal
 
 import anyio
 
-from valkey_bootstrap.redaction import harmless
+from valkey_bootstrap.redaction import escape_control_chars
 from valkey_bootstrap.runtimes.base import ProbeTransport
 from valkey_bootstrap.runtimes.servers import ProbeResult
 
-ANSWER_BYTES = 1024
+MAX_REPLY_BYTES = 1024
 """The maximum number of bytes to read. Every reply to `MYID_COMMAND` is shorter."""
 
-QUESTION = b"CLUSTER MYID\r\n"
+MYID_COMMAND = b"CLUSTER MYID\r\n"
 """The inline command that queries a server's node id. Valkey and Redis reply with the id or an error."""
 
 
-CERTIFICATE = "-CERTIFICATE"
+BAD_CERTIFICATE = "-CERTIFICATE"
 NO_TLS = "-NOTLS"
 """Codes that replace the server's reply if TLS fails: its certificate was rejected, or it does not speak TLS."""
 
@@ -39,26 +39,26 @@ class LocalOrigin:
     async def dial(self, host: str, port: int, *, timeout: float, ask: ProbeTransport = None) -> ProbeResult:
         try:
             with anyio.fail_after(timeout):
-                found = await anyio.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+                address_infos = await anyio.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except OSError:  # includes TimeoutError
             return ProbeResult("unresolvable")
-        contact = ProbeResult("unreachable")
-        for family, kind, protocol, _, address in found:
+        result = ProbeResult("unreachable")
+        for family, kind, protocol, _, address in address_infos:
             try:
                 sock = socket.socket(family, kind, protocol)
             except OSError:
                 # The name resolves to an IPv6 address, but the kernel does not support IPv6.
                 continue
-            contact = await contact_at(sock, address, timeout=timeout, ask=question_for(host, ask))
-            if contact.outcome == "open":
+            result = await probe_address(sock, address, timeout=timeout, query=node_id_query(host, ask))
+            if result.outcome == "open":
                 break
-        return contact
+        return result
 
 
 async def resolve(host: str) -> list[str]:
     """Return the IP addresses of a host, or raise `OSError`. IPv4 comes first: many servers listen only on IPv4."""
-    found = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    return sorted((str(address[0]) for *_, address in found), key=lambda ip: ":" in ip)
+    address_infos = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    return sorted((str(address[0]) for *_, address in address_infos), key=lambda ip: ":" in ip)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,19 +66,19 @@ class NodeIdQuery:
     """How to query a server's node id. With TLS, its certificate must be valid for `host`."""
 
     host: str
-    how: ssl.SSLContext | Literal["plain"]
+    transport: ssl.SSLContext | Literal["plain"]
 
 
-def question_for(host: str, ask: ProbeTransport) -> NodeIdQuery | None:
-    return NodeIdQuery(host, ask) if ask else None
+def node_id_query(host: str, transport: ProbeTransport) -> NodeIdQuery | None:
+    return NodeIdQuery(host, transport) if transport else None
 
 
-async def contact_at(
+async def probe_address(
     sock: socket.socket,
     address: tuple[str, int] | tuple[str, int, int, int],
     *,
     timeout: float,
-    ask: NodeIdQuery | None,
+    query: NodeIdQuery | None,
 ) -> ProbeResult:
     """Connect a new socket to an IP literal, query the server's node id if `query` is set, and close the socket.
 
@@ -96,38 +96,38 @@ async def contact_at(
             return ProbeResult("refused")
         except OSError:
             return ProbeResult("unreachable")
-        if ask is None:
+        if query is None:
             return ProbeResult("open", "")
-        return ProbeResult("open", await _answer(sock, timeout, ask))
+        return ProbeResult("open", await _query_node_id(sock, timeout, query))
 
 
-async def _answer(sock: socket.socket, timeout: float, ask: NodeIdQuery) -> str:
+async def _query_node_id(sock: socket.socket, timeout: float, query: NodeIdQuery) -> str:
     content = b""
     context = None
     hostname = None
-    if ask.how != "plain":
-        context = ask.how
-        hostname = ask.host
+    if query.transport != "plain":
+        context = query.transport
+        hostname = query.host
     try:
         with anyio.fail_after(timeout):
             reader, writer = await asyncio.open_connection(sock=sock, ssl=context, server_hostname=hostname)
             try:
-                writer.write(QUESTION)
+                writer.write(MYID_COMMAND)
                 while not _is_complete(content):
-                    part = await reader.read(ANSWER_BYTES)
-                    if not part:
+                    chunk = await reader.read(MAX_REPLY_BYTES)
+                    if not chunk:
                         break
-                    content += part
+                    content += chunk
             finally:
                 writer.transport.abort()
     except ssl.SSLCertVerificationError as error:
-        return f"{CERTIFICATE} {error.verify_message}"
+        return f"{BAD_CERTIFICATE} {error.verify_message}"
     except ssl.SSLError:
         return NO_TLS
     except OSError:  # includes TimeoutError
         # Keep what was received: a server that refuses a client sends the reason, and then closes the connection.
         pass
-    lines = harmless(content.decode(errors="replace")).splitlines()
+    lines = escape_control_chars(content.decode(errors="replace")).splitlines()
     if not lines:
         return ""
     if lines[0].startswith("-"):
@@ -135,7 +135,7 @@ async def _answer(sock: socket.socket, timeout: float, ask: NodeIdQuery) -> str:
     return lines[-1]
 
 
-def _is_complete(answer: bytes) -> bool:
+def _is_complete(reply: bytes) -> bool:
     # An error has one line. A node id has two: the first is its length.
-    expected_lines = 1 if answer.startswith(b"-") else 2
-    return len(answer) >= ANSWER_BYTES or answer.count(b"\r\n") >= expected_lines
+    expected_lines = 1 if reply.startswith(b"-") else 2
+    return len(reply) >= MAX_REPLY_BYTES or reply.count(b"\r\n") >= expected_lines

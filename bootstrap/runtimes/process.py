@@ -32,45 +32,51 @@ from valkey_bootstrap.planning.configuration import (
     NODES_FILE,
     SENTINEL_FILE,
     identity_file,
-    program_arguments,
+    server_arguments,
 )
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
-from valkey_bootstrap.planning.ports import lasting_holders, taken_error
+from valkey_bootstrap.planning.ports import port_taken_error, without_time_wait
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
-from valkey_bootstrap.planning.spec import Pull, given_ports
+from valkey_bootstrap.planning.spec import Pull, explicit_ports
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import (
     LOG_LINES,
-    NOTHING,
+    NO_FILES,
     STOP_SECONDS,
-    Action,
+    ControlAction,
     ProbeOrigin,
     Record,
     Secrets,
-    no_network,
+    no_network_error,
 )
 from valkey_bootstrap.runtimes.binaries import find_server, server_environment
-from valkey_bootstrap.runtimes.binary_probes import written_format
-from valkey_bootstrap.runtimes.exit_wait import await_end
-from valkey_bootstrap.runtimes.file_locks import claimed, deleted_meanwhile, root_of, state_error, state_errors
-from valkey_bootstrap.runtimes.nodes_conf import for_another_program, with_equal_shards
-from valkey_bootstrap.runtimes.records import (
-    amended_record,
-    dump_record,
-    load_program,
-    load_record,
-    newcomers,
-    program_text,
-    record_text,
-    reserved_ports,
-    with_programs,
+from valkey_bootstrap.runtimes.binary_probes import probe_rdb_version
+from valkey_bootstrap.runtimes.exit_wait import wait_for_exit
+from valkey_bootstrap.runtimes.file_locks import (
+    cluster_deleted_error,
+    cluster_file_lock,
+    resolve_state_root,
+    state_error,
+    state_errors,
 )
-from valkey_bootstrap.runtimes.secret_files import FOLDER, store_files, stored_files
+from valkey_bootstrap.runtimes.nodes_conf import repair_shard_ids, strip_availability_zones
+from valkey_bootstrap.runtimes.records import (
+    dump_amended_record,
+    dump_binary_info,
+    dump_record,
+    load_binary_info,
+    load_record,
+    record_to_json,
+    reserved_ports,
+    unrecorded_nodes,
+    with_binaries,
+)
+from valkey_bootstrap.runtimes.secret_files import SECRETS_DIR, read_secret_files, write_secret_files
 from valkey_bootstrap.runtimes.servers import Server, ServerState
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
 RECORD_FILE = "cluster.json"
-PROGRAM_FILE = "program.json"
+BINARY_INFO_FILE = "program.json"
 PORTS_LOCK = ".ports"
 FOLLOW_SECONDS = (0.2, 1.0)
 """The minimum and maximum interval for polling a log. The interval doubles while nothing is written."""
@@ -79,14 +85,14 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _in_a_thread(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+def _threaded(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Make a blocking method asynchronous by running it in a worker thread."""
 
     @wraps(method)
-    async def call(*args: P.args, **kwargs: P.kwargs) -> T:
+    async def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
         return await in_thread(method, *args, **kwargs)
 
-    return call
+    return wrapper
 
 
 class ProcessRuntime:
@@ -102,8 +108,8 @@ class ProcessRuntime:
     def __init__(
         self, root: str | os.PathLike[str] | None = None, *, server: str | None = None, owner: int | None = None
     ) -> None:
-        self.root = root_of(root)
-        self._given_server = server
+        self.root = resolve_state_root(root)
+        self._requested_server = server
         self._owner = owner
         self._replaces_server = False
         self._server: ServerInfo | None = None
@@ -117,14 +123,14 @@ class ProcessRuntime:
     async def fetch(self, record: Record | None, reporter: Reporter) -> None:
         """Do nothing, since server binaries are not downloaded."""
 
-    @_in_a_thread
+    @_threaded
     def survey(self, record: Record | None = None, *, names: Collection[str] = ()) -> Site:
         from valkey_bootstrap.runtimes import listening
 
         del names  # local processes announce no names
         server = self._find_server(record)
         self._server = server
-        records = self._inventory(None)
+        records = self._list_records(None)
         return Site(
             runtime=self.kind,
             hosts=(Host(platform.node() or "localhost"),),
@@ -137,12 +143,12 @@ class ProcessRuntime:
 
     def _find_server(self, record: Record | None) -> ServerInfo:
         if record is None or self._replaces_server:
-            return find_server(self._given_server)
+            return find_server(self._requested_server)
         if shutil.which(record.server_path):
             return find_server(record.server_path)
         # This tool may be running in a newer image with the server at a different path. Commands compare the binaries.
         try:
-            return find_server(self._given_server)
+            return find_server(self._requested_server)
         except RuntimeUnavailable as error:
             error.message = f'the server of "{record.name}" is gone: {record.server} was at {record.server_path}'
             error.hint = "put it back, or install another one on the PATH"
@@ -150,175 +156,175 @@ class ProcessRuntime:
                 error.hint = f"put it back, or name another one: `valkey-bootstrap upgrade {record.name} --server PATH`"
             raise
 
-    @_in_a_thread
+    @_threaded
     def ask_format(self, server: ServerInfo) -> int:
-        return written_format(server.path, server_environment())
+        return probe_rdb_version(server.path, server_environment())
 
-    @_in_a_thread
+    @_threaded
     def inventory(self, name: str | None = None) -> Sequence[Record]:
-        return self._inventory(name)
+        return self._list_records(name)
 
-    @_in_a_thread
+    @_threaded
     def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
-        directories = [self._folder(name) / node for node in nodes]
-        visible = set(daemons.running(directories))
-        visible |= daemons.started_manually([each for each in directories if each not in visible])
-        return {each.name: each in visible or daemons.has_locked_log(each) for each in directories}
+        directories = [self._cluster_dir(name) / node for node in nodes]
+        visible = set(daemons.find_running(directories))
+        visible |= daemons.find_manually_started([path for path in directories if path not in visible])
+        return {path.name: path in visible or daemons.has_locked_log(path) for path in directories}
 
-    @_in_a_thread
+    @_threaded
     def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
         from valkey_bootstrap.runtimes import listening
 
-        return lasting_holders(listening.held(ports))
+        return without_time_wait(listening.busy_port_holders(ports))
 
     def claim(self, name: str) -> AbstractAsyncContextManager[None]:
-        return claimed(self.root, f".{name}.lock", name)
+        return cluster_file_lock(self.root, f".{name}.lock", name)
 
-    @_in_a_thread
+    @_threaded
     def prepare(self, plan: Plan) -> SymbolValues:
-        folder = self._folder(plan.name)
-        with state_errors(folder), _ports_lock(self.root):
-            if self._record(folder) is None:
+        cluster_dir = self._cluster_dir(plan.name)
+        with state_errors(cluster_dir), _ports_lock(self.root):
+            if self._read_record(cluster_dir) is None:
                 # Ports may have been taken since the survey. Explicitly chosen ones may belong to a stopped cluster.
-                given = given_ports(plan.spec)
-                _refuse_taken([node for node in plan.nodes if node.port in given], {}, patient=True)
-                chosen = [node for node in plan.nodes if node.port not in given]
-                if chosen:
-                    _refuse_taken(chosen, reserved_ports(self._inventory(None)))
-                self._make_folder(folder, plan)
+                requested = explicit_ports(plan.spec)
+                _check_ports_free([node for node in plan.nodes if node.port in requested], {}, allow_transient=True)
+                auto_port_nodes = [node for node in plan.nodes if node.port not in requested]
+                if auto_port_nodes:
+                    _check_ports_free(auto_port_nodes, reserved_ports(self._list_records(None)))
+                self._create_cluster_dir(cluster_dir, plan)
             for node in plan.nodes:
-                (folder / node.name).mkdir(mode=0o700, exist_ok=True)
+                (cluster_dir / node.name).mkdir(mode=0o700, exist_ok=True)
         # Servers report their directory with symbolic links resolved.
-        return SymbolValues({"folder": str(folder.resolve())})
+        return SymbolValues({"folder": str(cluster_dir.resolve())})
 
-    @_in_a_thread
+    @_threaded
     def amend(self, plan: Plan) -> None:
-        folder = self._folder(plan.name)
-        with state_errors(folder), _ports_lock(self.root):
-            existing = self._record(folder)
+        cluster_dir = self._cluster_dir(plan.name)
+        with state_errors(cluster_dir), _ports_lock(self.root):
+            existing = self._read_record(cluster_dir)
             if existing is None:
-                raise deleted_meanwhile(plan.name)
-            new_nodes = newcomers(plan, existing)
+                raise cluster_deleted_error(plan.name)
+            new_nodes = unrecorded_nodes(plan, existing)
             if new_nodes:
-                others = [record for record in self._inventory(None) if record.name != plan.name]
-                _refuse_taken(new_nodes, reserved_ports(others))
+                others = [record for record in self._list_records(None) if record.name != plan.name]
+                _check_ports_free(new_nodes, reserved_ports(others))
             for node in plan.nodes:
-                (folder / node.name).mkdir(mode=0o700, exist_ok=True)
-            daemons.replace_private(folder / RECORD_FILE, amended_record(plan, existing).encode())
+                (cluster_dir / node.name).mkdir(mode=0o700, exist_ok=True)
+            daemons.replace_private(cluster_dir / RECORD_FILE, dump_amended_record(plan, existing).encode())
 
-    @_in_a_thread
+    @_threaded
     def store_state(self, name: str, state: StoredState) -> None:
-        folder = self._folder(name)
-        existing = self._record(folder)
+        cluster_dir = self._cluster_dir(name)
+        existing = self._read_record(cluster_dir)
         if existing is None:
-            raise deleted_meanwhile(name)
-        with state_errors(folder):
-            daemons.replace_private(folder / RECORD_FILE, record_text(replace(existing, state=state)).encode())
+            raise cluster_deleted_error(name)
+        with state_errors(cluster_dir):
+            daemons.replace_private(cluster_dir / RECORD_FILE, record_to_json(replace(existing, state=state)).encode())
 
-    @_in_a_thread
+    @_threaded
     def start(
-        self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NOTHING
+        self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NO_FILES
     ) -> None:
-        folder = self._folder(name) / node.name
-        if not (self._folder(name) / RECORD_FILE).exists():
-            raise deleted_meanwhile(name)
-        if daemons.running([folder]):
+        node_dir = self._cluster_dir(name) / node.name
+        if not (self._cluster_dir(name) / RECORD_FILE).exists():
+            raise cluster_deleted_error(name)
+        if daemons.find_running([node_dir]):
             return
-        _refuse_hidden(folder)
+        _check_not_running_elsewhere(node_dir)
         assert self._server is not None, "the plan was made for what `survey` found"
-        _refuse_taken([node], {})
-        with state_errors(folder):
-            folder.mkdir(mode=0o700, exist_ok=True)
-            if (folder / NODES_FILE).exists():
-                files = {NODES_FILE: _repaired_nodes_file(folder, self._server), **files}
-            if (folder / identity_file(node)).exists() and (folder / ACL_FILE).exists():
+        _check_ports_free([node], {})
+        with state_errors(node_dir):
+            node_dir.mkdir(mode=0o700, exist_ok=True)
+            if (node_dir / NODES_FILE).exists():
+                files = {NODES_FILE: _repaired_nodes_file(node_dir, self._server), **files}
+            if (node_dir / identity_file(node)).exists() and (node_dir / ACL_FILE).exists():
                 files = {file: content for file, content in files.items() if file != ACL_FILE}
-            if not any(folder.iterdir()):
+            if not any(node_dir.iterdir()):
                 files = {**first, **files}
-            _put_files(folder, files)
-            daemons.spawn(self._server.path, program_arguments(node, str(folder)), folder)
+            _put_files(node_dir, files)
+            daemons.spawn_server(self._server.path, server_arguments(node, str(node_dir)), node_dir)
 
-    @_in_a_thread
+    @_threaded
     def provide(self, name: str, node: PlannedNode) -> None:
-        folder = self._folder(name) / node.name
-        with state_errors(folder):
-            folder.mkdir(mode=0o700, exist_ok=True)
+        node_dir = self._cluster_dir(name) / node.name
+        with state_errors(node_dir):
+            node_dir.mkdir(mode=0o700, exist_ok=True)
 
-    @_in_a_thread
+    @_threaded
     def note_program(self, name: str, node: str) -> None:
         assert self._server is not None, "it has started the node"
-        _put_files(self._folder(name) / node, {PROGRAM_FILE: program_text(self._server).encode()})
+        _put_files(self._cluster_dir(name) / node, {BINARY_INFO_FILE: dump_binary_info(self._server).encode()})
 
-    @_in_a_thread
+    @_threaded
     def put(self, name: str, node: str, files: Mapping[str, bytes]) -> None:
-        _put_files(self._folder(name) / node, files)
+        _put_files(self._cluster_dir(name) / node, files)
 
-    @_in_a_thread
+    @_threaded
     def read(self, name: str, node: str, file: str) -> bytes:
-        path = self._folder(name) / node / file
+        path = self._cluster_dir(name) / node / file
         with state_errors(path), suppress(FileNotFoundError):
             return path.read_bytes()
         return b""
 
-    @_in_a_thread
+    @_threaded
     def read_beginning(self, name: str, node: str, file: str, size: int) -> bytes:
-        path = self._folder(name) / node / file
-        with state_errors(path), suppress(FileNotFoundError), path.open("rb") as opened:
-            return opened.read(size)
+        path = self._cluster_dir(name) / node / file
+        with state_errors(path), suppress(FileNotFoundError), path.open("rb") as stream:
+            return stream.read(size)
         return b""
 
-    @_in_a_thread
+    @_threaded
     def changed_at(self, name: str, node: str, file: str) -> float:
-        path = self._folder(name) / node / file
+        path = self._cluster_dir(name) / node / file
         with state_errors(path), suppress(FileNotFoundError):
             return path.stat().st_mtime
         return 0.0
 
-    @_in_a_thread
+    @_threaded
     def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
-        store_files(self._folder(name) / FOLDER, files)
+        write_secret_files(self._cluster_dir(name) / SECRETS_DIR, files)
 
-    @_in_a_thread
+    @_threaded
     def stored_secrets(self, name: str) -> Secrets:
-        return stored_files(self._folder(name) / FOLDER)
+        return read_secret_files(self._cluster_dir(name) / SECRETS_DIR)
 
-    async def control(self, name: str, node: str, action: Action, *, timeout: float = STOP_SECONDS) -> None:
-        send = partial(self._control, name, node, action)
-        ended = await in_thread(send)
+    async def control(self, name: str, node: str, action: ControlAction, *, timeout: float = STOP_SECONDS) -> None:
+        send_signal = partial(self._signal_node, name, node, action)
+        has_exited = await in_thread(send_signal)
         if action in ("stop", "kill"):
-            await await_end(node, ended, send, timeout=timeout)
+            await wait_for_exit(node, has_exited, send_signal, timeout=timeout)
 
     async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
         del nodes, undo
-        raise no_network(record.name)
+        raise no_network_error(record.name)
 
     async def partition(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
         del nodes, undo
-        raise no_network(record.name)
+        raise no_network_error(record.name)
 
-    @_in_a_thread
+    @_threaded
     def logs(self, name: str, node: str, *, tail: int | None = None) -> str:
-        return _read_log(self._folder(name) / node, tail)
+        return _read_log(self._cluster_dir(name) / node, tail)
 
     async def follow(self, name: str, node: str, *, tail: int | None = 0) -> AsyncIterator[str]:
-        path = self._folder(name) / node / daemons.LOG_FILE
+        path = self._cluster_dir(name) / node / daemons.LOG_FILE
         # The existing log may be long, so read it only if lines from it were requested.
         start = None if tail == 0 else 0
-        read = await in_thread(_read_from, path, start)
-        shortest, longest = FOLLOW_SECONDS
-        pause = shortest
-        while read is not None:
-            lines = _last_lines(read.text, tail)
+        chunk = await in_thread(_read_log_chunk, path, start)
+        min_interval, max_interval = FOLLOW_SECONDS
+        interval = min_interval
+        while chunk is not None:
+            lines = _last_lines(chunk.text, tail)
             if lines:
                 yield lines
             tail = None
-            pause = shortest if read.text else min(2 * pause, longest)
-            await anyio.sleep(pause)
-            read = await in_thread(_read_from, path, read.next_offset)
+            interval = min_interval if chunk.text else min(2 * interval, max_interval)
+            await anyio.sleep(interval)
+            chunk = await in_thread(_read_log_chunk, path, chunk.next_offset)
 
-    @_in_a_thread
+    @_threaded
     def remove(self, name: str, nodes: Collection[str] | None = None) -> Sequence[str]:
-        folder = self._folder(name)
+        cluster_dir = self._cluster_dir(name)
         for leftover in self.root.glob(f".new-{name}.*"):
             shutil.rmtree(leftover, ignore_errors=True)
         # Acquiring and releasing the ports lock removes its file, which a killed command may have left behind. If
@@ -326,29 +332,31 @@ class ProcessRuntime:
         with suppress(Conflict), _ports_lock(self.root, timeout=0):
             pass
         # The servers are killed, not stopped: their data is removed too, and saving it first would only take time.
-        lost = [pid for pid, node in daemons.lost(folder).items() if nodes is None or node in nodes]
-        left = [f"process {pid}" for pid in daemons.kill(lost)]
-        if not (folder / RECORD_FILE).exists():
-            return tuple(left)
+        lost_pids = [
+            pid for pid, node in daemons.find_lost_servers(cluster_dir).items() if nodes is None or node in nodes
+        ]
+        remaining = [f"process {pid}" for pid in daemons.kill_processes(lost_pids)]
+        if not (cluster_dir / RECORD_FILE).exists():
+            return tuple(remaining)
         if nodes is None:
-            left += _remove_nodes([path for path in folder.iterdir() if path.is_dir()])
+            remaining += _remove_nodes([path for path in cluster_dir.iterdir() if path.is_dir()])
         else:
-            left += _remove_nodes([folder / node for node in nodes])
-        if nodes is None and not left:
+            remaining += _remove_nodes([cluster_dir / node for node in nodes])
+        if nodes is None and not remaining:
             # Remove the record last, so that an interrupted removal can be retried. Once renamed, the directory is
             # treated as a leftover, which the next command removes.
-            with state_errors(folder):
-                left += _remove_tree(folder.rename(self._temporary_folder(name)))
-        return tuple(left)
+            with state_errors(cluster_dir):
+                remaining += _remove_tree(cluster_dir.rename(self._create_temp_dir(name)))
+        return tuple(remaining)
 
-    @_in_a_thread
+    @_threaded
     def inspect(self, name: str) -> Mapping[str, Server]:
-        record = self._record(self._folder(name))
+        record = self._read_record(self._cluster_dir(name))
         if record is None:
             return {}
-        folders = {node.name: self._folder(name) / node.name for node in record.nodes}
-        alive = daemons.running(list(folders.values()))
-        return {node: _server(folder, alive.get(folder)) for node, folder in folders.items()}
+        node_dirs = {node.name: self._cluster_dir(name) / node.name for node in record.nodes}
+        pids = daemons.find_running(list(node_dirs.values()))
+        return {node: _inspect_server(node_dir, pids.get(node_dir)) for node, node_dir in node_dirs.items()}
 
     def vantages(self, record: Record) -> Sequence[ProbeOrigin]:
         from valkey_bootstrap.runtimes.port_probes import LocalOrigin
@@ -356,88 +364,88 @@ class ProcessRuntime:
         del record
         return (LocalOrigin(),)
 
-    def _folder(self, name: str) -> Path:
+    def _cluster_dir(self, name: str) -> Path:
         return self.root / name
 
-    def _temporary_folder(self, name: str) -> Path:
+    def _create_temp_dir(self, name: str) -> Path:
         import tempfile
 
         return Path(tempfile.mkdtemp(prefix=f".new-{name}.", dir=self.root))
 
-    def _inventory(self, name: str | None) -> tuple[Record, ...]:
+    def _list_records(self, name: str | None) -> tuple[Record, ...]:
         if name is not None:
-            record = self._record(self._folder(name))
+            record = self._read_record(self._cluster_dir(name))
             if record is None:
                 return ()
             return (record,)
         try:
             # Cluster names contain no dots, but a directory that was moved aside may: NAME.old.
-            folders = sorted(path for path in self.root.iterdir() if "." not in path.name)
+            cluster_dirs = sorted(path for path in self.root.iterdir() if "." not in path.name)
         except (FileNotFoundError, NotADirectoryError):
             return ()
         except OSError as error:
             raise state_error(self.root, error) from error
-        return tuple(filter(None, map(self._readable_record, folders)))
+        return tuple(filter(None, map(self._try_read_record, cluster_dirs)))
 
-    def _readable_record(self, folder: Path) -> Record | None:
+    def _try_read_record(self, cluster_dir: Path) -> Record | None:
         try:
-            return self._record(folder)
+            return self._read_record(cluster_dir)
         except Conflict as error:
-            return Record(folder.name, self.kind, {}, 0, (), "", "", error=error)
+            return Record(cluster_dir.name, self.kind, {}, 0, (), "", "", error=error)
         except RuntimeUnavailable:
             return None
 
-    def _record(self, folder: Path) -> Record | None:
+    def _read_record(self, directory: Path) -> Record | None:
         try:
-            text = (folder / RECORD_FILE).read_text()
+            text = (directory / RECORD_FILE).read_text()
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError as error:
-            raise state_error(folder, error) from error
+            raise state_error(directory, error) from error
         try:
-            record = load_record(text, runtime=self.kind, folder=str(folder))
+            record = load_record(text, runtime=self.kind, directory=str(directory))
         except ValueError as error:
             raise Conflict(
-                f"the record {folder / RECORD_FILE} cannot be read: {error}",
+                f"the record {directory / RECORD_FILE} cannot be read: {error}",
                 code="bad-record",
                 hint="use the version of valkey-bootstrap that wrote it, or, if no server runs there, move "
-                f"the folder away: `mv {shlex.quote(str(folder))} {shlex.quote(f'{folder}.old')}`",
+                f"the folder away: `mv {shlex.quote(str(directory))} {shlex.quote(f'{directory}.old')}`",
             ) from error
-        folders = {folder / node.name: node.name for node in record.nodes}
+        node_dirs = {directory / node.name: node.name for node in record.nodes}
         record = replace(
             record,
-            running=frozenset(folders[each] for each in daemons.running(list(folders))),
+            running=frozenset(node_dirs[node_dir] for node_dir in daemons.find_running(list(node_dirs))),
             empty=frozenset(
-                node.name for node in record.nodes if not (folder / node.name / identity_file(node)).exists()
+                node.name for node in record.nodes if not (directory / node.name / identity_file(node)).exists()
             ),
-            orphan=daemons.owner_gone(record.owner),
+            orphan=daemons.has_owner_exited(record.owner),
         )
-        noted = {name: _noted_program(each) for each, name in folders.items()}
-        return with_programs(record, {name: program for name, program in noted.items() if program})
+        binaries = {name: _recorded_binary(node_dir) for node_dir, name in node_dirs.items()}
+        return with_binaries(record, {name: binary for name, binary in binaries.items() if binary})
 
-    def _make_folder(self, folder: Path, plan: Plan) -> None:
+    def _create_cluster_dir(self, cluster_dir: Path, plan: Plan) -> None:
         for leftover in self.root.glob(f".new-{plan.name}.*"):
             shutil.rmtree(leftover)
-        if folder.exists():
+        if cluster_dir.exists():
             raise Conflict(
-                f"the folder {folder} exists, and valkey-bootstrap did not create it",
+                f"the folder {cluster_dir} exists, and valkey-bootstrap did not create it",
                 code="folder-taken",
                 hint="choose another --name or --state-root",
             )
-        made = self._temporary_folder(plan.name)
+        temp_dir = self._create_temp_dir(plan.name)
         try:
             created_at = datetime.now(UTC).isoformat()
-            owner = daemons.owner(self._owner) if self._owner else {}
+            owner = daemons.owner_info(self._owner) if self._owner else {}
             record = dump_record(plan, created_at=created_at, owner=owner)
-            daemons.write_private(made / RECORD_FILE, record.encode())
-            made.rename(folder)
+            daemons.write_private(temp_dir / RECORD_FILE, record.encode())
+            temp_dir.rename(cluster_dir)
         except BaseException:
-            shutil.rmtree(made, ignore_errors=True)
+            shutil.rmtree(temp_dir, ignore_errors=True)
             raise
 
-    def _control(self, name: str, node: str, action: Action) -> Callable[[], bool]:
-        folder = self._folder(name) / node
-        pid = daemons.running([folder]).get(folder)
+    def _signal_node(self, name: str, node: str, action: ControlAction) -> Callable[[], bool]:
+        node_dir = self._cluster_dir(name) / node
+        pid = daemons.find_running([node_dir]).get(node_dir)
         if pid is None:
             raise NodeFailed(
                 f"{node} is not running",
@@ -447,80 +455,82 @@ class ProcessRuntime:
         return daemons.control_process(pid, action)
 
 
-def _noted_program(folder: Path) -> ServerInfo | None:
+def _recorded_binary(node_dir: Path) -> ServerInfo | None:
     """Return the binary that last ran in a node's directory, or None if none is recorded."""
     with suppress(OSError):
-        return load_program((folder / PROGRAM_FILE).read_bytes())
+        return load_binary_info((node_dir / BINARY_INFO_FILE).read_bytes())
     return None
 
 
-def _repaired_nodes_file(folder: Path, program: ServerInfo) -> bytes:
-    content = with_equal_shards((folder / NODES_FILE).read_bytes())
-    writer = _noted_program(folder)
-    if writer is not None and writer.is_same(program):
+def _repaired_nodes_file(node_dir: Path, binary: ServerInfo) -> bytes:
+    content = repair_shard_ids((node_dir / NODES_FILE).read_bytes())
+    writer = _recorded_binary(node_dir)
+    if writer is not None and writer.is_same(binary):
         return content
-    return for_another_program(content)
+    return strip_availability_zones(content)
 
 
-def _put_files(folder: Path, files: Mapping[str, bytes]) -> None:
-    with state_errors(folder):
+def _put_files(node_dir: Path, files: Mapping[str, bytes]) -> None:
+    with state_errors(node_dir):
         for file, content in files.items():
             if "/" in file:
-                (folder / file).parent.mkdir(mode=0o700, exist_ok=True)
-            daemons.replace_private(folder / file, content)
+                (node_dir / file).parent.mkdir(mode=0o700, exist_ok=True)
+            daemons.replace_private(node_dir / file, content)
 
 
-def _remove_nodes(folders: Sequence[Path]) -> list[str]:
+def _remove_nodes(node_dirs: Sequence[Path]) -> list[str]:
     """Kill the servers in these directories, and remove the directories. Return leftover processes and files."""
-    alive = daemons.running(folders)
-    for folder in folders:
-        if folder not in alive:
-            _refuse_hidden(folder)
-    left = [f"process {pid}" for pid in daemons.kill(alive.values())]
-    for folder in folders:
-        left += _remove_tree(folder)
-    return left
+    pids = daemons.find_running(node_dirs)
+    for node_dir in node_dirs:
+        if node_dir not in pids:
+            _check_not_running_elsewhere(node_dir)
+    remaining = [f"process {pid}" for pid in daemons.kill_processes(pids.values())]
+    for node_dir in node_dirs:
+        remaining += _remove_tree(node_dir)
+    return remaining
 
 
-def _refuse_hidden(folder: Path) -> None:
+def _check_not_running_elsewhere(node_dir: Path) -> None:
     """Raise `Conflict` if a server that this process cannot see uses a node's directory. See `daemons.is_in_use`."""
-    with state_errors(folder):
-        if not daemons.in_use(folder):
+    with state_errors(node_dir):
+        if not daemons.is_in_use(node_dir):
             return
     raise Conflict(
-        f"{folder.name} runs on another machine, in another container, or as another user",
+        f"{node_dir.name} runs on another machine, in another container, or as another user",
         code="runs-elsewhere",
-        hint=f"first stop it there: `valkey-bootstrap stop {folder.parent.name}`",
+        hint=f"first stop it there: `valkey-bootstrap stop {node_dir.parent.name}`",
     )
 
 
-def _refuse_taken(nodes: Sequence[PlannedNode], reserved: Mapping[int, str], *, patient: bool = False) -> None:
+def _check_ports_free(
+    nodes: Sequence[PlannedNode], reserved: Mapping[int, str], *, allow_transient: bool = False
+) -> None:
     """Raise `PortTaken` if a port is in use or reserved. `allow_transient` accepts ports that free up on their own."""
     from valkey_bootstrap.runtimes import listening
 
     ports = [port for node in nodes for port in node.ports]
-    taken = listening.held(ports)
-    if patient:
-        taken = lasting_holders(taken)
+    taken = listening.busy_port_holders(ports)
+    if allow_transient:
+        taken = without_time_wait(taken)
     taken |= {port: reserved[port] for port in ports if port in reserved and port not in taken}
     if taken:
-        raise taken_error(taken)
+        raise port_taken_error(taken)
 
 
-def _server(folder: Path, pid: int | None) -> Server:
-    log = _read_log(folder, LOG_LINES)
+def _inspect_server(node_dir: Path, pid: int | None) -> Server:
+    log = _read_log(node_dir, LOG_LINES)
     if pid is not None:
-        state: ServerState = "paused" if daemons.paused(pid) else "running"
+        state: ServerState = "paused" if daemons.is_paused(pid) else "running"
         return Server(state, f"pid {pid}", log=log, pid=pid)
-    if (folder / CONFIG_FILE).exists() or (folder / SENTINEL_FILE).exists():
+    if (node_dir / CONFIG_FILE).exists() or (node_dir / SENTINEL_FILE).exists():
         return Server("stopped", log=log)
     return Server("missing", log=log)
 
 
 def _with_cluster_names(taken: Mapping[int, str], records: Sequence[Record]) -> dict[int, str]:
     """Return the ports in use with their holders, attributing the ports of a running cluster to that cluster."""
-    ours = reserved_ports([record for record in records if record.running])
-    return {port: ours.get(port, holder) for port, holder in taken.items()}
+    cluster_ports = reserved_ports([record for record in records if record.running])
+    return {port: cluster_ports.get(port, holder) for port, holder in taken.items()}
 
 
 @contextmanager
@@ -544,19 +554,19 @@ def _ports_lock(root: Path, *, timeout: float = 30) -> Iterator[None]:
         lock.release()
 
 
-def _read_log(folder: Path, tail: int | None) -> str:
-    read = _read_from(folder / daemons.LOG_FILE, 0)
-    if read is None:
+def _read_log(node_dir: Path, tail: int | None) -> str:
+    chunk = _read_log_chunk(node_dir / daemons.LOG_FILE, 0)
+    if chunk is None:
         return ""
-    return _last_lines(read.text, tail)
+    return _last_lines(chunk.text, tail)
 
 
-class _LogPart(NamedTuple):
+class _LogChunk(NamedTuple):
     text: str
     next_offset: int
 
 
-def _read_from(path: Path, offset: int | None) -> _LogPart | None:
+def _read_log_chunk(path: Path, offset: int | None) -> _LogChunk | None:
     """Read a file from an offset, and return the text and the next offset, or None if its directory is gone.
 
     An offset of None means the end of the file.
@@ -571,10 +581,10 @@ def _read_from(path: Path, offset: int | None) -> _LogPart | None:
                 offset = 0
             file.seek(offset)
             content = file.read()
-            return _LogPart(content.decode(errors="replace"), file.tell())
+            return _LogChunk(content.decode(errors="replace"), file.tell())
     except FileNotFoundError:
         if path.parent.exists():
-            return _LogPart("", 0)
+            return _LogChunk("", 0)
         return None
 
 
@@ -587,13 +597,13 @@ def _last_lines(text: str, tail: int | None) -> str:
 
 
 def _remove_tree(path: Path) -> list[str]:
-    left: list[str] = []
+    remaining: list[str] = []
 
-    def note(_function: object, name: str, exc_info: Any) -> None:
+    def on_error(_function: object, name: str, exc_info: Any) -> None:
         _, error, _ = exc_info
         if not isinstance(error, FileNotFoundError):
-            left.append(f"{name} ({error})")
+            remaining.append(f"{name} ({error})")
 
     if path.exists():
-        shutil.rmtree(path, onerror=note)
-    return left
+        shutil.rmtree(path, onerror=on_error)
+    return remaining

@@ -7,13 +7,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any, TypeVar
 
-from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses, ports_used, serves
+from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses, ports_used, served_audiences
 from valkey_bootstrap.planning.configuration import default_settings
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_SETTINGS, majority
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import block_ports
-from valkey_bootstrap.planning.settings import as_servers_read, with_changes
+from valkey_bootstrap.planning.settings import merge_settings, normalize_settings
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
 from valkey_bootstrap.planning.spec import SENTINEL_FIELDS, ClusterSpec, split_modules
@@ -36,13 +36,13 @@ FORMAT_WITH_MODE = 3
 """The format of a record of non-cluster servers, which older versions would mistake for a cluster."""
 
 # The schemas of a record; see `check_types`.
-_NODE = {"name": str, "index": int, "primary": str | None, "slots": [[int]]}
-_RECORD = {"name": str, "spec": dict, "base_port": int, "nodes": [_NODE], "owner": dict}
-_OWNER = {"pid": int, "started": str | float | None, "machine": str}
-_PROGRAM = {"name": str, "path": str, "build": str}
-_UNDERWAY = {"command": str, "leaving": [str]}
+_NODE_SCHEMA = {"name": str, "index": int, "primary": str | None, "slots": [[int]]}
+_RECORD_SCHEMA = {"name": str, "spec": dict, "base_port": int, "nodes": [_NODE_SCHEMA], "owner": dict}
+_OWNER_SCHEMA = {"pid": int, "started": str | float | None, "machine": str}
+_BINARY_SCHEMA = {"name": str, "path": str, "build": str}
+_UNDERWAY_SCHEMA = {"command": str, "leaving": [str]}
 
-OPEN: Mapping[str, tuple[Any, ...]] = {
+NO_PREFERENCE: Mapping[str, tuple[Any, ...]] = {
     # The values that mean "no preference", by field. They match any existing cluster.
     "replicas": (None,),
     "base_port": (None, "auto"),
@@ -64,7 +64,7 @@ OPEN: Mapping[str, tuple[Any, ...]] = {
 }
 
 
-def identity(spec: ClusterSpec) -> dict[str, Any]:
+def identity_fields(spec: ClusterSpec) -> dict[str, Any]:
     """Return the fields of a specification that describe the cluster itself, in their recorded form.
 
     Fields that determine where the cluster runs, or that matter only during creation or seeding, are omitted.
@@ -80,14 +80,14 @@ def identity(spec: ClusterSpec) -> dict[str, Any]:
 
 def _recorded_spec(spec: ClusterSpec) -> dict[str, Any]:
     """Return the `identity_fields` except those unused in cluster mode, which older versions would reject."""
-    fields = identity(spec)
+    fields = identity_fields(spec)
     if spec.mode == "cluster":
         for name in ("mode", *SENTINEL_FIELDS):
             del fields[name]
     return fields
 
 
-def spec_of(record: Record) -> ClusterSpec:
+def spec_from_record(record: Record) -> ClusterSpec:
     """Return the specification of a recorded cluster.
 
     Two fields are overridden to skip checks that already passed at creation: `insecure`, which allows open ports
@@ -96,52 +96,54 @@ def spec_of(record: Record) -> ClusterSpec:
     return parse_spec({**record.spec, "insecure": True, "base_port": None, "allow_eviction": record.allow_eviction})
 
 
-def differences(spec: ClusterSpec, record: Record, given: Collection[str] | None = None) -> dict[str, tuple[Any, Any]]:
+def spec_differences(
+    spec: ClusterSpec, record: Record, explicit: Collection[str] | None = None
+) -> dict[str, tuple[Any, Any]]:
     """Return the recorded and the requested value of each field in which a cluster does not satisfy a specification.
 
     Only the fields in `explicit`, which the user set, are compared; the rest are defaults. None compares all fields.
     """
-    recorded = _in_effect(record)
-    requested = identity(spec)
+    recorded = _effective_spec(record)
+    requested = identity_fields(spec)
     if spec.server is not None:
         requested["server"] = binary_path(spec.server) or spec.server
 
-    def fulfilled(name: str) -> bool:
-        has = recorded[name]
+    def is_satisfied(name: str) -> bool:
+        actual = recorded[name]
         wanted = requested[name]
         match name:
             case "audience" if record.announcement is not None:
-                served = serves(record.announcement)
+                served = served_audiences(record.announcement)
                 return len(served) > 1 or wanted in served
-            case "memory" if has and wanted:
-                return memory_bytes(has) == memory_bytes(wanted)  # for example 1g and 1024m
+            case "memory" if actual and wanted:
+                return memory_bytes(actual) == memory_bytes(wanted)  # for example 1g and 1024m
             # The cluster may have more settings and modules than the user specified.
             case "settings":
-                return _has_settings(has, wanted, default_settings(recorded["mode"]), exactly=not given)
-            case "sentinel_settings" if given:
-                return bool(wanted.items() <= {**DEFAULT_SENTINEL_SETTINGS, **has}.items())
-            case "modules" if given:
-                return set(wanted) <= set(has)
+                return _has_settings(actual, wanted, default_settings(recorded["mode"]), exactly=not explicit)
+            case "sentinel_settings" if explicit:
+                return bool(wanted.items() <= {**DEFAULT_SENTINEL_SETTINGS, **actual}.items())
+            case "modules" if explicit:
+                return set(wanted) <= set(actual)
             case _:
                 return False
 
-    compared = [name for name in requested if given is None or name in given]
-    unequal = [name for name in compared if requested[name] not in (recorded[name], *OPEN.get(name, ()))]
-    return {name: (recorded[name], requested[name]) for name in unequal if not fulfilled(name)}
+    compared = [name for name in requested if explicit is None or name in explicit]
+    unequal = [name for name in compared if requested[name] not in (recorded[name], *NO_PREFERENCE.get(name, ()))]
+    return {name: (recorded[name], requested[name]) for name in unequal if not is_satisfied(name)}
 
 
 def _has_settings(
     recorded: Mapping[str, str], wanted: Mapping[str, str], defaults: Mapping[str, str], *, exactly: bool
 ) -> bool:
-    in_effect = {**defaults, **recorded}
-    requested = with_changes(defaults if exactly else in_effect, wanted)
-    return as_servers_read(requested) == as_servers_read(in_effect)
+    effective = {**defaults, **recorded}
+    requested = merge_settings(defaults if exactly else effective, wanted)
+    return normalize_settings(requested) == normalize_settings(effective)
 
 
-def _in_effect(record: Record) -> dict[str, Any]:
+def _effective_spec(record: Record) -> dict[str, Any]:
     """Return the recorded specification, with automatic choices replaced by the values that were chosen."""
     # Records of older versions lack fields that were added since.
-    fields = {**identity(ClusterSpec()), **record.spec, "base_port": record.base_port}
+    fields = {**identity_fields(ClusterSpec()), **record.spec, "base_port": record.base_port}
     if record.runtime == "process":
         fields["server"] = record.server_path
     else:
@@ -179,10 +181,10 @@ def dump_record(plan: Plan, *, created_at: str, owner: dict[str, Any], state: St
         sources=plan.sources,
         allow_eviction=plan.spec.allow_eviction,
     )
-    return record_text(record)
+    return record_to_json(record)
 
 
-def amended_record(plan: Plan, existing: Record) -> str:
+def dump_amended_record(plan: Plan, existing: Record) -> str:
     """Return the record that `Runtime.amend` stores, as JSON text."""
     owner = {} if existing.orphan else dict(existing.owner)
     with_files = {node.name for node in plan.nodes} & existing.with_files
@@ -193,46 +195,46 @@ def amended_record(plan: Plan, existing: Record) -> str:
     return dump_record(plan, created_at=existing.created_at, owner=owner, state=existing.state)
 
 
-def with_programs(record: Record, programs: Mapping[str, ServerInfo]) -> Record:
+def with_binaries(record: Record, binaries: Mapping[str, ServerInfo]) -> Record:
     """Return the record with the binaries of its nodes. If all ran the same one, it becomes the cluster's server.
 
     Upgrades are exempt: they record the new server when they finish.
     """
-    record = replace(record, programs=programs)
-    ran = [record.program_of(name) for name in sorted(record.with_files)]
-    if record.upgrading or not ran or not all(map(ran[0].is_same, ran)):
+    record = replace(record, programs=binaries)
+    used = [record.program_of(name) for name in sorted(record.with_files)]
+    if record.upgrading or not used or not all(map(used[0].is_same, used)):
         return record
-    return replace(record, server=str(ran[0]), server_path=ran[0].path)
+    return replace(record, server=str(used[0]), server_path=used[0].path)
 
 
-def program_text(program: ServerInfo) -> str:
+def dump_binary_info(binary: ServerInfo) -> str:
     """Serialise the information that a runtime records about a node's binary to JSON."""
-    return json.dumps({"name": str(program), "path": program.path, "build": program.build})
+    return json.dumps({"name": str(binary), "path": binary.path, "build": binary.build})
 
 
-def load_program(text: str | bytes) -> ServerInfo | None:
+def load_binary_info(text: str | bytes) -> ServerInfo | None:
     """Parse the output of `dump_binary_info`. Return None if it is corrupt, so that the cluster's record applies."""
     try:
         document = json.loads(text)
-        check_types(document, _PROGRAM)
+        check_types(document, _BINARY_SCHEMA)
     except (ValueError, KeyError, TypeError):
         return None
     return ServerInfo.named(document["name"], document["path"], build=document["build"])
 
 
-def record_text(record: Record) -> str:
+def record_to_json(record: Record) -> str:
     """Return a record as JSON text."""
     document = {
-        "format_version": _format_of(record),
+        "format_version": _format_version(record),
         "name": record.name,
         "created_at": record.created_at,
         "server": {"name": record.server, "path": record.server_path, "modules": list(record.server_modules)},
         "base_port": record.base_port,
         "spec": record.spec,
         "owner": record.owner,
-        "announcement": _fields_of(record.announcement),
-        "network": _fields_of(record.network),
-        "underway": _fields_of(record.underway),
+        "announcement": _optional_asdict(record.announcement),
+        "network": _optional_asdict(record.network),
+        "underway": _optional_asdict(record.underway),
         "nodes": [node_document(node) for node in record.nodes],
     }
     if record.sources is not None:
@@ -244,11 +246,11 @@ def record_text(record: Record) -> str:
     return json.dumps(document, indent=2) + "\n"
 
 
-def _fields_of(part: Announcement | Network | UnfinishedChange | None) -> dict[str, Any] | None:
+def _optional_asdict(part: Announcement | Network | UnfinishedChange | None) -> dict[str, Any] | None:
     return asdict(part) if part else None
 
 
-def _format_of(record: Record) -> int:
+def _format_version(record: Record) -> int:
     if not record.discovery.has_slots:
         return FORMAT_WITH_MODE
     if record.upgrading or record.state.misleads_older_versions:
@@ -264,11 +266,11 @@ def node_document(node: PlannedNode) -> dict[str, Any]:
         "zone": node.zone,
         "addresses": {
             "host": str(node.addresses.host),
-            "network": _text(node.addresses.network),
+            "network": _format_address(node.addresses.network),
             "control": str(node.addresses.control),
             "meet": str(node.addresses.meet),
             "bus_port": node.addresses.bus_port,
-            "announced": _text(node.addresses.announced),
+            "announced": _format_address(node.addresses.announced),
         },
         "primary": node.primary,
         "slots": [list(pair) for pair in node.slots],
@@ -278,30 +280,30 @@ def node_document(node: PlannedNode) -> dict[str, Any]:
     return document
 
 
-def _text(address: Address | None) -> str | None:
+def _format_address(address: Address | None) -> str | None:
     return str(address) if address else None
 
 
-def load_record(text: str, *, runtime: str, folder: str) -> Record:
+def load_record(text: str, *, runtime: str, directory: str) -> Record:
     """Parse a record from JSON. Raises `ValueError` if it is corrupt or has an unknown format."""
     try:
         document = json.loads(text)
         version = document["format_version"]
         if version not in (PLAIN_FORMAT, FORMAT_WITH_STATE, FORMAT_WITH_MODE):
             raise ValueError(f"a newer valkey-bootstrap wrote it, in format {version} instead of {FORMAT_WITH_MODE}")
-        check_types(document, _RECORD)
-        return _read_record(in_current_words(document), runtime, folder)
+        check_types(document, _RECORD_SCHEMA)
+        return _parse_record(migrate_record(document), runtime, directory)
     except (KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"it is not the record of a cluster: {error!r}") from error
 
 
-def _read_record(document: Mapping[str, Any], runtime: str, folder: str) -> Record:
+def _parse_record(document: Mapping[str, Any], runtime: str, directory: str) -> Record:
     owner = document["owner"]
     if owner:
-        check_types(owner, _OWNER)
+        check_types(owner, _OWNER_SCHEMA)
     underway = document["underway"]
     if underway is not None:
-        check_types(underway, _UNDERWAY, "underway")
+        check_types(underway, _UNDERWAY_SCHEMA, "underway")
     modules = document["server"].get("modules", [])
     check_types(modules, [str], "modules")
     return Record(
@@ -309,40 +311,40 @@ def _read_record(document: Mapping[str, Any], runtime: str, folder: str) -> Reco
         runtime=runtime,
         spec=document["spec"],
         base_port=document["base_port"],
-        nodes=tuple(map(_node, document["nodes"])),
+        nodes=tuple(map(_parse_node, document["nodes"])),
         created_at=document["created_at"],
         server=document["server"]["name"],
         server_path=document["server"]["path"],
         server_modules=tuple(modules),
-        folder=folder,
+        folder=directory,
         owner=owner,
-        announcement=_optional_part(Announcement, document["announcement"]),
-        network=_optional_part(Network, document["network"]),
-        underway=_unfinished_change(underway),
+        announcement=_parse_optional(Announcement, document["announcement"]),
+        network=_parse_optional(Network, document["network"]),
+        underway=_parse_unfinished_change(underway),
         state=load_state(document["state"]) if "state" in document else StoredState(),
-        sources=_sources(document.get("sources")),
+        sources=_parse_sources(document.get("sources")),
         allow_eviction=document.get("allow_eviction") is True,
     )
 
 
-def _sources(names: list[str] | None) -> tuple[str, ...] | None:
+def _parse_sources(names: list[str] | None) -> tuple[str, ...] | None:
     if names is None:
         return None
     check_types(names, [str], "sources")
     return tuple(names)
 
 
-def _optional_part(kind: Callable[..., T], fields: Mapping[str, Any] | None) -> T | None:
-    return kind(**fields) if fields else None
+def _parse_optional(factory: Callable[..., T], fields: Mapping[str, Any] | None) -> T | None:
+    return factory(**fields) if fields else None
 
 
-def _unfinished_change(fields: Mapping[str, Any] | None) -> UnfinishedChange | None:
+def _parse_unfinished_change(fields: Mapping[str, Any] | None) -> UnfinishedChange | None:
     if not fields:
         return None
     return UnfinishedChange(fields["command"], tuple(fields["leaving"]))
 
 
-def newcomers(plan: Plan, record: Record) -> tuple[PlannedNode, ...]:
+def unrecorded_nodes(plan: Plan, record: Record) -> tuple[PlannedNode, ...]:
     """Return the planned nodes that are not in the cluster's record, or are recorded with a different port."""
     known = {(node.name, node.port) for node in record.nodes}
     return tuple(node for node in plan.nodes if (node.name, node.port) not in known)
@@ -354,51 +356,51 @@ def reserved_ports(records: Sequence[Record]) -> dict[int, str]:
         port: f'the cluster "{record.name}"'
         for record in records
         for node in record.nodes
-        for port in _ports_on_this_machine(node, record)
+        for port in _host_ports(node, record)
     }
 
 
-def _ports_on_this_machine(node: PlannedNode, record: Record) -> list[int]:
+def _host_ports(node: PlannedNode, record: Record) -> list[int]:
     use = ports_used(record.announcement, publish=record.spec.get("publish", True))
     if use == "all" and not node.in_cluster_mode:
         use = "data"
     return list(block_ports(node.port, 1, use))
 
 
-def _node(document: dict[str, Any]) -> PlannedNode:
-    where = document["addresses"]
+def _parse_node(document: dict[str, Any]) -> PlannedNode:
+    addresses = document["addresses"]
     return PlannedNode(
         name=document["name"],
         index=document["index"],
         host=document["host"],
         zone=document["zone"],
         addresses=NodeAddresses(
-            host=Address.parse(where["host"]),
-            network=_address(where["network"]),
-            control=Address.parse(where["control"]),
-            meet=Address.parse(where["meet"]),
-            bus_port=where["bus_port"],
-            announced=_address(where["announced"]),
+            host=Address.parse(addresses["host"]),
+            network=_parse_address(addresses["network"]),
+            control=Address.parse(addresses["control"]),
+            meet=Address.parse(addresses["meet"]),
+            bus_port=addresses["bus_port"],
+            announced=_parse_address(addresses["announced"]),
         ),
         primary=document["primary"],
-        slots=tuple(map(_slot_range, document["slots"])),
+        slots=tuple(map(_parse_slot_range, document["slots"])),
         sentinel=document.get("sentinel") is True,
     )
 
 
-def _slot_range(bounds: list[int]) -> SlotRange:
+def _parse_slot_range(bounds: list[int]) -> SlotRange:
     if len(bounds) != 2 or not bounds[0] <= bounds[1] < SLOTS:
         raise ValueError(f"{bounds!r} is not a range of slots")
     return bounds[0], bounds[1]
 
 
-def _address(text: str | None) -> Address | None:
+def _parse_address(text: str | None) -> Address | None:
     return Address.parse(text) if text else None
 
 
-def in_current_words(document: Mapping[str, Any]) -> dict[str, Any]:
+def migrate_record(document: Mapping[str, Any]) -> dict[str, Any]:
     """Migrate a record to the current schema. Records from 6cdf782 have the same format version but other values."""
-    found = {**document}
+    migrated = {**document}
     spec = {**document["spec"]}
     settings, modules = split_modules(spec.get("settings", {}), tuple(spec.get("modules", ())))
     spec |= {"settings": settings, "modules": list(modules)}
@@ -406,5 +408,5 @@ def in_current_words(document: Mapping[str, Any]) -> dict[str, Any]:
     if announced and announced["strategy"] == "same-port":
         # Keep announcing a name, because other nodes of the cluster may still be running and announcing it.
         name = "" if announced["address"] else "localhost"
-        found["announcement"] = {**announced, "strategy": "client-address", "name": name, "inside": name}
-    return {**found, "spec": spec}
+        migrated["announcement"] = {**announced, "strategy": "client-address", "name": name, "inside": name}
+    return {**migrated, "spec": spec}

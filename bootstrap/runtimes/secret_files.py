@@ -9,37 +9,37 @@ from pathlib import Path
 
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import Secrets
-from valkey_bootstrap.runtimes.file_locks import make_root, state_error, state_errors
+from valkey_bootstrap.runtimes.file_locks import create_state_root, state_error, state_errors
 
-FOLDER = "secrets"
+SECRETS_DIR = "secrets"
 
 
-def store_files(folder: Path, files: Mapping[str, bytes]) -> None:
+def write_secret_files(directory: Path, files: Mapping[str, bytes]) -> None:
     if not files:
         return
-    make_root(folder.parent)
-    with state_errors(folder):
-        folder.mkdir(mode=0o700, exist_ok=True)
+    create_state_root(directory.parent)
+    with state_errors(directory):
+        directory.mkdir(mode=0o700, exist_ok=True)
         for name, content in files.items():
             # Replace each file atomically, in case the command is killed.
-            daemons.write_private(folder / f".{name}", content)
-            (folder / f".{name}").replace(folder / name)
+            daemons.write_private(directory / f".{name}", content)
+            (directory / f".{name}").replace(directory / name)
 
 
-def stored_files(folder: Path) -> Secrets:
+def read_secret_files(directory: Path) -> Secrets:
     """Read the secrets in a directory. The result is empty if it does not exist or belongs to another user."""
     try:
-        files = {path.name: path.read_bytes() for path in folder.iterdir() if not path.name.startswith(".")}
+        files = {path.name: path.read_bytes() for path in directory.iterdir() if not path.name.startswith(".")}
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return Secrets()
     except OSError as error:
-        raise state_error(folder, error) from error
-    return Secrets(str(folder), files)
+        raise state_error(directory, error) from error
+    return Secrets(str(directory), files)
 
 
-def remove_files(folder: Path) -> None:
+def remove_secret_files(directory: Path) -> None:
     """Remove the directory and its files, and also its parent if that becomes empty."""
-    if folder.exists():
-        shutil.rmtree(folder, ignore_errors=True)
+    if directory.exists():
+        shutil.rmtree(directory, ignore_errors=True)
         with suppress(OSError):
-            folder.parent.rmdir()
+            directory.parent.rmdir()

@@ -11,7 +11,7 @@ from valkey_bootstrap.planning.addressing import Address
 ProbeOutcome = Literal["open", "refused", "silent", "unreachable", "unresolvable"]
 """The outcome of a connection attempt. ``silent`` means a timeout, for example because a firewall drops packets."""
 
-OUTCOME_WORDS: Mapping[ProbeOutcome, str] = {
+OUTCOME_PHRASES: Mapping[ProbeOutcome, str] = {
     "open": "answers",
     "refused": "refuses connections",
     "silent": "does not answer",

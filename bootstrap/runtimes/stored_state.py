@@ -86,16 +86,21 @@ class StoredState:
         return bool(self.faults) or self.loading is not None or self.two_passwords
 
 
-_FAULT = {"kind": str, "nodes": [str], "at": float, "undo": {str: {str: str}}}
-_FAULTS = {"faults": [_FAULT], "shards": {str: [str]}, "owners": {str: str}}
-_SET = {"given": {str: str}, "unset": [str], "runs": {str: str}}
-_STATE = {"loading": list | None, "unfinished_sets": [_SET], "first_password": bool, "two_passwords": bool}
+_FAULT_SCHEMA = {"kind": str, "nodes": [str], "at": float, "undo": {str: {str: str}}}
+_FAULTS_SCHEMA = {"faults": [_FAULT_SCHEMA], "shards": {str: [str]}, "owners": {str: str}}
+_SET_SCHEMA = {"given": {str: str}, "unset": [str], "runs": {str: str}}
+_STATE_SCHEMA = {
+    "loading": list | None,
+    "unfinished_sets": [_SET_SCHEMA],
+    "first_password": bool,
+    "two_passwords": bool,
+}
 
 
 def state_document(state: StoredState) -> dict[str, Any]:
     """Convert the state to a JSON document."""
-    faults = [{"kind": each.kind, "nodes": each.nodes, "at": each.at, "undo": each.undo} for each in state.faults]
-    sets = [{"given": each.given, "unset": each.unset, "runs": each.runs} for each in state.unfinished_sets]
+    faults = [{"kind": item.kind, "nodes": item.nodes, "at": item.at, "undo": item.undo} for item in state.faults]
+    sets = [{"given": item.given, "unset": item.unset, "runs": item.runs} for item in state.unfinished_sets]
     return {
         "faults": faults,
         "shards": state.before_faults.shards,
@@ -109,13 +114,13 @@ def state_document(state: StoredState) -> dict[str, Any]:
 
 def load_state(document: Any) -> StoredState:
     """Parse the state from a JSON document. Raises `KeyError`, `TypeError` or `ValueError` if it is corrupt."""
-    check_types(document, _STATE, "state")
+    check_types(document, _STATE_SCHEMA, "state")
     faults, before_faults = load_faults(document)
     loading = document["loading"]
     if loading is not None:
         check_types(loading, [str], "loading")
         loading = tuple(loading)
-    sets = [UnfinishedSet(each["given"], tuple(each["unset"]), each["runs"]) for each in document["unfinished_sets"]]
+    sets = [UnfinishedSet(item["given"], tuple(item["unset"]), item["runs"]) for item in document["unfinished_sets"]]
     return StoredState(
         faults, before_faults, loading, tuple(sets), document["first_password"], document["two_passwords"]
     )
@@ -123,12 +128,12 @@ def load_state(document: Any) -> StoredState:
 
 def load_faults(document: Any) -> tuple[tuple[InjectedFault, ...], BeforeFaults]:
     """Parse the faults from a JSON document. The keys are the same as in the file that e9f1d8c wrote."""
-    check_types(document, _FAULTS, "faults")
+    check_types(document, _FAULTS_SCHEMA, "faults")
     faults = []
-    for each in document["faults"]:
-        if each["kind"] not in get_args(FaultName):
-            raise ValueError(f"{each['kind']!r} is no fault")
-        faults.append(InjectedFault(each["kind"], tuple(each["nodes"]), each["at"], each["undo"]))
+    for fault in document["faults"]:
+        if fault["kind"] not in get_args(FaultName):
+            raise ValueError(f"{fault['kind']!r} is no fault")
+        faults.append(InjectedFault(fault["kind"], tuple(fault["nodes"]), fault["at"], fault["undo"]))
     shards = {primary: tuple(replicas) for primary, replicas in document["shards"].items()}
     owners = {int(slot): owner for slot, owner in document["owners"].items()}
     return tuple(faults), BeforeFaults(shards, owners)

@@ -15,8 +15,8 @@ from types import MethodType
 from typing import Literal
 
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.server_versions import Version, listed_format, moves_ranges
-from valkey_bootstrap.planning.settings import plain_value
+from valkey_bootstrap.planning.server_versions import Version, listed_rdb_version, supports_atomic_migration
+from valkey_bootstrap.planning.settings import normalize_value
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, count, format_ranges
 from valkey_bootstrap.planning.spec import BUS_OFFSET
@@ -25,8 +25,8 @@ from valkey_bootstrap.reconcile.rules.commands import COVERAGE, Command
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
 from valkey_bootstrap.reconcile.tuning import DEFAULTS
 from valkey_bootstrap.testing.simulation import Job, Refused, SimulatedNode, Simulation, slot_of
-from valkey_bootstrap.testing.slot_moves import keys_in_slot, move_ranges, send_keys, set_slot
-from valkey_bootstrap.testing.users import NEW_USER, with_passwords, with_rules
+from valkey_bootstrap.testing.slot_moves import keys_in_slot, migrate_keys, migrate_slots, set_slot
+from valkey_bootstrap.testing.users import NEW_USER_RULES, add_passwords, apply_rules
 
 FAKE_SERVER = ServerInfo("valkey", (9, 1, 2), "fake-valkey-server")
 
@@ -38,11 +38,11 @@ _STARTUP_MEMORY = 2_200_000
 
 _SYSTEM_MEMORY = 8 * 1024**3
 _BYTES_PER_KEY = 40
-_MAY_DO_EVERYTHING = "on nopass ~* &* +@all"
+_ALL_PERMISSIONS = "on nopass ~* &* +@all"
 
-_WRITING = ("set", "setrange", "del", "unlink", "flushall", "flushdb")
+_WRITE_COMMANDS = ("set", "setrange", "del", "unlink", "flushall", "flushdb")
 
-_FIXED_SETTINGS = {"tcp-backlog": "511"}
+_IMMUTABLE_SETTINGS = {"tcp-backlog": "511"}
 """Settings that can only be set at startup, with their defaults."""
 
 
@@ -84,7 +84,7 @@ class FakeServer:
     cluster_mode: bool = True
     modules: list[list[str]] = field(default_factory=list)
     functions: dict[str, str] = field(default_factory=Libraries)
-    users: dict[str, str] = field(default_factory=lambda: {"default": _MAY_DO_EVERYTHING})
+    users: dict[str, str] = field(default_factory=lambda: {"default": _ALL_PERMISSIONS})
     paused: bool = False
     hangs: bool = False
     restarts: int = 0
@@ -106,34 +106,34 @@ class FakeServer:
         required = self.settings.get("requirepass")
         passwords = set(self.password_digests)
         if required:
-            passwords.add(digest_of(required))
+            passwords.add(hash_password(required))
         return passwords
 
     def rules_of(self, user: str) -> str:
         if user == "default":
-            return with_passwords(self.users[user], self.passwords)
+            return add_passwords(self.users[user], self.passwords)
         return self.users[user]
 
     def set_user(self, name: str, rules: Sequence[str]) -> None:
         """Create or modify a user, like ACL SETUSER."""
-        before = self.rules_of(name) if name in self.users else NEW_USER
-        self.users[name] = with_rules(before, rules)
+        before = self.rules_of(name) if name in self.users else NEW_USER_RULES
+        self.users[name] = apply_rules(before, rules)
         if name == "default" and any(rule.startswith(("#", "!", ">", "reset", "nopass")) for rule in rules):
             self.settings["requirepass"] = ""
-            self.password_digests = {word[1:] for word in self.users[name].split() if word.startswith("#")}
+            self.password_digests = {token[1:] for token in self.users[name].split() if token.startswith("#")}
         if name == "default" and self.passwords:
-            self.users[name] = with_rules(self.users[name], ["nopass"])
+            self.users[name] = apply_rules(self.users[name], ["nopass"])
 
     def load_users(self, lines: Iterable[Sequence[str]]) -> None:
         """Replace all users with those defined by ``user NAME RULE...`` lines, as a server does at startup."""
-        self.users = {"default": _MAY_DO_EVERYTHING}
+        self.users = {"default": _ALL_PERMISSIONS}
         self.password_digests = set()
         for _, name, *rules in lines:
             self.set_user(name, ["reset", *rules])
 
     @property
     def memory_limit(self) -> int:
-        return int(plain_value(self.known_settings()["maxmemory"]))
+        return int(normalize_value(self.known_settings()["maxmemory"]))
 
     @property
     def over_memory_limit(self) -> bool:
@@ -155,42 +155,50 @@ class FakeServer:
 
     def known_settings(self) -> dict[str, str]:
         """Return every setting that the server supports, with its current value."""
-        return {**_defaults(self.flavor, self.version), **self.settings}
+        return {**_default_settings(self.flavor, self.version), **self.settings}
 
 
-def digest_of(password: str) -> str:
+def hash_password(password: str) -> str:
     return sha256(password.encode()).hexdigest()
 
 
 @cache
-def _defaults(flavor: Literal["valkey", "redis"], version: Version) -> Mapping[str, str]:
+def _default_settings(flavor: Literal["valkey", "redis"], version: Version) -> Mapping[str, str]:
     info = ServerInfo(flavor, version, "")
-    more = {key: text for key, text in DEFAULTS.items() if info.has(key)}
-    login = {"aclfile": "", "requirepass": "", "masterauth": "", "masteruser": ""}
+    supported = {key: value for key, value in DEFAULTS.items() if info.has(key)}
+    auth = {"aclfile": "", "requirepass": "", "masterauth": "", "masteruser": ""}
     memory = {"maxmemory": "0", "maxmemory-policy": "noeviction", "maxclients": "10000"}
-    return {**login, **memory, "min-replicas-to-write": "0", "timeout": "0", COVERAGE: "yes", **_FIXED_SETTINGS, **more}
+    return {
+        **auth,
+        **memory,
+        "min-replicas-to-write": "0",
+        "timeout": "0",
+        COVERAGE: "yes",
+        **_IMMUTABLE_SETTINGS,
+        **supported,
+    }
 
 
-def answer(simulation: Simulation, server: FakeServer, command: Command) -> Reply:
+def handle_command(simulation: Simulation, server: FakeServer, command: Command) -> Reply:
     """Run a command on a server and return the reply. Raises `Refused` for an error reply."""
-    word, *args = command
-    method_name = "unlink" if word == "DEL" else word.lower()
+    name, *args = command
+    method_name = "unlink" if name == "DEL" else name.lower()
     method = getattr(_Commands(simulation, server), method_name, None)
     try:
         if method is None:
-            raise Refused(f"unknown command '{word}', with args beginning with: {' '.join(map(repr, args))} ")
-        reply = _call(method, args, word.lower())
-        if word.lower() in _WRITING:
-            server.calls[word.lower()] += 1
+            raise Refused(f"unknown command '{name}', with args beginning with: {' '.join(map(repr, args))} ")
+        reply = _call_handler(method, args, name.lower())
+        if name.lower() in _WRITE_COMMANDS:
+            server.calls[name.lower()] += 1
         return reply
     finally:
-        server.asking = word == "ASKING"
+        server.asking = name == "ASKING"
 
 
-def _call(method: MethodType, args: Sequence[str], name: str) -> Reply:
+def _call_handler(method: MethodType, args: Sequence[str], name: str) -> Reply:
     """Call a command handler, after checking the argument count against its signature."""
-    fewest, most = _arity(method.__func__)
-    if not fewest <= len(args) <= most:
+    min_args, max_args = _arity(method.__func__)
+    if not min_args <= len(args) <= max_args:
         raise Refused(f"wrong number of arguments for '{name}' command")
     return method(*args)
 
@@ -198,15 +206,15 @@ def _call(method: MethodType, args: Sequence[str], name: str) -> Reply:
 @cache
 def _arity(function: Callable[..., Reply]) -> tuple[int, float]:
     """Return the minimum and maximum number of arguments that a command handler accepts."""
-    words = list(signature(function).parameters.values())[1:]
-    any_number = any(word.kind is word.VAR_POSITIONAL for word in words)
-    fewest = sum(word.default is word.empty and word.kind is not word.VAR_POSITIONAL for word in words)
-    if any_number:
-        return fewest, math.inf
-    return fewest, len(words)
+    params = list(signature(function).parameters.values())[1:]
+    is_variadic = any(param.kind is param.VAR_POSITIONAL for param in params)
+    min_args = sum(param.default is param.empty and param.kind is not param.VAR_POSITIONAL for param in params)
+    if is_variadic:
+        return min_args, math.inf
+    return min_args, len(params)
 
 
-class _Receiver:
+class _HandlerBase:
     """Base class of the command handlers, bound to the server that received the command."""
 
     def __init__(self, simulation: Simulation, server: FakeServer) -> None:
@@ -225,7 +233,7 @@ class _Receiver:
         return view
 
 
-class _Commands(_Receiver):
+class _Commands(_HandlerBase):
     """The supported commands: one method each, whose parameters are the command's arguments."""
 
     @property
@@ -246,31 +254,31 @@ class _Commands(_Receiver):
     def asking(self) -> Reply:
         return "OK"
 
-    def _command_info(self, word: str) -> Reply:
+    def _command_info(self, command: str) -> Reply:
         """Return a COMMAND INFO entry. Every command has ``movablekeys``, so clients must query for its keys."""
-        name = word.lower()
+        name = command.lower()
         if name == "cluster|migrateslots":
-            return [word] if moves_ranges(self._server.flavor, self._server.version) else None
+            return [command] if supports_atomic_migration(self._server.flavor, self._server.version) else None
         method = getattr(self, "unlink" if name == "del" else name, None)
         if method is None:
             return None
-        fewest, most = _arity(method.__func__)
-        arity = fewest + 1 if fewest == most else -(fewest + 1)
+        min_args, max_args = _arity(method.__func__)
+        arity = min_args + 1 if min_args == max_args else -(min_args + 1)
         return [name, arity, ["movablekeys"], 0, 0, 0, [], [], [], []]
 
-    def command(self, what: str, word: str, *args: str) -> Reply:
-        if what == "INFO":
-            return [self._command_info(each) for each in (word, *args)]
-        names = signature(getattr(self, word.lower(), self.ping)).parameters
+    def command(self, subcommand: str, command: str, *args: str) -> Reply:
+        if subcommand == "INFO":
+            return [self._command_info(name) for name in (command, *args)]
+        names = signature(getattr(self, command.lower(), self.ping)).parameters
         keys = [arg for name, arg in zip(names, args, strict=False) if name == "key"]
         if not keys:
             raise Refused("The command has no key arguments")
         return keys
 
-    def client(self, _what: str) -> Reply:
+    def client(self, _subcommand: str) -> Reply:
         return "OK"
 
-    def script(self, _what: str, *_how: str) -> Reply:
+    def script(self, _subcommand: str, *_args: str) -> Reply:
         return "OK"
 
     def select(self, _database: str) -> Reply:
@@ -313,18 +321,18 @@ class _Commands(_Receiver):
             return
         slot = slot_of(key)
         view = self._view()
-        opened = self._node.open_slots.get(slot, "")
-        if "-<-" in opened and self._server.asking:
+        marker = self._node.open_slots.get(slot, "")
+        if "-<-" in marker and self._server.asking:
             return
-        owner = _owner_of(slot, view)
+        owner = _find_slot_owner(slot, view)
         if owner is None:
             raise Refused("CLUSTERDOWN Hash slot not served")
         if view.state != "ok":
             raise Refused("CLUSTERDOWN The cluster is down")
         if owner.id != view.id:
             raise Refused(f"MOVED {slot} {owner.address}")
-        if opened and key not in self._keys:
-            target = view.peers[opened.rpartition("-")[2].rstrip("]")]
+        if marker and key not in self._keys:
+            target = view.peers[marker.rpartition("-")[2].rstrip("]")]
             raise Refused(f"ASK {slot} {target.address}")
 
     def _check_memory(self) -> None:
@@ -341,15 +349,17 @@ class _Commands(_Receiver):
         return _BYTES_PER_KEY if key in self._keys else None
 
     def migrate(self, host: str, port: str, _key: str, _database: str, _timeout: str, *rest: str) -> Reply:
-        at = rest.index("KEYS")
+        keys_index = rest.index("KEYS")
         address = Address(host, int(port))
-        found = send_keys(self._simulation, self._name, address, rest[at + 1 :], replace="REPLACE" in rest[:at])
-        return "OK" if found else "NOKEY"
+        had_keys = migrate_keys(
+            self._simulation, self._name, address, rest[keys_index + 1 :], replace="REPLACE" in rest[:keys_index]
+        )
+        return "OK" if had_keys else "NOKEY"
 
     def wait(self, _replicas: str, _milliseconds: str) -> Reply:
         return self._simulation.wait(self._name)
 
-    def flushall(self, _how: str = "") -> Reply:
+    def flushall(self, _mode: str = "") -> Reply:
         if self._view().myself.role == "replica":
             raise Refused("READONLY You can't write against a read only replica.")
         self._check_replicas()
@@ -362,7 +372,7 @@ class _Commands(_Receiver):
 
     def info(self, *sections: str) -> Reply:
         self._evict()
-        known: Mapping[str, Callable[[], Mapping[str, object]]] = {
+        builders: Mapping[str, Callable[[], Mapping[str, object]]] = {
             "server": lambda: _server_info(self._server),
             "clients": lambda: {"connected_clients": 1, "cluster_connections": 2 * len(self._node.peers)},
             "memory": self._memory_info,
@@ -374,23 +384,25 @@ class _Commands(_Receiver):
             "modules": lambda: _module_info(self._server),
             "keyspace": lambda: {name: f"keys={keys},expires=0,avg_ttl=0" for name, keys in self._node.keys.items()},
         }
-        return "".join(f"# {name.capitalize()}\r\n{_fields(known[name]())}\r\n" for name in sections or known)
+        return "".join(
+            f"# {name.capitalize()}\r\n{_format_fields(builders[name]())}\r\n" for name in sections or builders
+        )
 
-    def config(self, what: str, *words: str) -> Reply:
+    def config(self, subcommand: str, *args: str) -> Reply:
         known = self._server.known_settings()
-        if what == "GET":
-            return [text for key in words if key in known for text in (key, known[key])]
-        given = dict(zip(words[::2], words[1::2], strict=True))
-        for key, value in given.items():
+        if subcommand == "GET":
+            return [text for key in args if key in known for text in (key, known[key])]
+        changes = dict(zip(args[::2], args[1::2], strict=True))
+        for key, value in changes.items():
             if key not in known:
                 raise Refused(f"Unknown option or number of arguments for CONFIG SET - '{key}'")
-            if key in _FIXED_SETTINGS:
+            if key in _IMMUTABLE_SETTINGS:
                 raise Refused(f"CONFIG SET failed (possibly related to argument '{key}') - can't set immutable config")
             if DEFAULTS.get(key, "").isdigit() and not value.isdigit():
                 problem = "argument couldn't be parsed into an integer"
                 raise Refused(f"CONFIG SET failed (possibly related to argument '{key}') - {problem}")
-        self._server.settings |= given
-        if "requirepass" in given:
+        self._server.settings |= changes
+        if "requirepass" in changes:
             self._server.password_digests.clear()
         self._evict()
         return "OK"
@@ -415,22 +427,22 @@ class _Commands(_Receiver):
             self._simulation.discard(self._name, next(iter(self._keys)))
             self._server.evicted += 1
 
-    def module(self, what: str, name: str = "") -> Reply:
+    def module(self, subcommand: str, name: str = "") -> Reply:
         modules = self._server.modules
-        if what == "UNLOAD":
-            modules[:] = [words for words in modules if _module_name(words) != name]
+        if subcommand == "UNLOAD":
+            modules[:] = [args for args in modules if _module_name(args) != name]
             return "OK"
-        return [["name", _module_name(words), "ver", 1, "path", words[0], "args", words[1:]] for words in modules]
+        return [["name", _module_name(args), "ver", 1, "path", args[0], "args", args[1:]] for args in modules]
 
-    def function(self, what: str, *rest: str) -> Reply:
+    def function(self, subcommand: str, *rest: str) -> Reply:
         libraries = self._server.functions
-        if what == "LIST":
-            return [_library(name, code, with_code="WITHCODE" in rest) for name, code in libraries.items()]
-        if what == "DUMP":
-            return self._dump_of_nothing()
+        if subcommand == "LIST":
+            return [_library_reply(name, code, with_code="WITHCODE" in rest) for name, code in libraries.items()]
+        if subcommand == "DUMP":
+            return self._empty_dump()
         self._check_replicas()
         self._simulation.write(self._name)
-        if what == "FLUSH":
+        if subcommand == "FLUSH":
             libraries.clear()
             return "OK"
         *replacing, code = rest
@@ -440,18 +452,18 @@ class _Commands(_Receiver):
         libraries[name] = code
         return name
 
-    def _dump_of_nothing(self) -> str:
+    def _empty_dump(self) -> str:
         """Return an empty payload: the server's RDB version in two bytes, and a zero checksum."""
-        written = listed_format(ServerInfo(self._server.flavor, self._server.version, ""))
-        return (written.to_bytes(2, "little") + bytes(8)).decode(errors="surrogateescape")
+        rdb_version = listed_rdb_version(ServerInfo(self._server.flavor, self._server.version, ""))
+        return (rdb_version.to_bytes(2, "little") + bytes(8)).decode(errors="surrogateescape")
 
-    def acl(self, what: str, *rest: str) -> Reply:
+    def acl(self, subcommand: str, *rest: str) -> Reply:
         server = self._server
-        match what, rest:
+        match subcommand, rest:
             case "LIST", _:
                 return [f"user {name} {server.rules_of(name)}" for name in sorted(server.users)]
             case "CAT", _:
-                return list(_WRITING)
+                return list(_WRITE_COMMANDS)
             case "SAVE", _ if server.settings.get("aclfile"):
                 server.acl_file = "".join(f"{line}\n" for line in self.acl("LIST")).encode()
                 return "OK"
@@ -463,20 +475,22 @@ class _Commands(_Receiver):
             case "DRYRUN", (name, *_) if name in server.users:
                 return "OK" if "+@all" in server.users[name] else "This user has no permissions to run this command"
             case _:
-                raise Refused(f"this server cannot run ACL {what}")
+                raise Refused(f"this server cannot run ACL {subcommand}")
 
-    def cluster(self, what: str, *rest: str) -> Reply:
+    def cluster(self, subcommand: str, *rest: str) -> Reply:
         if not self._server.cluster_mode:
             raise Refused("This instance has cluster support disabled")
-        method = getattr(_ClusterCommands(self._simulation, self._server), what.lower().replace("-", "_"), None)
-        newer = what in ("MIGRATESLOTS", "GETSLOTMIGRATIONS", "CANCELSLOTMIGRATIONS")
-        if method is None or (newer and not moves_ranges(self._server.flavor, self._server.version)):
-            raise Refused(f"unknown subcommand '{what}'. Try CLUSTER HELP.")
-        reply = _call(method, rest, f"cluster|{what.lower()}")
+        method = getattr(_ClusterCommands(self._simulation, self._server), subcommand.lower().replace("-", "_"), None)
+        is_atomic_migration = subcommand in ("MIGRATESLOTS", "GETSLOTMIGRATIONS", "CANCELSLOTMIGRATIONS")
+        if method is None or (
+            is_atomic_migration and not supports_atomic_migration(self._server.flavor, self._server.version)
+        ):
+            raise Refused(f"unknown subcommand '{subcommand}'. Try CLUSTER HELP.")
+        reply = _call_handler(method, rest, f"cluster|{subcommand.lower()}")
         return "OK" if reply is None else reply
 
 
-class _ClusterCommands(_Receiver):
+class _ClusterCommands(_HandlerBase):
     """The subcommands of CLUSTER. If a method returns nothing, the reply is OK."""
 
     def info(self) -> Reply:
@@ -496,7 +510,7 @@ class _ClusterCommands(_Receiver):
     def links(self) -> Reply:
         view = self._view()
         linked = [peer.id for peer in view.peers.values() if peer.connected and peer.id != view.id]
-        return [["direction", way, "node", peer] for peer in linked for way in ("to", "from")]
+        return [["direction", direction, "node", peer] for peer in linked for direction in ("to", "from")]
 
     def myid(self) -> Reply:
         return self._view().id
@@ -507,41 +521,43 @@ class _ClusterCommands(_Receiver):
         return f"STILL {self._node.epoch}"
 
     def countkeysinslot(self, slot: str) -> Reply:
-        return len(keys_in_slot(self._node, _slot(slot, "Invalid slot")))
+        return len(keys_in_slot(self._node, _parse_slot(slot, "Invalid slot")))
 
-    def getkeysinslot(self, slot: str, most: str) -> Reply:
-        return keys_in_slot(self._node, _slot(slot, "Invalid slot or number of keys"))[: int(most)]
+    def getkeysinslot(self, slot: str, limit: str) -> Reply:
+        return keys_in_slot(self._node, _parse_slot(slot, "Invalid slot or number of keys"))[: int(limit)]
 
     def getslotmigrations(self) -> Reply:
-        me = self._node.id
+        my_id = self._node.id
         jobs = self._simulation.jobs
-        return [_job_reply(len(jobs) - at, job, me) for at, job in enumerate(jobs) if me in (job.source, job.target)]
+        return [
+            _job_reply(len(jobs) - i, job, my_id) for i, job in enumerate(jobs) if my_id in (job.source, job.target)
+        ]
 
     def cancelslotmigrations(self) -> Reply:
         raise Refused("No migrations ongoing")
 
-    def migrateslots(self, _slotsrange: str, *words: str) -> Reply:
+    def migrateslots(self, _slotsrange: str, *args: str) -> Reply:
         modules = self._server.modules
         if modules:
             raise Refused(f"The module {_module_name(modules[0])} does not support atomic slot migrations.")
-        *bounds, _, target = words
-        move_ranges(self._simulation, self._name, _ranges(bounds), target)
+        *bounds, _, target = args
+        migrate_slots(self._simulation, self._name, _parse_ranges(bounds), target)
 
     def set_config_epoch(self, epoch: str) -> Reply:
-        self._simulation.set_epoch(self._name, _integer(epoch, "value is not an integer or out of range"))
+        self._simulation.set_epoch(self._name, _parse_int(epoch, "value is not an integer or out of range"))
 
     def addslotsrange(self, first: str, last: str, *more: str) -> Reply:
-        self._simulation.add_slots(self._name, _ranges([first, last, *more]))
+        self._simulation.add_slots(self._name, _parse_ranges([first, last, *more]))
 
     def setslot(self, slot: str, action: str, node_id: str = "") -> Reply:
-        set_slot(self._simulation, self._name, _slot(slot, "Invalid or out of range slot"), action, node_id)
+        set_slot(self._simulation, self._name, _parse_slot(slot, "Invalid or out of range slot"), action, node_id)
 
     def meet(self, host: str, port: str, bus: str = "") -> Reply:
-        where = Address(host, _integer(port, f"Invalid base port specified: {port}"))
-        bus_port = where.port + BUS_OFFSET
+        address = Address(host, _parse_int(port, f"Invalid base port specified: {port}"))
+        bus_port = address.port + BUS_OFFSET
         if bus:
-            bus_port = _integer(bus, f"Invalid bus port specified: {bus}")
-        self._simulation.meet(self._name, where, bus_port)
+            bus_port = _parse_int(bus, f"Invalid bus port specified: {bus}")
+        self._simulation.meet(self._name, address, bus_port)
 
     def replicate(self, node_id: str) -> Reply:
         self._simulation.replicate(self._name, node_id)
@@ -549,39 +565,39 @@ class _ClusterCommands(_Receiver):
     def forget(self, node_id: str) -> Reply:
         self._simulation.forget(self._name, node_id)
 
-    def failover(self, how: str = "") -> Reply:
-        if how == "TAKEOVER":
+    def failover(self, option: str = "") -> Reply:
+        if option == "TAKEOVER":
             self._simulation.fail_over(self._name)
         else:
-            self._simulation.take_over(self._name, forced=how == "FORCE")
+            self._simulation.take_over(self._name, forced=option == "FORCE")
 
-    def reset(self, _how: str) -> Reply:
+    def reset(self, _mode: str) -> Reply:
         self._simulation.reset(self._name)
 
 
-def _owner_of(slot: int, view: NodeView) -> Peer | None:
+def _find_slot_owner(slot: int, view: NodeView) -> Peer | None:
     for peer in view.peers.values():
         if any(first <= slot <= last for first, last in peer.slots):
             return peer
     return None
 
 
-def _slot(text: str, error: str) -> int:
-    slot = _integer(text, error)
+def _parse_slot(text: str, error: str) -> int:
+    slot = _parse_int(text, error)
     if not 0 <= slot < SLOTS:
         raise Refused(error)
     return slot
 
 
-def _ranges(bounds: Sequence[str]) -> list[SlotRange]:
+def _parse_ranges(bounds: Sequence[str]) -> list[SlotRange]:
     if len(bounds) % 2:
         raise Refused("Invalid or out of range slot")
-    numbers = [_integer(text, "Invalid or out of range slot") for text in bounds]
+    numbers = [_parse_int(text, "Invalid or out of range slot") for text in bounds]
     return list(zip(numbers[::2], numbers[1::2], strict=True))
 
 
-def _job_reply(number: int, job: Job, asked: str) -> list[Reply]:
-    if job.source == asked:
+def _job_reply(number: int, job: Job, node_id: str) -> list[Reply]:
+    if job.source == node_id:
         operation = "EXPORT"
         remaining = next(job.remaining)
     else:
@@ -596,61 +612,61 @@ def _job_reply(number: int, job: Job, asked: str) -> list[Reply]:
     ]  # fmt: skip
 
 
-def _module_name(words: Sequence[str]) -> str:
+def _module_name(args: Sequence[str]) -> str:
     """Return the name of a module. A real module chooses it; here it is the name of the file."""
-    return PurePath(words[0]).stem
+    return PurePath(args[0]).stem
 
 
 def _module_info(server: FakeServer) -> dict[str, object]:
     """Return INFO lines for modules without atomic slot migration support, like all those in valkey/valkey-bundle."""
-    return {f"module:name={_module_name(words)},ver=1,api": "1,options=[]" for words in server.modules}
+    return {f"module:name={_module_name(args)},ver=1,api": "1,options=[]" for args in server.modules}
 
 
-def _library(name: str, code: str, *, with_code: bool) -> list[Reply]:
+def _library_reply(name: str, code: str, *, with_code: bool) -> list[Reply]:
     fields: list[Reply] = ["library_name", name, "engine", "LUA", "functions", []]
     if with_code:
         fields += ["library_code", code]
     return fields
 
 
-def _integer(text: str, error: str) -> int:
+def _parse_int(text: str, error: str) -> int:
     try:
         return int(text)
     except ValueError:
         raise Refused(error) from None
 
 
-def _fields(values: Mapping[str, object]) -> str:
+def _format_fields(values: Mapping[str, object]) -> str:
     return "".join(f"{key}:{value}\r\n" for key, value in values.items())
 
 
 def _server_info(server: FakeServer) -> dict[str, object]:
     version = ".".join(map(str, server.version))
-    run = sha1(f"run {server.restarts} of {server.name}".encode(), usedforsecurity=False).hexdigest()
+    run_id = sha1(f"run {server.restarts} of {server.name}".encode(), usedforsecurity=False).hexdigest()
     if server.flavor == "redis":
         mode = "cluster" if server.cluster_mode else "standalone"
-        return {"redis_version": version, "redis_mode": mode, "run_id": run}
+        return {"redis_version": version, "redis_mode": mode, "run_id": run_id}
     zone = server.settings.get("availability-zone", "")
     return {
         "redis_version": "7.2.4",
         "server_name": "valkey",
         "valkey_version": version,
         "availability_zone": zone,
-        "run_id": run,
+        "run_id": run_id,
     }
 
 
 def _replication_info(view: NodeView) -> dict[str, object]:
     if view.myself.role == "primary":
         ports = [peer.address.port for peer in view.peers.values() if peer.primary == view.id]
-        attached = {f"slave{at}": f"ip=127.0.0.1,port={port},state=online" for at, port in enumerate(ports)}
+        attached = {f"slave{index}": f"ip=127.0.0.1,port={port},state=online" for index, port in enumerate(ports)}
         return {"role": "master", **attached, "master_repl_offset": view.offset}
     return {"role": "slave", "master_link_status": view.link, "slave_repl_offset": view.offset}
 
 
 def _cluster_info(view: NodeView) -> str:
     peers = view.peers.values()
-    return _fields({
+    return _format_fields({
         "cluster_state": view.state,
         "cluster_slots_assigned": sum(count(peer.slots) for peer in peers),
         "cluster_known_nodes": len(peers),
@@ -660,21 +676,21 @@ def _cluster_info(view: NodeView) -> str:
     })  # fmt: skip
 
 
-def nodes_file(node: SimulatedNode) -> str:
+def render_nodes_file(node: SimulatedNode) -> str:
     """Return the contents of a server's `nodes.conf`."""
     lines = [_node_line(peer) for peer in (node.myself(), *node.peers.values()) if not peer.handshake]
     return "\n".join([*lines, f"vars currentEpoch {node.epoch} lastVoteEpoch 0", ""])
 
 
 def _node_line(peer: Peer) -> str:
-    flags = ",".join(sorted(peer.flags, key=_FLAGS.index))
+    flags = ",".join(sorted(peer.flags, key=_FLAG_ORDER.index))
     link = "connected" if peer.connected else "disconnected"
     slots = " ".join([format_ranges(peer.slots).replace(",", " "), *peer.open_slots])
-    where = f"{peer.address.host}:{peer.address.port}@{peer.bus_port}"
-    return f"{peer.id} {where} {flags} {peer.primary or '-'} 0 0 {peer.epoch} {link} {slots}".rstrip()
+    address = f"{peer.address.host}:{peer.address.port}@{peer.bus_port}"
+    return f"{peer.id} {address} {flags} {peer.primary or '-'} 0 0 {peer.epoch} {link} {slots}".rstrip()
 
 
-_FLAGS = ("myself", "master", "slave", "fail?", "fail", "handshake", "noaddr")
+_FLAG_ORDER = ("myself", "master", "slave", "fail?", "fail", "handshake", "noaddr")
 
 
 def _cluster_slots(view: NodeView) -> list[Reply]:
@@ -683,6 +699,6 @@ def _cluster_slots(view: NodeView) -> list[Reply]:
 
     replies: list[Reply] = []
     for primary in view.peers.values():
-        followers = [p for p in view.peers.values() if p.primary == primary.id and p.id in view.listed]
-        replies += [[first, last, entry(primary), *map(entry, followers)] for first, last in primary.slots]
+        replicas = [p for p in view.peers.values() if p.primary == primary.id and p.id in view.listed]
+        replies += [[first, last, entry(primary), *map(entry, replicas)] for first, last in primary.slots]
     return sorted(replies, key=lambda reply: int(reply[0]))

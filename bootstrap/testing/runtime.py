@@ -15,37 +15,43 @@ import anyio.lowlevel
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE, NODES_FILE, append_only_index, saves_nothing
+from valkey_bootstrap.planning.configuration import (
+    ACL_FILE,
+    CONFIG_FILE,
+    NODES_FILE,
+    aof_manifest_path,
+    persistence_disabled,
+)
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
-from valkey_bootstrap.planning.ports import taken_error
-from valkey_bootstrap.planning.server_versions import key_format
+from valkey_bootstrap.planning.ports import port_taken_error
+from valkey_bootstrap.planning.server_versions import rdb_version_of
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import (
-    NOTHING,
+    NO_FILES,
     STOP_SECONDS,
-    Action,
+    ControlAction,
     ProbeOrigin,
     ProbeTransport,
     Record,
     Secrets,
-    no_network,
+    no_network_error,
 )
-from valkey_bootstrap.runtimes.file_locks import deleted_meanwhile
+from valkey_bootstrap.runtimes.file_locks import cluster_deleted_error
 from valkey_bootstrap.runtimes.records import (
-    amended_record,
+    dump_amended_record,
     dump_record,
     load_record,
-    newcomers,
-    record_text,
+    record_to_json,
     reserved_ports,
+    unrecorded_nodes,
 )
 from valkey_bootstrap.runtimes.servers import ProbeResult, Server
 from valkey_bootstrap.runtimes.stored_state import StoredState
-from valkey_bootstrap.testing.command_handlers import FakeServer, nodes_file
+from valkey_bootstrap.testing.command_handlers import FakeServer, render_nodes_file
 from valkey_bootstrap.testing.servers import FakeServers
 
-INDEX = append_only_index({})
+AOF_MANIFEST = aof_manifest_path({})
 
 
 @dataclass(slots=True)
@@ -54,7 +60,7 @@ class _Log:
 
     text: str = ""
     closed: bool = False
-    waiting: list[anyio.Event] = field(default_factory=list)
+    waiters: list[anyio.Event] = field(default_factory=list)
 
     def write(self, line: str) -> None:
         self.text += line
@@ -74,16 +80,16 @@ class _Log:
 
     async def wait_for_change(self) -> None:
         changed = anyio.Event()
-        self.waiting.append(changed)
+        self.waiters.append(changed)
         await changed.wait()
 
     def _wake(self) -> None:
-        while self.waiting:
-            self.waiting.pop().set()
+        while self.waiters:
+            self.waiters.pop().set()
 
 
 @dataclass(slots=True)
-class _Stored:
+class _StoredCluster:
     """The stored state of a cluster: its serialised record, each node's log, and its secret files."""
 
     record: str
@@ -110,10 +116,10 @@ class FakeRuntime:
         self.deaths: dict[str, str] = {}
         self.leftovers: list[str] = []
         self._owner: int | None = None
-        self._created = 0
-        self._kept: dict[str, _Stored] = {}
-        self._claimed: set[str] = set()
-        self._programs: dict[str, ServerInfo] = {}
+        self._created_count = 0
+        self._clusters: dict[str, _StoredCluster] = {}
+        self._locked: set[str] = set()
+        self._server_infos: dict[str, ServerInfo] = {}
 
     def with_server(self, path: str, *, pull: str = "missing") -> FakeRuntime:
         """Return this runtime unchanged: `servers` determines the server version."""
@@ -129,8 +135,8 @@ class FakeRuntime:
             hosts=self.hosts,
             seed=self.seed,
             server=self.servers.server,
-            taken_ports=self._taken(),
-            reserved_ports=self._reserved(),
+            taken_ports=self._ports_in_use(),
+            reserved_ports=self._reserved_ports(),
         )
         self.taken_ports |= self.taken_after_survey
         self.taken_after_survey.clear()
@@ -138,86 +144,86 @@ class FakeRuntime:
 
     async def ask_format(self, server: ServerInfo) -> int:
         await anyio.lowlevel.checkpoint()
-        return key_format(server)
+        return rdb_version_of(server)
 
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         await anyio.lowlevel.checkpoint()
-        return tuple(self._record(each) for each in sorted(self._kept) if name in (None, each))
+        return tuple(self._load_record(cluster) for cluster in sorted(self._clusters) if name in (None, cluster))
 
     async def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
-        return {node: name in self._kept and self.servers.running(node) for node in nodes}
+        return {node: name in self._clusters and self.servers.running(node) for node in nodes}
 
     async def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
-        return {port: holder for port, holder in self._taken().items() if port in ports}
+        return {port: holder for port, holder in self._ports_in_use().items() if port in ports}
 
     @asynccontextmanager
     async def claim(self, name: str) -> AsyncIterator[None]:
-        if name in self._claimed:
+        if name in self._locked:
             raise Conflict(f'another command is working on the cluster "{name}"', code="busy")
-        self._claimed.add(name)
+        self._locked.add(name)
         try:
             yield
         finally:
-            self._claimed.discard(name)
+            self._locked.discard(name)
 
     async def prepare(self, plan: Plan) -> SymbolValues:
         await anyio.lowlevel.checkpoint()
-        if plan.name not in self._kept:
+        if plan.name not in self._clusters:
             user_chose_ports = isinstance(plan.spec.base_port, int)
-            reserved = {} if user_chose_ports else self._reserved()
-            self._refuse_taken(plan.nodes, reserved)
-            owner = daemons.owner(self._owner) if self._owner else {}
-            self._created += 1
-            created_at = f"2000-01-01T00:00:00.{self._created:06}+00:00"
+            reserved = {} if user_chose_ports else self._reserved_ports()
+            self._check_ports_free(plan.nodes, reserved)
+            owner = daemons.owner_info(self._owner) if self._owner else {}
+            self._created_count += 1
+            created_at = f"2000-01-01T00:00:00.{self._created_count:06}+00:00"
             record = dump_record(plan, created_at=created_at, owner=owner)
-            self._kept[plan.name] = _Stored(record, {})
+            self._clusters[plan.name] = _StoredCluster(record, {})
         return SymbolValues({"folder": f"/fake/{plan.name}"})
 
     async def amend(self, plan: Plan) -> None:
         await anyio.lowlevel.checkpoint()
-        if plan.name not in self._kept:
-            raise deleted_meanwhile(plan.name)
-        existing = self._record(plan.name)
-        others = [self._record(name) for name in self._kept if name != plan.name]
-        self._refuse_taken(newcomers(plan, existing), reserved_ports(others))
-        self._kept[plan.name].record = amended_record(plan, existing)
+        if plan.name not in self._clusters:
+            raise cluster_deleted_error(plan.name)
+        existing = self._load_record(plan.name)
+        others = [self._load_record(name) for name in self._clusters if name != plan.name]
+        self._check_ports_free(unrecorded_nodes(plan, existing), reserved_ports(others))
+        self._clusters[plan.name].record = dump_amended_record(plan, existing)
 
     async def store_state(self, name: str, state: StoredState) -> None:
         await anyio.lowlevel.checkpoint()
-        if name not in self._kept:
-            raise deleted_meanwhile(name)
-        self._kept[name].record = record_text(replace(self._record(name), state=state))
+        if name not in self._clusters:
+            raise cluster_deleted_error(name)
+        self._clusters[name].record = record_to_json(replace(self._load_record(name), state=state))
 
-    def _refuse_taken(self, nodes: Sequence[PlannedNode], reserved: Mapping[int, str]) -> None:
+    def _check_ports_free(self, nodes: Sequence[PlannedNode], reserved: Mapping[int, str]) -> None:
         ports = [port for node in nodes for port in (node.addresses.control.port, node.addresses.bus_port)]
-        avoided = {**reserved, **self._taken()}
-        taken = {port: avoided[port] for port in ports if port in avoided}
+        unavailable = {**reserved, **self._ports_in_use()}
+        taken = {port: unavailable[port] for port in ports if port in unavailable}
         if taken:
-            raise taken_error(taken)
+            raise port_taken_error(taken)
 
     async def start(
-        self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NOTHING
+        self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NO_FILES
     ) -> None:
         await anyio.lowlevel.checkpoint()
-        if name not in self._kept:
-            raise deleted_meanwhile(name)
+        if name not in self._clusters:
+            raise cluster_deleted_error(name)
         if self.servers.running(node.name):
             return
-        log = self._kept[name].logs.setdefault(node.name, _Log())
-        where = node.addresses.control
-        death = self.deaths.get(node.name)
-        if death:
-            log.write(death)
-        elif where.port in self.taken_ports:
-            log.write(f"# Could not create server TCP listening socket {where}: bind: Address already in use\n")
+        log = self._clusters[name].logs.setdefault(node.name, _Log())
+        address = node.addresses.control
+        crash_log = self.deaths.get(node.name)
+        if crash_log:
+            log.write(crash_log)
+        elif address.port in self.taken_ports:
+            log.write(f"# Could not create server TCP listening socket {address}: bind: Address already in use\n")
         else:
             is_new = node.name not in self.servers.simulation.nodes
             gets_nodes_file = NODES_FILE in files or (is_new and NODES_FILE in first)
-            self._run(node, _read_config(files[CONFIG_FILE]), created=gets_nodes_file)
-            self._programs[node.name] = self.servers.server
-            self.servers[node.name].modules = _read_modules(files[CONFIG_FILE])
+            self._start_server(node, _parse_config(files[CONFIG_FILE]), created=gets_nodes_file)
+            self._server_infos[node.name] = self.servers.server
+            self.servers[node.name].modules = _parse_modules(files[CONFIG_FILE])
             _load_users(self.servers[node.name], files)
-            log.write(f"* {node.name} is ready to accept connections at {where}\n")
+            log.write(f"* {node.name} is ready to accept connections at {address}\n")
 
     async def note_program(self, name: str, node: str) -> None:
         """Do nothing: `start` already records the version of a fake server."""
@@ -227,24 +233,24 @@ class FakeRuntime:
         await anyio.lowlevel.checkpoint()
         if ACL_FILE in files and node in self.servers.simulation.nodes:
             self.servers[node].acl_file = files[ACL_FILE]
-        if INDEX in files:
+        if AOF_MANIFEST in files:
             self.servers.simulation.nodes[node].data.clear()
             self.deaths.pop(node, None)
-        if name not in self._kept or node not in self._kept[name].logs:
+        if name not in self._clusters or node not in self._clusters[name].logs:
             raise NodeFailed(f"{node} is not running", code="not-running")
 
     async def read(self, name: str, node: str, file: str) -> bytes:
         """Return a node's `nodes.conf`, ACL file, rewritten configuration or AOF manifest. Other files are empty."""
         await anyio.lowlevel.checkpoint()
-        if name not in self._kept or node not in self.servers.simulation.nodes:
+        if name not in self._clusters or node not in self.servers.simulation.nodes:
             return b""
         if file == NODES_FILE:
-            return nodes_file(self.servers.simulation.nodes[node]).encode()
+            return render_nodes_file(self.servers.simulation.nodes[node]).encode()
         if file == ACL_FILE:
             return self.servers[node].acl_file
         if file == CONFIG_FILE:
             return _rewritten_config(self.servers[node])
-        if file == INDEX and not self.servers[node].files_deleted:
+        if file == AOF_MANIFEST and not self.servers[node].files_deleted:
             return b"file x seq 1 type b"
         return b""
 
@@ -253,9 +259,9 @@ class FakeRuntime:
 
     async def provide(self, name: str, node: PlannedNode) -> None:
         await anyio.lowlevel.checkpoint()
-        if name not in self._kept:
-            raise deleted_meanwhile(name)
-        self._kept[name].logs.setdefault(node.name, _Log())
+        if name not in self._clusters:
+            raise cluster_deleted_error(name)
+        self._clusters[name].logs.setdefault(node.name, _Log())
 
     async def changed_at(self, name: str, node: str, file: str) -> float:
         """Return the current time, since fake files are generated on every read, or 0 for a missing file."""
@@ -263,18 +269,18 @@ class FakeRuntime:
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         await anyio.lowlevel.checkpoint()
-        self._kept[name].secrets.update(files)
+        self._clusters[name].secrets.update(files)
 
     async def stored_secrets(self, name: str) -> Secrets:
         await anyio.lowlevel.checkpoint()
-        if name not in self._kept:
+        if name not in self._clusters:
             return Secrets()
-        return Secrets("", dict(self._kept[name].secrets))
+        return Secrets("", dict(self._clusters[name].secrets))
 
-    async def control(self, name: str, node: str, action: Action, *, timeout: float = STOP_SECONDS) -> None:
+    async def control(self, name: str, node: str, action: ControlAction, *, timeout: float = STOP_SECONDS) -> None:
         await anyio.lowlevel.checkpoint()
-        kept = self._kept.get(name)
-        if kept is None or node not in kept.logs or not self.servers.running(node):
+        stored = self._clusters.get(name)
+        if stored is None or node not in stored.logs or not self.servers.running(node):
             raise NodeFailed(f"{node} is not running", code="not-running")
         if action in ("pause", "resume"):
             self.servers[node].paused = action == "pause"
@@ -282,18 +288,18 @@ class FakeRuntime:
         self.servers.simulation.set_up(node, up=False)
         server = self.servers[node]
         if server.settings.get("appendonly") == "no":
-            held = self.servers.simulation.nodes[node]
-            if action == "stop" and not saves_nothing(server.settings):
-                server.snapshot = deepcopy(held.data)
-            held.data = deepcopy(server.snapshot)
-        last_words = f"* {node} ended\n" if action == "stop" else ""
-        kept.logs[node].write(last_words)
+            simulated = self.servers.simulation.nodes[node]
+            if action == "stop" and not persistence_disabled(server.settings):
+                server.snapshot = deepcopy(simulated.data)
+            simulated.data = deepcopy(server.snapshot)
+        exit_message = f"* {node} ended\n" if action == "stop" else ""
+        stored.logs[node].write(exit_message)
 
     async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
-        raise no_network(record.name)
+        raise no_network_error(record.name)
 
     async def partition(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
-        raise no_network(record.name)
+        raise no_network_error(record.name)
 
     async def logs(self, name: str, node: str, *, tail: int | None = None) -> str:
         await anyio.lowlevel.checkpoint()
@@ -305,17 +311,17 @@ class FakeRuntime:
         return "".join(text.splitlines(keepends=True)[-tail:])
 
     def _log_text(self, name: str, node: str) -> str:
-        kept = self._kept.get(name)
-        if kept is None or node not in kept.logs:
+        stored = self._clusters.get(name)
+        if stored is None or node not in stored.logs:
             return ""
-        return kept.logs[node].text
+        return stored.logs[node].text
 
     async def follow(self, name: str, node: str, *, tail: int | None = 0) -> AsyncIterator[str]:
         await anyio.lowlevel.checkpoint()
-        kept = self._kept.get(name)
-        if kept is None or not any(node == each.name for each in self._record(name).nodes):
+        stored = self._clusters.get(name)
+        if stored is None or not any(node == member.name for member in self._load_record(name).nodes):
             return
-        log = kept.logs.setdefault(node, _Log())
+        log = stored.logs.setdefault(node, _Log())
         sent = log.start_of_tail(tail)
         while not log.closed:
             if sent < len(log.text):
@@ -327,27 +333,27 @@ class FakeRuntime:
 
     async def remove(self, name: str, nodes: Collection[str] | None = None) -> Sequence[str]:
         await anyio.lowlevel.checkpoint()
-        kept = self._kept.get(name)
-        if kept is None:
+        stored = self._clusters.get(name)
+        if stored is None:
             return ()
-        removed = list(kept.logs) if nodes is None else nodes
+        removed = list(stored.logs) if nodes is None else nodes
         for node in removed:
-            if node in kept.logs:
-                kept.logs.pop(node).close()
+            if node in stored.logs:
+                stored.logs.pop(node).close()
                 self.servers.remove(node)
-        left = tuple(self.leftovers)
+        leftovers = tuple(self.leftovers)
         self.leftovers = []
-        if nodes is None and not left:
-            del self._kept[name]
-        return left
+        if nodes is None and not leftovers:
+            del self._clusters[name]
+        return leftovers
 
     async def inspect(self, name: str) -> Mapping[str, Server]:
         await anyio.lowlevel.checkpoint()
-        if name not in self._kept:
+        if name not in self._clusters:
             return {}
-        return {node.name: self._server(name, node.name) for node in self._record(name).nodes}
+        return {node.name: self._inspect_server(name, node.name) for node in self._load_record(name).nodes}
 
-    def _server(self, name: str, node: str) -> Server:
+    def _inspect_server(self, name: str, node: str) -> Server:
         log = self._log_text(name, node)
         if not self.servers.running(node):
             return Server("stopped" if log else "missing", log=log)
@@ -358,7 +364,7 @@ class FakeRuntime:
     def vantages(self, record: Record) -> Sequence[ProbeOrigin]:
         return (FakeVantage(self.servers),)
 
-    def _run(self, node: PlannedNode, settings: Mapping[str, str], *, created: bool) -> None:
+    def _start_server(self, node: PlannedNode, settings: Mapping[str, str], *, created: bool) -> None:
         if node.name in self.servers.simulation.nodes:
             server = self.servers[node.name]
             if server.files_deleted:
@@ -370,29 +376,33 @@ class FakeRuntime:
             server.evicted = 0
             server.calls.clear()
         else:
-            where = node.addresses
-            self.servers.add(node.name, where.control, bus_port=where.bus_port, settings=settings)
+            addresses = node.addresses
+            self.servers.add(node.name, addresses.control, bus_port=addresses.bus_port, settings=settings)
         if created:
             self.servers.simulation.follow_placeholder(node.name)
 
-    def _record(self, name: str) -> Record:
-        record = load_record(self._kept[name].record, runtime=self.kind, folder=f"/fake/{name}")
-        logs = self._kept[name].logs
+    def _load_record(self, name: str) -> Record:
+        record = load_record(self._clusters[name].record, runtime=self.kind, directory=f"/fake/{name}")
+        logs = self._clusters[name].logs
         known = self.servers.simulation.nodes
         names = {node.name for node in record.nodes}
-        running = frozenset(each for each in names if each in logs and self.servers.running(each))
+        running = frozenset(node_name for node_name in names if node_name in logs and self.servers.running(node_name))
         empty = frozenset(names - known.keys())
-        programs = {each: self._programs[each] for each in names - empty if each in self._programs}
-        return replace(record, running=running, empty=empty, orphan=daemons.owner_gone(record.owner), programs=programs)
+        server_infos = {
+            node_name: self._server_infos[node_name] for node_name in names - empty if node_name in self._server_infos
+        }
+        return replace(
+            record, running=running, empty=empty, orphan=daemons.has_owner_exited(record.owner), programs=server_infos
+        )
 
-    def _taken(self) -> dict[int, str]:
-        running = [each for each in self.servers if self.servers.running(each.name)]
-        data = {each.address.port: each.name for each in running}
-        bus = {self.servers.simulation.nodes[each.name].bus_port: each.name for each in running}
+    def _ports_in_use(self) -> dict[int, str]:
+        running = [server for server in self.servers if self.servers.running(server.name)]
+        data = {server.address.port: server.name for server in running}
+        bus = {self.servers.simulation.nodes[server.name].bus_port: server.name for server in running}
         return {**data, **bus, **self.taken_ports}
 
-    def _reserved(self) -> dict[int, str]:
-        return reserved_ports([self._record(name) for name in self._kept])
+    def _reserved_ports(self) -> dict[int, str]:
+        return reserved_ports([self._load_record(name) for name in self._clusters])
 
 
 class FakeVantage:
@@ -416,13 +426,13 @@ class FakeVantage:
         return ProbeResult("refused")
 
 
-def _read_config(content: bytes) -> dict[str, str]:
+def _parse_config(content: bytes) -> dict[str, str]:
     """Parse the settings of a configuration file written by `render_config`."""
     pairs = [line.split(" ", 1) for line in content.decode().splitlines() if not line.startswith(("#", "loadmodule "))]
     return {key: value[1:-1].replace('\\"', '"').replace("\\\\", "\\") for key, value in pairs}
 
 
-def _read_modules(content: bytes) -> list[list[str]]:
+def _parse_modules(content: bytes) -> list[list[str]]:
     return [shlex.split(line)[1:] for line in content.decode().splitlines() if line.startswith("loadmodule ")]
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import anyio.lowlevel
 
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.server_versions import holds_setslot
+from valkey_bootstrap.planning.server_versions import replicates_setslot
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.nodes import (
@@ -20,13 +20,13 @@ from valkey_bootstrap.reconcile.nodes import (
     Reply,
     ServerError,
     Unreachable,
-    harmless_reply,
+    escape_reply,
 )
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.redaction import harmless
-from valkey_bootstrap.testing.command_handlers import FAKE_SERVER, FakeServer, answer
+from valkey_bootstrap.redaction import escape_control_chars
+from valkey_bootstrap.testing.command_handlers import FAKE_SERVER, FakeServer, handle_command
 from valkey_bootstrap.testing.simulation import Refused, Simulation
-from valkey_bootstrap.testing.users import lets_in
+from valkey_bootstrap.testing.users import can_authenticate
 
 _UNBLOCKED = "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)"
 
@@ -43,7 +43,7 @@ class FakeServers:
         self.journal: list[tuple[str, Command]] = []
         self.names = {"localhost": "127.0.0.1"}
         self._servers: dict[str, FakeServer] = {}
-        self._looks_left = 0
+        self._polls_left = 0
 
     def __getitem__(self, name: str) -> FakeServer:
         return self._servers[name]
@@ -70,7 +70,7 @@ class FakeServers:
 
     def hold_gossip(self, *, looks: int) -> None:
         """Delay all gossip until the servers have handled a total of `looks` ``CLUSTER NODES`` queries."""
-        self._looks_left = looks
+        self._polls_left = looks
         self.simulation.held = looks > 0
 
     async def connect(self, address: Address) -> NodeClient:
@@ -87,24 +87,24 @@ class FakeServers:
 
     def listening_at(self, address: Address) -> FakeServer | None:
         """Return the running server at an address, or None."""
-        where = Address(self.names.get(address.host, address.host), address.port)
-        return next((each for each in self if each.address == where and self.running(each.name)), None)
+        resolved = Address(self.names.get(address.host, address.host), address.port)
+        return next((server for server in self if server.address == resolved and self.running(server.name)), None)
 
     def reach(self, address: Address, credentials: Credentials) -> FakeServer:
         """Return the server at an address, or raise `Unreachable` as a `NodeClient` does."""
-        found = self.listening_at(address)
-        if found is None:
+        server = self.listening_at(address)
+        if server is None:
             raise Unreachable(f"{address} cannot be reached: connection refused")
-        if found.paused or found.hangs:
+        if server.paused or server.hangs:
             raise Unreachable(f"{address} does not answer in time", code="no-answer")
         user = credentials.username or "default"
-        given = credentials.password
-        if user not in found.users or not lets_in(found.rules_of(user), given):
+        password = credentials.password
+        if user not in server.users or not can_authenticate(server.rules_of(user), password):
             raise Unreachable(f"{address} refuses the login: Authentication required.", code="login-failed")
-        if given and user == "default" and not found.passwords:
-            text = "AUTH <password> called without any password configured for the default user."
-            raise Unreachable(f"{address} refuses the login: {text}", code="login-failed")
-        return found
+        if password and user == "default" and not server.passwords:
+            message = "AUTH <password> called without any password configured for the default user."
+            raise Unreachable(f"{address} refuses the login: {message}", code="login-failed")
+        return server
 
     def answer(self, server: FakeServer, command: Command) -> Reply:
         self.journal.append((server.name, command))
@@ -114,7 +114,7 @@ class FakeServers:
         if command == ("EXEC",) and server.queue is not None:
             queue = server.queue
             server.queue = None
-            return [self._execute(server, each) for each in queue]
+            return [self._execute(server, queued) for queued in queue]
         if server.queue is not None:
             server.queue.append(command)
             return "QUEUED"
@@ -122,7 +122,9 @@ class FakeServers:
 
     def waits_for_replicas(self, server: FakeServer, commands: Sequence[Command]) -> bool:
         """Return whether a server delays its reply until its replicas have received one of these commands."""
-        if not holds_setslot(server.flavor, server.version) or not any("SETSLOT" in command for command in commands):
+        if not replicates_setslot(server.flavor, server.version) or not any(
+            "SETSLOT" in command for command in commands
+        ):
             return False
         node = self.simulation.nodes[server.name]
         return node.primary is None and any(other.primary == node.id for other in self.simulation.nodes.values())
@@ -132,12 +134,12 @@ class FakeServers:
         if error is not None:
             return ServerError(error)
         try:
-            return answer(self.simulation, server, command)
+            return handle_command(self.simulation, server, command)
         except Refused as refused:
-            return ServerError(harmless(refused.text.replace("\r", " ")))
+            return ServerError(escape_control_chars(refused.text.replace("\r", " ")))
         finally:
-            if command == ("CLUSTER", "NODES") and self._looks_left:
-                self.hold_gossip(looks=self._looks_left - 1)
+            if command == ("CLUSTER", "NODES") and self._polls_left:
+                self.hold_gossip(looks=self._polls_left - 1)
 
 
 class FakeClient(NodeClient):
@@ -150,7 +152,7 @@ class FakeClient(NodeClient):
         self._peer: FakeServer | None = None
 
     async def run(self, *commands: Command) -> Sequence[Reply]:
-        return [harmless_reply(reply) for reply in await self.send(*commands)]
+        return [escape_reply(reply) for reply in await self.send(*commands)]
 
     async def send(self, *commands: Command) -> Sequence[Reply]:
         """Send commands and return the server's replies unmodified. All of this client's commands go through here."""
@@ -160,7 +162,7 @@ class FakeClient(NodeClient):
             await self.verify_peer()
         self._peer = peer
         if len(commands) == 1 and commands[0][0] == "AUTH":
-            return [self._log_in(commands[0][-1])]
+            return [self._authenticate(commands[0][-1])]
         server = self._servers.reach(self.address, self._credentials)
         # If the connection was lost before EXEC, the server has dropped the transaction.
         server.queue = None
@@ -175,19 +177,19 @@ class FakeClient(NodeClient):
                 return [ServerError(_UNBLOCKED)]
             return [self._servers.answer(server, command) for command in commands]
 
-    def _log_in(self, password: str) -> Reply:
+    def _authenticate(self, password: str) -> Reply:
         """Switch to this password if the server requires it. A passwordless server accepts any for a named user."""
         with suppress(Unreachable):
             self._servers.reach(self.address, self._credentials)
             return "OK"
-        login = replace(self._credentials, password=password)
-        self._servers.reach(self.address, login)
-        self._credentials = login
+        credentials = replace(self._credentials, password=password)
+        self._servers.reach(self.address, credentials)
+        self._credentials = credentials
         return "OK"
 
     async def run_raw(self, *commands: RawCommand, within: float | None = None) -> Sequence[Reply]:
-        texts = [tuple(_text(word) for word in command) for command in commands]
-        return [_raw(reply) for reply in await self.send(*texts)]
+        decoded = [tuple(_decode_arg(arg) for arg in command) for command in commands]
+        return [_encode_reply(reply) for reply in await self.send(*decoded)]
 
     async def acknowledge(self) -> None:
         """Only ping the server, since fake replicas receive writes immediately."""
@@ -197,13 +199,13 @@ class FakeClient(NodeClient):
         """Do nothing: there is no connection to close."""
 
 
-def _text(word: str | bytes) -> str:
-    return word if isinstance(word, str) else word.decode(errors="surrogateescape")
+def _decode_arg(arg: str | bytes) -> str:
+    return arg if isinstance(arg, str) else arg.decode(errors="surrogateescape")
 
 
-def _raw(reply: Reply) -> Reply:
+def _encode_reply(reply: Reply) -> Reply:
     if isinstance(reply, str):
         return reply.encode(errors="surrogateescape")
     if isinstance(reply, list):
-        return [_raw(each) for each in reply]
+        return [_encode_reply(item) for item in reply]
     return reply

@@ -34,24 +34,24 @@ from valkey_bootstrap.reconcile.rules.convergence import (
     HealthIssueKind,
     HealthReport,
     check_converged,
-    conforms,
-    rearranged,
+    describe_replica_drift,
+    layout_mismatches,
 )
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View, Views
 
-ROUNDS = 20
+MAX_ROUNDS = 20
 """The maximum number of rounds that `settle` runs. Formation takes four, for any number of nodes."""
 
-TAKES_TIME: frozenset[HealthIssueKind] = frozenset({"state", "replication", "hidden"})
+TRANSIENT_ISSUES: frozenset[HealthIssueKind] = frozenset({"state", "replication", "hidden"})
 """Health issues that no step fixes, and that resolve on their own over time."""
 
 ALL_SLOTS = (1 << SLOTS) - 1
-_HIGHEST_PORT = 65535
-_KNOWS_OTHERS = "The user can assign a config epoch only when the node does not know any other node."
+_MAX_PORT = 65535
+_HAS_PEERS_ERROR = "The user can assign a config epoch only when the node does not know any other node."
 
-WRITTEN = 37
+BYTES_PER_WRITE = 37
 """The bytes that each command adds to a primary's replication offset: the size of ``REPLCONF GETACK *``."""
 
 
@@ -112,7 +112,7 @@ class SimulatedNode:
             primary=self.primary,
             connected=True,
             epoch=self.claimed_epoch,
-            slots=_ranges(self.slots),
+            slots=_mask_to_ranges(self.slots),
         )
         if self._header is None or header != self._header:
             self._header = header
@@ -122,8 +122,8 @@ class SimulatedNode:
         """Return the node's own CLUSTER NODES entry. It learns its address from the first peer that it meets."""
         header = self.header()
         address = self.address if self.introduced else Address("", self.address.port)
-        opened = tuple(text for _, text in sorted(self.open_slots.items()))
-        return replace(header, address=address, flags=header.flags | {"myself"}, open_slots=opened)
+        open_slots = tuple(marker for _, marker in sorted(self.open_slots.items()))
+        return replace(header, address=address, flags=header.flags | {"myself"}, open_slots=open_slots)
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +172,7 @@ class Simulation:
         return self.nodes[name]
 
     def follow_placeholder(self, name: str) -> None:
-        """Put a server into the state that results from starting with a `first_nodes_file`. It keeps its data."""
+        """Put a server into the state that results from starting with a `initial_nodes_conf`. It keeps its data."""
         node = self.nodes[name]
         placeholder = Peer(
             PLACEHOLDER, Address("127.0.0.1", 1), 10001, frozenset({"master"}), None, connected=True, epoch=0,
@@ -191,7 +191,7 @@ class Simulation:
 
     def set_up(self, name: str, *, up: bool) -> None:
         """Stop a server, or start it again with its old state. Before a server stops, its replicas get all its keys."""
-        self._settle()
+        self._deliver_gossip()
         self.nodes[name].up = up
         self._gossip_due = True
 
@@ -207,11 +207,11 @@ class Simulation:
 
     def fail_over(self, name: str) -> None:
         """Promote a replica and give it the highest epoch. Its old primary, if running, becomes its replica."""
-        self._settle()
+        self._deliver_gossip()
         node = self.nodes[name]
         assert node.primary is not None, f"{name} is a primary"
         old = node.peers[node.primary]
-        node.slots = mask_of(old.slots)
+        node.slots = ranges_to_mask(old.slots)
         node.peers[old.id] = replace(old, slots=())
         node.primary = None
         node.epoch = self._next_epoch()
@@ -222,7 +222,7 @@ class Simulation:
 
         The target gets a new epoch. If the source has no slots left, it becomes a replica of the target.
         """
-        self._settle()
+        self._deliver_gossip()
         node = self.nodes[name]
         other = self.nodes[target]
         mask = sum(1 << slot for slot in set(slots))
@@ -233,31 +233,31 @@ class Simulation:
         node.slots &= ~mask
         other.peers[node.id] = node.header()
         node.peers[other.id] = other.header()
-        for base, values in node.data.items():
-            gone = {key: value for key, value in values.items() if mask >> slot_of(key) & 1}
-            other.data.setdefault(base, {}).update(gone)
-            node.data[base] = {key: value for key, value in values.items() if key not in gone}
+        for database, values in node.data.items():
+            moved = {key: value for key, value in values.items() if mask >> slot_of(key) & 1}
+            other.data.setdefault(database, {}).update(moved)
+            node.data[database] = {key: value for key, value in values.items() if key not in moved}
         if not node.slots:
             node.primary = other.id
-        node.offset += WRITTEN
-        other.offset += WRITTEN
+        node.offset += BYTES_PER_WRITE
+        other.offset += BYTES_PER_WRITE
         self._gossip_due = True
 
     def _next_epoch(self) -> int:
-        known = [peer.epoch for each in self.nodes.values() for peer in each.peers.values()]
-        return max([*known, *(each.epoch for each in self.nodes.values())]) + 1
+        known = [peer.epoch for node in self.nodes.values() for peer in node.peers.values()]
+        return max([*known, *(node.epoch for node in self.nodes.values())]) + 1
 
     def put(self, name: str, key: str, value: str, *, database: str = "db0") -> None:
         """Write a key on a primary. Its replicas get it, too."""
         node = self.nodes[name]
         node.data.setdefault(database, {})[key] = value
-        node.offset += WRITTEN
+        node.offset += BYTES_PER_WRITE
         self._gossip_due = True
 
     def discard(self, name: str, key: str) -> bool:
         """Delete a key on a primary. Return whether it existed."""
         node = self.nodes[name]
-        node.offset += WRITTEN
+        node.offset += BYTES_PER_WRITE
         self._gossip_due = True
         return node.data.get("db0", {}).pop(key, None) is not None
 
@@ -305,7 +305,7 @@ class Simulation:
         if epoch < 0:
             raise Refused(f"Invalid config epoch specified: {epoch}")
         if node.peers:
-            raise Refused(_KNOWS_OTHERS)
+            raise Refused(_HAS_PEERS_ERROR)
         if node.epoch:
             raise Refused("Node config epoch is already non-zero")
         node.epoch = epoch
@@ -313,18 +313,18 @@ class Simulation:
     def add_slots(self, name: str, slots: Sequence[SlotRange]) -> None:
         """Run CLUSTER ADDSLOTSRANGE, which assigns either all of the slots or none."""
         node = self.running_node(name)
-        busy = node.slots | _union(node.peers.values())
+        busy = node.slots | _slot_union(node.peers.values())
         wanted = 0
         for first, last in slots:
             if not (0 <= first < SLOTS and 0 <= last < SLOTS):
                 raise Refused("Invalid or out of range slot")
             if first > last:
                 raise Refused(f"start slot number {first} is greater than end slot number {last}")
-            mask = mask_of(((first, last),))
+            mask = ranges_to_mask(((first, last),))
             if mask & busy:
-                raise Refused(f"Slot {_lowest(mask & busy)} is already busy")
+                raise Refused(f"Slot {_lowest_slot(mask & busy)} is already busy")
             if mask & wanted:
-                raise Refused(f"Slot {_lowest(mask & wanted)} specified multiple times")
+                raise Refused(f"Slot {_lowest_slot(mask & wanted)} specified multiple times")
             wanted |= mask
         node.slots |= wanted
         self._gossip_due = True
@@ -333,12 +333,12 @@ class Simulation:
         """Run CLUSTER DELSLOTS, which makes the node forget who owns the slot."""
         node = self.running_node(name)
         mask = 1 << slot
-        if not mask & (node.slots | _union(node.peers.values())):
+        if not mask & (node.slots | _slot_union(node.peers.values())):
             raise Refused(f"Slot {slot} is already unassigned")
         node.slots &= ~mask
         for peer in node.peers.values():
-            left = mask_of(peer.slots) & ~mask
-            node.peers[peer.id] = replace(peer, slots=_ranges(left))
+            remaining = ranges_to_mask(peer.slots) & ~mask
+            node.peers[peer.id] = replace(peer, slots=_mask_to_ranges(remaining))
 
     def meet(self, name: str, address: Address, bus_port: int) -> None:
         """Run CLUSTER MEET, which accepts only IP addresses. The peer stays in handshake until gossip reaches it."""
@@ -347,12 +347,12 @@ class Simulation:
             ipaddress.ip_address(address.host)
         except ValueError:
             raise Refused(f"Invalid node address specified: {address.host}:{address.port}") from None
-        for port, words in ((address.port, "Port number"), (bus_port, "Cluster bus port number")):
-            if not 1 <= port <= _HIGHEST_PORT:
-                raise Refused(f"{words} is out of range")
+        for port, label in ((address.port, "Port number"), (bus_port, "Cluster bus port number")):
+            if not 1 <= port <= _MAX_PORT:
+                raise Refused(f"{label} is out of range")
         known = node.peers.values()
         if not any(peer.handshake and (peer.address, peer.bus_port) == (address, bus_port) for peer in known):
-            handshake = _handshake(node, address, bus_port)
+            handshake = _handshake_peer(node, address, bus_port)
             node.peers[handshake.id] = handshake
             self._gossip_due = True
 
@@ -376,7 +376,7 @@ class Simulation:
         node = self.running_node(name)
         if node.primary is None:
             raise Refused("You should send CLUSTER FAILOVER to a replica")
-        running = {each.id for each in self.nodes.values() if each.up}
+        running = {other.id for other in self.nodes.values() if other.up}
         if not forced and node.primary not in running:
             raise Refused("Primary is down or failed, please use CLUSTER FAILOVER FORCE")
         if _has_quorum(node, node.peers.keys() - running):
@@ -416,12 +416,12 @@ class Simulation:
     def flush(self, name: str) -> None:
         node = self.running_node(name)
         node.data.clear()
-        node.offset += WRITTEN
+        node.offset += BYTES_PER_WRITE
         self._gossip_due = True
 
     def write(self, name: str) -> None:
         """Simulate a replicated command that changes nothing, such as FUNCTION FLUSH without any functions."""
-        self.running_node(name).offset += WRITTEN
+        self.running_node(name).offset += BYTES_PER_WRITE
         self._gossip_due = True
 
     def linked(self, name: str) -> int:
@@ -434,18 +434,18 @@ class Simulation:
         node = self.running_node(name)
         linked = self.linked(name)
         if linked:
-            node.offset += WRITTEN
+            node.offset += BYTES_PER_WRITE
             self._gossip_due = True
         return linked
 
     # Node views.
 
     def views(self) -> Views:
-        self._settle()
+        self._deliver_gossip()
         return {name: self._view(node) for name, node in self.nodes.items()}
 
     def view(self, name: str) -> View:
-        self._settle()
+        self._deliver_gossip()
         return self._view(self.nodes[name])
 
     def _view(self, node: SimulatedNode) -> View:
@@ -456,18 +456,18 @@ class Simulation:
             id=node.id,
             flavor=self.server.flavor,
             version=self.server.version,
-            state=_state(node),
+            state=_cluster_state(node),
             epoch=node.claimed_epoch,
             peers={node.id: myself, **node.peers},
             link=_link_status(node),
             offset=node.offset,
-            listed=dict(_listed(node, myself)),
+            listed=dict(_listed_nodes(node, myself)),
             keys=node.keys,
         )
 
     def running_node(self, name: str) -> SimulatedNode:
         """Deliver pending gossip, and return the running server that is about to handle a command."""
-        self._settle()
+        self._deliver_gossip()
         node = self.nodes[name]
         assert node.up, f"{name} is stopped"
         return node
@@ -481,28 +481,28 @@ class Simulation:
     @contextmanager
     def busy(self) -> Iterator[None]:
         """Deliver pending gossip, and suspend further gossip during the block."""
-        self._settle()
+        self._deliver_gossip()
         self._busy = True
         try:
             yield
         finally:
             self._busy = False
 
-    def _settle(self) -> None:
+    def _deliver_gossip(self) -> None:
         if self._gossip_due and not self.held and not self._busy:
             self.gossip()
 
     def gossip(self, only: Collection[str] | None = None) -> None:
         """Exchange gossip between all servers that can reach each other, or just between those in `only`."""
         reachable = [n for n in self.nodes.values() if n.up and n.bus and (only is None or n.name in only)]
-        _shake_hands(reachable)
+        _complete_handshakes(reachable)
         changed = False
-        for group in _groups(reachable):
+        for group in _gossip_groups(reachable):
             if len(group) > 1:
-                _settle_epochs(group)
-                _settle_slots(group)
-                changed |= _exchange(group)
-        self._flag_lost({node.name for node in reachable})
+                _resolve_epoch_collisions(group)
+                _resolve_slot_claims(group)
+                changed |= _exchange_headers(group)
+        self._flag_unreachable({node.name for node in reachable})
         for node in reachable:
             # A primary that becomes a replica clears its open slots (`clusterSetMaster`).
             if node.primary is not None:
@@ -511,22 +511,22 @@ class Simulation:
         changed |= self._replicate()
         self._gossip_due = changed or only is not None
 
-    def _flag_lost(self, reachable: Collection[str]) -> None:
+    def _flag_unreachable(self, reachable: Collection[str]) -> None:
         ids = {node.id: node for node in self.nodes.values()}
-        places = {node.address for node in self.nodes.values() if node.up}
+        addresses = {node.address for node in self.nodes.values() if node.up}
         for node in self.nodes.values():
             if not node.up or (node.bus and node.name not in reachable):
                 continue
             lost = [
                 peer
                 for peer in node.peers.values()
-                if not (peer.handshake or peer.id == PLACEHOLDER) and not _reaches(node, ids.get(peer.id))
+                if not (peer.handshake or peer.id == PLACEHOLDER) and not _can_reach(node, ids.get(peer.id))
             ]
             fault = "fail" if _has_quorum(node, {peer.id for peer in lost}) else "fail?"
             for peer in lost:
                 flags = peer.flags - {"fail", "fail?"} | {fault}
                 # Another server now responds at this peer's address, so the peer's address is unknown.
-                if peer.id not in ids and peer.address in places:
+                if peer.id not in ids and peer.address in addresses:
                     flags |= {"noaddr"}
                     peer = replace(peer, address=Address("", 0), bus_port=0)  # noqa: PLW2901 - the same peer
                 node.peers[peer.id] = replace(peer, flags=flags, connected=False)
@@ -547,7 +547,7 @@ class Simulation:
         return changed
 
 
-def play(plan: Plan) -> tuple[Step, ...]:
+def simulate_formation(plan: Plan) -> tuple[Step, ...]:
     """Return the steps that form the planned cluster on new servers, in the order in which the loop runs them.
 
     The node ids in the steps are those of the simulation.
@@ -560,20 +560,20 @@ def settle(plan: Plan, simulation: Simulation, *, exact: bool = True) -> tuple[S
 
     With `exact`, the shards must match the plan; otherwise only the replica counts must.
     """
-    played: list[Step] = []
-    agreement = HealthReport(None, ())
-    for _ in range(ROUNDS):
+    executed: list[Step] = []
+    report = HealthReport(None, ())
+    for _ in range(MAX_ROUNDS):
         views = simulation.views()
-        agreement = check_converged(views)
+        report = check_converged(views)
         steps = next_steps(Goal(plan.nodes), views).steps
-        if not steps and _formed(agreement, plan, exact=exact):
-            return tuple(played)
+        if not steps and _is_formed(report, plan, exact=exact):
+            return tuple(executed)
         # All steps of a round are decided before the first one runs, so gossip between two of them changes nothing.
         with simulation.busy():
             for step in steps:
                 simulation.run(step)
-        played += steps
-    raise RuntimeError(f"not settled within {ROUNDS} rounds: {agreement.by_node()}")
+        executed += steps
+    raise RuntimeError(f"not settled within {MAX_ROUNDS} rounds: {report.by_node()}")
 
 
 def healthy_views(plan: Plan) -> dict[str, View]:
@@ -584,56 +584,56 @@ def healthy_views(plan: Plan) -> dict[str, View]:
     return dict(simulation.views())
 
 
-def _formed(agreement: HealthReport, plan: Plan, *, exact: bool) -> bool:
-    if agreement.layout is None or any(doubt.kind not in TAKES_TIME for doubt in agreement.doubts):
+def _is_formed(report: HealthReport, plan: Plan, *, exact: bool) -> bool:
+    if report.layout is None or any(issue.kind not in TRANSIENT_ISSUES for issue in report.doubts):
         return False
     if exact:
-        return not conforms(agreement.layout, plan.layout)
-    return not rearranged(agreement.layout, plan.layout)
+        return not layout_mismatches(report.layout, plan.layout)
+    return not describe_replica_drift(report.layout, plan.layout)
 
 
-def _reaches(node: SimulatedNode, other: SimulatedNode | None) -> bool:
+def _can_reach(node: SimulatedNode, other: SimulatedNode | None) -> bool:
     """Return whether a running node can reach another over the cluster bus. None means a removed server."""
     return node.bus and other is not None and other.up and other.bus
 
 
-def _shake_hands(reachable: Sequence[SimulatedNode]) -> None:
-    at = {(node.address, node.bus_port): node for node in reachable}
+def _complete_handshakes(reachable: Sequence[SimulatedNode]) -> None:
+    by_address = {(node.address, node.bus_port): node for node in reachable}
     for node in reachable:
         for peer in [peer for peer in node.peers.values() if peer.handshake]:
-            other = at.get((peer.address, peer.bus_port))
+            other = by_address.get((peer.address, peer.bus_port))
             if other is None:
                 continue
             del node.peers[peer.id]
             if other is not node:
-                for one, two in ((node, other), (other, node)):
-                    one.banned.discard(two.id)
-                    one.peers.setdefault(two.id, two.header())
-                    one.introduced = True
+                for local, remote in ((node, other), (other, node)):
+                    local.banned.discard(remote.id)
+                    local.peers.setdefault(remote.id, remote.header())
+                    local.introduced = True
 
 
-def _groups(reachable: Sequence[SimulatedNode]) -> Iterator[list[SimulatedNode]]:
+def _gossip_groups(reachable: Sequence[SimulatedNode]) -> Iterator[list[SimulatedNode]]:
     """Group the nodes that get each other's gossip, directly or through others. Each node is in exactly one group."""
     ids = {node.id: node for node in reachable}
-    near: dict[str, set[str]] = {node.id: set() for node in reachable}
+    neighbours: dict[str, set[str]] = {node.id: set() for node in reachable}
     for node in reachable:
         for node_id in node.peers.keys() & ids.keys():
-            near[node.id].add(node_id)
-            near[node_id].add(node.id)
-    left = dict.fromkeys(ids)
-    while left:
+            neighbours[node.id].add(node_id)
+            neighbours[node_id].add(node.id)
+    unvisited = dict.fromkeys(ids)
+    while unvisited:
         group = []
-        edge = [next(iter(left))]
-        while edge:
-            node_id = edge.pop()
-            if node_id in left:
-                del left[node_id]
+        frontier = [next(iter(unvisited))]
+        while frontier:
+            node_id = frontier.pop()
+            if node_id in unvisited:
+                del unvisited[node_id]
                 group.append(ids[node_id])
-                edge += near[node_id]
+                frontier += neighbours[node_id]
         yield group
 
 
-def _settle_epochs(group: Sequence[SimulatedNode]) -> None:
+def _resolve_epoch_collisions(group: Sequence[SimulatedNode]) -> None:
     """Give all primaries distinct epochs. In a collision, the one with the smaller id gets a new, highest epoch."""
     current = max(max(node.epoch, *(peer.epoch for peer in node.peers.values())) for node in group)
     used: set[int] = set()
@@ -645,7 +645,7 @@ def _settle_epochs(group: Sequence[SimulatedNode]) -> None:
             used.add(node.epoch)
 
 
-def _settle_slots(group: Sequence[SimulatedNode]) -> None:
+def _resolve_slot_claims(group: Sequence[SimulatedNode]) -> None:
     """Give each slot to the primary with the highest epoch that claims it.
 
     A primary that loses all its slots becomes a replica of the new owner, and so do its replicas.
@@ -663,23 +663,23 @@ def _settle_slots(group: Sequence[SimulatedNode]) -> None:
     serving = {owner.id for owner in owners}
     for node in group:
         for peer in [peer for peer in node.peers.values() if peer.slots and peer.id not in serving]:
-            _take_over(node, peer, [owner for owner in owners if owner.epoch > peer.epoch])
+            _reassign_peer_slots(node, peer, [owner for owner in owners if owner.epoch > peer.epoch])
 
 
-def _take_over(node: SimulatedNode, peer: Peer, owners: Sequence[SimulatedNode]) -> None:
+def _reassign_peer_slots(node: SimulatedNode, peer: Peer, owners: Sequence[SimulatedNode]) -> None:
     """Update a node's view of which primaries own the slots of a removed or demoted peer.
 
     A replica of that peer switches to the new owner once the peer has no slots left.
     """
     for owner in owners:
-        if mask_of(peer.slots) & owner.slots:
-            peer = replace(peer, slots=_ranges(mask_of(peer.slots) & ~owner.slots))
+        if ranges_to_mask(peer.slots) & owner.slots:
+            peer = replace(peer, slots=_mask_to_ranges(ranges_to_mask(peer.slots) & ~owner.slots))
             node.peers[peer.id] = peer
             if node.primary == peer.id and not peer.slots:
                 node.primary = owner.id
 
 
-def _exchange(group: Sequence[SimulatedNode]) -> bool:
+def _exchange_headers(group: Sequence[SimulatedNode]) -> bool:
     """Send each node's header to all others. Return whether any node learned something new."""
     changed = False
     # Primaries go first, because a replica sends the last epoch it saw from its primary.
@@ -691,7 +691,7 @@ def _exchange(group: Sequence[SimulatedNode]) -> bool:
             known = node.peers.get(sender.id)
             if known is None and sender.id in node.banned:
                 continue
-            updated = header if known is None else _believe(known, header)
+            updated = header if known is None else _apply_header(known, header)
             if known is not updated and known != updated:
                 node.peers[sender.id] = updated
                 changed = True
@@ -702,7 +702,7 @@ def _exchange(group: Sequence[SimulatedNode]) -> bool:
     return changed
 
 
-def _believe(known: Peer, header: Peer) -> Peer:
+def _apply_header(known: Peer, header: Peer) -> Peer:
     """Return a node's entry for a peer after receiving a message from it.
 
     A message with an older epoch than the stored one only updates the peer's liveness and address. This does not apply
@@ -720,9 +720,9 @@ def _has_quorum(node: SimulatedNode, lost: Collection[str]) -> bool:
     return 2 * sum(voter not in lost for voter in voters) > len(voters)
 
 
-def _state(node: SimulatedNode) -> str:
+def _cluster_state(node: SimulatedNode) -> str:
     lost = {peer.id for peer in node.peers.values() if peer.faults}
-    served = node.slots | _union(peer for peer in node.peers.values() if "fail" not in peer.flags)
+    served = node.slots | _slot_union(peer for peer in node.peers.values() if "fail" not in peer.flags)
     if (node.allows_gaps or served == ALL_SLOTS) and _has_quorum(node, lost):
         return "ok"
     return "fail"
@@ -734,27 +734,27 @@ def _link_status(node: SimulatedNode) -> str:
     return "up" if node.linked else "down"
 
 
-def _listed(node: SimulatedNode, myself: Peer) -> Iterator[tuple[str, Address]]:
+def _listed_nodes(node: SimulatedNode, myself: Peer) -> Iterator[tuple[str, Address]]:
     """Yield the nodes in this node's CLUSTER SLOTS: primaries with slots, and their replicas with a known offset."""
     known: Mapping[str, Peer] = {node.id: myself, **node.peers}
     for peer in known.values():
         has_offset = node.offset if peer is myself else peer.id in node.with_offset
-        follows = known.get(peer.primary or "")
-        replica = peer.role == "replica" and has_offset and follows is not None and bool(follows.slots)
+        primary = known.get(peer.primary or "")
+        replica = peer.role == "replica" and has_offset and primary is not None and bool(primary.slots)
         if peer.slots or (replica and "fail" not in peer.flags):
             yield peer.id, peer.address
 
 
-def _handshake(node: SimulatedNode, address: Address, bus_port: int) -> Peer:
-    made_up = sha1(f"{node.id} meets {address}".encode(), usedforsecurity=False).hexdigest()
-    return Peer(made_up, address, bus_port, frozenset({"handshake"}), None, connected=False, epoch=0)
+def _handshake_peer(node: SimulatedNode, address: Address, bus_port: int) -> Peer:
+    temporary_id = sha1(f"{node.id} meets {address}".encode(), usedforsecurity=False).hexdigest()
+    return Peer(temporary_id, address, bus_port, frozenset({"handshake"}), None, connected=False, epoch=0)
 
 
-def _union(peers: Iterable[Peer]) -> int:
+def _slot_union(peers: Iterable[Peer]) -> int:
     union = 0
     for peer in peers:
         if peer.slots:
-            union |= mask_of(peer.slots)
+            union |= ranges_to_mask(peer.slots)
     return union
 
 
@@ -764,12 +764,12 @@ def slot_of(key: str) -> int:
     return key_slot(key.encode(errors="surrogateescape"))
 
 
-def _lowest(mask: int) -> int:
+def _lowest_slot(mask: int) -> int:
     return (mask & -mask).bit_length() - 1
 
 
 @lru_cache(maxsize=2048)
-def mask_of(ranges: tuple[SlotRange, ...]) -> int:
+def ranges_to_mask(ranges: tuple[SlotRange, ...]) -> int:
     mask = 0
     for first, last in ranges:
         mask |= ((1 << (last - first + 1)) - 1) << first
@@ -777,6 +777,6 @@ def mask_of(ranges: tuple[SlotRange, ...]) -> int:
 
 
 @lru_cache(maxsize=2048)
-def _ranges(mask: int) -> tuple[SlotRange, ...]:
+def _mask_to_ranges(mask: int) -> tuple[SlotRange, ...]:
     bits_from_slot_0 = f"{mask:b}"[::-1]
     return tuple((run.start(), run.end() - 1) for run in re.finditer("1+", bits_from_slot_0))

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, expand
 from valkey_bootstrap.reconcile.rules.views import Peer
-from valkey_bootstrap.testing.simulation import Job, Refused, SimulatedNode, Simulation, mask_of, slot_of
+from valkey_bootstrap.testing.simulation import Job, Refused, SimulatedNode, Simulation, ranges_to_mask, slot_of
 
 
 def keys_in_slot(node: SimulatedNode, slot: int) -> list[str]:
@@ -34,29 +34,29 @@ def set_slot(simulation: Simulation, name: str, slot: int, action: str, node_id:
     if action == "STABLE":
         node.open_slots.pop(slot, None)
         return
-    unknown = f"Unknown node {node_id}" if action == "NODE" else f"I don't know about node {node_id}"
+    unknown_error = f"Unknown node {node_id}" if action == "NODE" else f"I don't know about node {node_id}"
     if action != "NODE" and node_id == node.id:
         raise Refused("Target node is myself")
     if node_id != node.id:
-        _known_primary(node, node_id, unknown)
+        _require_primary(node, node_id, unknown_error)
     if action == "NODE":
-        _give_slot(simulation, node, slot, node_id)
+        _assign_slot(simulation, node, slot, node_id)
     elif action == "MIGRATING":
         node.open_slots[slot] = f"[{slot}->-{node_id}]"
     else:
         node.open_slots[slot] = f"[{slot}-<-{node_id}]"
 
 
-def _known_primary(node: SimulatedNode, node_id: str, unknown: str) -> Peer:
+def _require_primary(node: SimulatedNode, node_id: str, unknown_error: str) -> Peer:
     peer = node.peers.get(node_id)
     if peer is None or peer.handshake:
-        raise Refused(unknown)
+        raise Refused(unknown_error)
     if peer.role != "primary":
         raise Refused("Target node is not a master")
     return peer
 
 
-def _give_slot(simulation: Simulation, node: SimulatedNode, slot: int, owner_id: str) -> None:
+def _assign_slot(simulation: Simulation, node: SimulatedNode, slot: int, owner_id: str) -> None:
     mask = 1 << slot
     if owner_id != node.id:
         keys = keys_in_slot(node, slot)
@@ -75,7 +75,7 @@ def _give_slot(simulation: Simulation, node: SimulatedNode, slot: int, owner_id:
     simulation.note_change()
 
 
-def move_ranges(simulation: Simulation, name: str, slots: Sequence[SlotRange], target_id: str) -> None:
+def migrate_slots(simulation: Simulation, name: str, slots: Sequence[SlotRange], target_id: str) -> None:
     """Run CLUSTER MIGRATESLOTS. The migration is complete when this returns."""
     node = simulation.running_node(name)
     if node.primary is not None:
@@ -89,30 +89,30 @@ def move_ranges(simulation: Simulation, name: str, slots: Sequence[SlotRange], t
         raise Refused("Target node can not be this node.")
     if target_id not in node.peers:
         raise Refused(f"Unknown node name: {target_id}")
-    if mask_of(tuple(slots)) & ~node.slots:
+    if ranges_to_mask(tuple(slots)) & ~node.slots:
         raise Refused("Slots are not served by this node.")
-    target = next(each.name for each in simulation.nodes.values() if each.id == target_id)
+    target = next(other.name for other in simulation.nodes.values() if other.id == target_id)
     simulation.give(name, target, expand(slots))
     simulation.jobs.insert(0, Job(node.id, target_id, tuple(slots)))
 
 
-def send_keys(simulation: Simulation, name: str, address: Address, keys: Iterable[str], *, replace: bool) -> bool:
+def migrate_keys(simulation: Simulation, name: str, address: Address, keys: Iterable[str], *, replace: bool) -> bool:
     """Run MIGRATE for those of `keys` that the node holds. Return whether it held any."""
     node = simulation.running_node(name)
-    mine = node.data.get("db0", {})
-    going = [key for key in keys if key in mine]
-    if not going:
+    source_data = node.data.get("db0", {})
+    present = [key for key in keys if key in source_data]
+    if not present:
         return False
-    target = next((each for each in simulation.nodes.values() if each.up and each.address == address), None)
+    target = next((other for other in simulation.nodes.values() if other.up and other.address == address), None)
     if target is None:
         raise Refused("IOERR error or timeout connecting to the client")
-    theirs = target.data.setdefault("db0", {})
+    target_data = target.data.setdefault("db0", {})
     busy = False
-    for key in going:
-        if key in theirs and not replace:
+    for key in present:
+        if key in target_data and not replace:
             busy = True
         else:
-            theirs[key] = mine.pop(key)
+            target_data[key] = source_data.pop(key)
     simulation.note_change()
     if busy:
         raise Refused("Target instance replied with error: BUSYKEY Target key name already exists.")

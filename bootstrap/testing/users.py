@@ -4,51 +4,51 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from valkey_bootstrap.reconcile.rules.users import AclRules, digest
+from valkey_bootstrap.reconcile.rules.users import AclRules, hash_password
 
-NEW_USER = "off resetchannels -@all"
+NEW_USER_RULES = "off resetchannels -@all"
 
 
-def with_rules(listed: str, rules: Iterable[str]) -> str:
+def apply_rules(acl: str, rules: Iterable[str]) -> str:
     """Return a user's rules after `ACL SETUSER`. Only ``+@all`` and ``-@all`` replace earlier permissions."""
-    words = listed.split()
+    tokens = acl.split()
     for rule in rules:
-        words = NEW_USER.split() if rule == "reset" else _with_rule(words, rule)
-    in_order = sorted(words, key=_place)
-    return " ".join(AclRules.listed(in_order).words)
+        tokens = NEW_USER_RULES.split() if rule == "reset" else _apply_rule(tokens, rule)
+    ordered = sorted(tokens, key=_rule_rank)
+    return " ".join(AclRules.from_acl_list(ordered).tokens)
 
 
-def _with_rule(words: list[str], rule: str) -> list[str]:
+def _apply_rule(tokens: list[str], rule: str) -> list[str]:
     if rule.startswith(">"):
-        rule = f"#{digest(rule[1:])}"
+        rule = f"#{hash_password(rule[1:])}"
     if rule.startswith("!"):
-        return [word for word in words if word != f"#{rule[1:]}"]
-    kept = [word for word in words if word != rule and not _replaces(rule, word)]
+        return [token for token in tokens if token != f"#{rule[1:]}"]
+    kept = [token for token in tokens if token != rule and not _replaces(rule, token)]
     return kept if rule == "resetpass" else [*kept, rule]
 
 
-def _replaces(rule: str, word: str) -> bool:
+def _replaces(rule: str, existing: str) -> bool:
     if rule in ("on", "off"):
-        return word in ("on", "off")
+        return existing in ("on", "off")
     if rule in ("nopass", "resetpass"):
-        return word.startswith(("#", "nopass"))
+        return existing.startswith(("#", "nopass"))
     if rule in ("+@all", "-@all"):
-        return word.startswith(("+", "-"))
+        return existing.startswith(("+", "-"))
     if rule.startswith("#"):
-        return word == "nopass"
-    return rule == "&*" and word == "resetchannels"
+        return existing == "nopass"
+    return rule == "&*" and existing == "resetchannels"
 
 
-def _place(word: str) -> int:
+def _rule_rank(rule: str) -> int:
     """Return a rule's position in `ACL LIST` order: on/off, passwords, keys, channels, commands."""
-    beginnings = (("on", "off"), ("nopass", "#"), ("~", "%"), ("&", "resetchannels"))
-    return next((place for place, marks in enumerate(beginnings) if word.startswith(marks)), len(beginnings))
+    groups = (("on", "off"), ("nopass", "#"), ("~", "%"), ("&", "resetchannels"))
+    return next((rank for rank, prefixes in enumerate(groups) if rule.startswith(prefixes)), len(groups))
 
 
-def with_passwords(listed: str, digests: Iterable[str]) -> str:
-    return with_rules(listed, [f"#{each}" for each in digests])
+def add_passwords(acl: str, digests: Iterable[str]) -> str:
+    return apply_rules(acl, [f"#{hashed}" for hashed in digests])
 
 
-def lets_in(listed: str, password: str | None) -> bool:
-    rules = AclRules(tuple(listed.split()))
+def can_authenticate(acl: str, password: str | None) -> bool:
+    rules = AclRules(tuple(acl.split()))
     return rules.enabled and (not rules.needs_password or rules.has_password(password or ""))

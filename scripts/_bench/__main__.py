@@ -15,21 +15,21 @@ import click
 
 from scripts._bench import machine
 from scripts._bench.cancel import HEADER as CANCEL_HEADER
-from scripts._bench.cancel import Moment, run_cancel
+from scripts._bench.cancel import CancelPoint, run_cancel
 from scripts._bench.churn import run_churn
-from scripts._bench.cold import KINDS, Kind, missing, run_cold
+from scripts._bench.cold import KINDS, Kind, run_cold, unavailable_reason
 from scripts._bench.data import run_data
 from scripts._bench.encrypted import run_encrypted
-from scripts._bench.failures import Failure
+from scripts._bench.failures import BenchmarkError
 from scripts._bench.fixture import run_fixture
-from scripts._bench.formation import CASES, TOOLS, Case, Setting, Tool
+from scripts._bench.formation import CASES, TOOLS, Case, RunConfig, Tool
 from scripts._bench.image import run_image
 from scripts._bench.imports import run_imports
 from scripts._bench.loading import run_loading
 from scripts._bench.page import run_page
 from scripts._bench.resets import run_resets
-from scripts._bench.reshard import Move, run_commands, run_reshard
-from scripts._bench.results import Results, failures, read_results, table, title
+from scripts._bench.reshard import MigrationCase, run_commands, run_reshard
+from scripts._bench.results import Results, case_title, format_failures, format_table, read_results
 from scripts._bench.sentinel import run_sentinel
 from scripts._bench.series import Series, run_series
 from scripts._bench.status import run_status
@@ -54,17 +54,17 @@ picture_option = click.option(
 )
 
 
-def _numbers(_context: click.Context, _parameter: click.Parameter, text: str) -> list[int]:
+def _parse_node_counts(_context: click.Context, _parameter: click.Parameter, text: str) -> list[int]:
     try:
-        found = sorted({int(each) for each in text.split(",")})
+        counts = sorted({int(part) for part in text.split(",")})
     except ValueError:
         raise click.BadParameter("give numbers with commas between") from None
-    if found[0] < 3:
+    if counts[0] < 3:
         raise click.BadParameter("valkey-cli forms no cluster of fewer than 3 nodes")
-    return found
+    return counts
 
 
-def _settings(_context: click.Context, _parameter: click.Parameter, pairs: Sequence[str]) -> dict[str, str]:
+def _parse_settings(_context: click.Context, _parameter: click.Parameter, pairs: Sequence[str]) -> dict[str, str]:
     settings = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
@@ -75,7 +75,9 @@ def _settings(_context: click.Context, _parameter: click.Parameter, pairs: Seque
 
 
 @click.group(invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--nodes", default=NODES, show_default=True, metavar="N,...", callback=_numbers, help="Which sizes.")
+@click.option(
+    "--nodes", default=NODES, show_default=True, metavar="N,...", callback=_parse_node_counts, help="Which sizes."
+)
 @runs_option
 @click.option(
     "--case",
@@ -91,7 +93,7 @@ def _settings(_context: click.Context, _parameter: click.Parameter, pairs: Seque
 @server_option
 @cli_option
 @click.option(
-    "--set", "settings", multiple=True, metavar="KEY=VALUE", callback=_settings, help="A setting of all servers."
+    "--set", "settings", multiple=True, metavar="KEY=VALUE", callback=_parse_settings, help="A setting of all servers."
 )
 @click.option("--up", "up_seconds", type=click.FloatRange(min=0), default=3.0, show_default=True, metavar="SECONDS",
               help="How long servers are up in the case `up`.")  # fmt: skip
@@ -112,16 +114,16 @@ def bench(
     cases: Sequence[Case] = tuple(dict.fromkeys(flags["cases"]))
     tools: Sequence[Tool] = tuple(dict.fromkeys(flags["tools"]))
     cli = find_cli(flags["cli"]) if "valkey-cli" in tools else ""
-    setting = Setting(find_server(flags["server"]).path, cli, flags["up_seconds"], flags["settings"])
+    config = RunConfig(find_server(flags["server"]).path, cli, flags["up_seconds"], flags["settings"])
 
-    def keep(so_far: Results) -> None:
+    def save_results(results: Results) -> None:
         if json_file is not None:
-            so_far.write(json_file)
+            results.write(json_file)
 
-    results = run_series(Series(cases, nodes, tools, runs, setting), tell, keep)
-    show(results, picture)
-    for line in failures(results):
-        tell(line)
+    results = run_series(Series(cases, nodes, tools, runs, config), log_progress, save_results)
+    print_results(results, picture)
+    for line in format_failures(results):
+        log_progress(line)
     # A cluster that valkey-cli cannot form is a result: the table shows it, and `page` continues.
     if any(run.tool == "ours" and not run.good for run in results.runs):
         sys.exit(1)
@@ -130,7 +132,7 @@ def bench(
 @bench.command()
 def page() -> None:
     """Run every measurement that docs/benchmarks.md shows, and write the results into that page."""
-    run_page(tell)
+    run_page(log_progress)
 
 
 @bench.command(name="machine")
@@ -140,7 +142,7 @@ def machine_() -> None:
     server = machine.version_of(find_server(None).path, "--version")
     cli = machine.version_of(find_cli(None), "--version")
     click.echo(f"date      {str(about['date']).partition('T')[0]}")
-    click.echo(f"machine   {about['cores']} cores of {machine.name_processor()}, {machine.count_gibibytes()} GiB")
+    click.echo(f"machine   {about['cores']} cores of {machine.cpu_model()}, {machine.total_memory_gib()} GiB")
     click.echo(f"system    {about['system']} {str(about['kernel']).partition('-')[0]} on {about['architecture']}")
     click.echo(f"programs  Python {about['python']}, Valkey {server}, valkey-cli {cli}")
 
@@ -151,7 +153,7 @@ def machine_() -> None:
 @runs_option
 def image(name: str, base: str, runs: int) -> None:
     """Measure the cluster image's time to become healthy, its memory usage and its size."""
-    for line in run_image(name, base, runs, tell):
+    for line in run_image(name, base, runs, log_progress):
         click.echo(line)
 
 
@@ -160,7 +162,7 @@ def image(name: str, base: str, runs: int) -> None:
 @picture_option
 def draw(file: Path, picture: Path | None) -> None:
     """Print and plot the results that --json wrote."""
-    show(read_results(file), picture)
+    print_results(read_results(file), picture)
 
 
 @bench.command()
@@ -170,20 +172,22 @@ def draw(file: Path, picture: Path | None) -> None:
 @server_option
 def cold(nodes: int, kinds: tuple[Kind, ...], runs: int, server: str | None) -> None:
     """Measure `create` from a cold start, and how long it takes after the last server has started."""
-    for line in run_cold(kinds, nodes, runs, find_server(server).path, tell):
+    for line in run_cold(kinds, nodes, runs, find_server(server).path, log_progress):
         click.echo(line)
 
 
 @bench.command()
-@click.option("--nodes", default="6,24", show_default=True, metavar="N,...", callback=_numbers, help="Which sizes.")
+@click.option(
+    "--nodes", default="6,24", show_default=True, metavar="N,...", callback=_parse_node_counts, help="Which sizes."
+)
 @runs_option
 @click.option("--server", metavar="PATH", help="A server with TLS.  [default: redis-server of the PATH]")
 def tls(nodes: list[int], runs: int, server: str | None) -> None:
     """Measure `create` end to end, alternately with and without TLS."""
-    found = server or shutil.which("redis-server")
-    if found is None:
-        raise Failure("there is no redis-server", "give a server with TLS by --server PATH")
-    for line in run_encrypted(nodes, runs, found, tell):
+    binary = server or shutil.which("redis-server")
+    if binary is None:
+        raise BenchmarkError("there is no redis-server", "give a server with TLS by --server PATH")
+    for line in run_encrypted(nodes, runs, binary, log_progress):
         click.echo(line)
 
 
@@ -199,15 +203,17 @@ def tls(nodes: list[int], runs: int, server: str | None) -> None:
 def cancel(moments: int, seed: int, first: int, nodes: int, kinds: tuple[Kind, ...], **rest: Any) -> None:
     """Cancel async API calls at random moments; exit with 1 if anything leaks."""
     at_once = rest.pop("at_once")
-    drawn = [Moment.draw(seed, number) for number in range(first, first + moments)]
-    good = True
+    points = [CancelPoint.draw(seed, number) for number in range(first, first + moments)]
+    all_clean = True
     click.echo(CANCEL_HEADER)
-    for kind, spec in _specs(kinds, **rest):
-        lines, clean = run_cancel(kind, replace(spec, nodes=nodes, replicas=int(nodes > 1)), drawn, at_once, tell)
-        good = good and clean
+    for kind, spec in _available_specs(kinds, **rest):
+        lines, clean = run_cancel(
+            kind, replace(spec, nodes=nodes, replicas=int(nodes > 1)), points, at_once, log_progress
+        )
+        all_clean = all_clean and clean
         for line in lines:
             click.echo(line)
-    sys.exit(0 if good else 1)
+    sys.exit(0 if all_clean else 1)
 
 
 @bench.command()
@@ -215,7 +221,7 @@ def cancel(moments: int, seed: int, first: int, nodes: int, kinds: tuple[Kind, .
 @server_option
 def fixture(runs: int, server: str | None) -> None:
     """Measure how long a test waits for the pytest plugin's cluster of local processes."""
-    for line in run_fixture(runs, find_server(server).path, tell):
+    for line in run_fixture(runs, find_server(server).path, log_progress):
         click.echo(line)
 
 
@@ -226,7 +232,7 @@ def fixture(runs: int, server: str | None) -> None:
 @image_option
 def reset(kinds: tuple[Kind, ...], runs: int, **where: str | None) -> None:
     """Measure resets of a healthy cluster and after a primary was killed, compared with automatic failover."""
-    for line in run_resets(list(_specs(kinds, **where)), runs, tell):
+    for line in run_resets(list(_available_specs(kinds, **where)), runs, log_progress):
         click.echo(line)
 
 
@@ -234,7 +240,7 @@ def reset(kinds: tuple[Kind, ...], runs: int, **where: str | None) -> None:
 @click.option("--rounds", type=click.IntRange(min=1), default=20, show_default=True, help="How often.")
 def import_(rounds: int) -> None:
     """Measure the package's import time, and the overhead of its pytest plugin."""
-    for line in run_imports(rounds, tell):
+    for line in run_imports(rounds, log_progress):
         click.echo(line)
 
 
@@ -249,8 +255,8 @@ def reshard(keys: str, replicas: int, slots_at_once: int | None, runs: int, **pr
     """Measure migrating 4096 slots, compared with valkey-cli and a bare server-side migration job."""
     server = find_server(programs["server"]).path
     cli = find_cli(programs["cli"])
-    moves = [Move(int(count), replicas, slots_at_once, server, cli) for count in keys.split(",")]
-    for line in run_reshard(moves, runs, tell):
+    moves = [MigrationCase(int(count), replicas, slots_at_once, server, cli) for count in keys.split(",")]
+    for line in run_reshard(moves, runs, log_progress):
         click.echo(line)
 
 
@@ -261,7 +267,7 @@ def reshard(keys: str, replicas: int, slots_at_once: int | None, runs: int, **pr
 @cli_option
 def reshard_command(keys: int, runs: int, server: str | None, cli: str | None) -> None:
     """Measure `reshard` end to end on Valkey 9, compared with valkey-cli using atomic slot migration."""
-    for line in run_commands(find_server(server).path, find_cli(cli), keys, runs, tell):
+    for line in run_commands(find_server(server).path, find_cli(cli), keys, runs, log_progress):
         click.echo(line)
 
 
@@ -270,7 +276,7 @@ def reshard_command(keys: int, runs: int, server: str | None, cli: str | None) -
 @server_option
 def status(rounds: int, server: str | None) -> None:
     """Measure `status` end to end for six local nodes, compared with `python -c 'import redis'`."""
-    for line in run_status(rounds, find_server(server).path, tell):
+    for line in run_status(rounds, find_server(server).path, log_progress):
         click.echo(line)
 
 
@@ -291,10 +297,10 @@ def sentinel(rounds: int, server: str | None) -> None:
 @click.option("--without-cli", is_flag=True, help="Leave out the comparisons with valkey-cli, which take minutes.")
 def data(keys: int, runs: int, without_cli: bool, cli: str | None, server: str | None) -> None:
     """Measure `create --from`, `load` and `save` against valkey-cli, and a reset that loads data."""
-    program = find_server(server).path
-    lines = run_loading(program, keys, runs)
+    binary = find_server(server).path
+    lines = run_loading(binary, keys, runs)
     if not without_cli:
-        lines = chain(lines, [""], run_data(program, find_cli(cli), keys))
+        lines = chain(lines, [""], run_data(binary, find_cli(cli), keys))
     for line in lines:
         click.echo(line)
 
@@ -308,31 +314,33 @@ def data(keys: int, runs: int, without_cli: bool, cli: str | None, server: str |
 @image_option
 def churn(count: int, processes: int, seed: int, kinds: tuple[Kind, ...], **where: str | None) -> None:
     """Create and delete clusters from concurrent processes; exit with 1 if one fails or anything leaks."""
-    specs = list(_specs(kinds, **where))
+    specs = list(_available_specs(kinds, **where))
     if not specs:
-        raise Failure("no runtime can be used here", "see the lines above")
-    lines, clean = run_churn(specs, count, processes, seed, tell)
+        raise BenchmarkError("no runtime can be used here", "see the lines above")
+    lines, clean = run_churn(specs, count, processes, seed, log_progress)
     for line in lines:
         click.echo(line)
     sys.exit(0 if clean else 1)
 
 
-def _specs(kinds: Sequence[Kind], server: str | None, image: str | None) -> Iterator[tuple[Kind, ClusterSpec]]:
+def _available_specs(
+    kinds: Sequence[Kind], server: str | None, image: str | None
+) -> Iterator[tuple[Kind, ClusterSpec]]:
     """Yield each available runtime with a spec for its clusters."""
     for kind in kinds:
-        if reason := missing(kind, image):
-            tell(f"{kind}: not measured: {reason}")
+        if reason := unavailable_reason(kind, image):
+            log_progress(f"{kind}: not measured: {reason}")
         elif kind == "process":
             yield kind, ClusterSpec(runtime="process", base_port="auto", server=find_server(server).path)
         else:
             yield kind, ClusterSpec(runtime="docker", base_port="auto", image=image, pull="never")
 
 
-def show(results: Results, picture: Path | None) -> None:
+def print_results(results: Results, picture: Path | None) -> None:
     """Print a table for each case, and plot the results if a file is given."""
     for case in results.cases:
-        click.echo(f"{title(case, results.about)}, seconds:")
-        for line in table(results, case):
+        click.echo(f"{case_title(case, results.about)}, seconds:")
+        for line in format_table(results, case):
             click.echo(line)
         click.echo()
     if picture is not None:
@@ -341,15 +349,15 @@ def show(results: Results, picture: Path | None) -> None:
         draw_picture(results, picture)
 
 
-def find_cli(given: str | None) -> str:
+def find_cli(override: str | None) -> str:
     """Return the path of valkey-cli: the given one, or the one on the PATH."""
-    found = given or shutil.which("valkey-cli")
-    if found is None:
-        raise Failure("no valkey-cli is on the PATH", "run scripts/programs, or give --cli PATH")
-    return found
+    path = override or shutil.which("valkey-cli")
+    if path is None:
+        raise BenchmarkError("no valkey-cli is on the PATH", "run scripts/programs, or give --cli PATH")
+    return path
 
 
-def tell(line: str) -> None:
+def log_progress(line: str) -> None:
     """Print a progress message to stderr."""
     click.echo(line, err=True)
 
@@ -359,8 +367,8 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     try:
         bench(prog_name="scripts/bench")
-    except (Failure, RuntimeUnavailable) as failure:
-        tell(f"error: {failure}\n\nhint: {failure.hint}")
+    except (BenchmarkError, RuntimeUnavailable) as failure:
+        log_progress(f"error: {failure}\n\nhint: {failure.hint}")
         sys.exit(1)
 
 

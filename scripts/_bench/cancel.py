@@ -18,7 +18,7 @@ import anyio
 
 import valkey_bootstrap
 from scripts._bench.cold import Kind
-from scripts._bench.leftovers import Leftovers
+from scripts._bench.leftovers import LeakDetector
 from scripts._bench.results import spread
 from valkey_bootstrap import ClusterSpec
 from valkey_bootstrap.concurrency import run_concurrently
@@ -26,15 +26,15 @@ from valkey_bootstrap.events import Event
 
 Call = Literal["create", "cluster", "leave"]
 CALLS: tuple[Call, ...] = get_args(Call)
-Way = Literal["scope", "task"]
-WAYS: tuple[Way, ...] = get_args(Way)
+CancelMethod = Literal["scope", "task"]
+CANCEL_METHODS: tuple[CancelMethod, ...] = get_args(CancelMethod)
 
-BEYOND = 1.2
+MAX_DELAY_FRACTION = 1.2
 """The latest cancellation, as a fraction of the duration of an uncancelled call."""
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class CancelPoint:
     """When and how a call is cancelled.
 
     Args:
@@ -46,19 +46,19 @@ class Moment:
 
     number: int
     call: Call
-    way: Way
+    way: CancelMethod
     part: float
 
     @classmethod
-    def draw(cls, seed: int, number: int) -> Moment:
+    def draw(cls, seed: int, number: int) -> CancelPoint:
         """Generate a random point. The same seed and number give the same point."""
-        drawn = random.Random(f"{seed}-{number}")  # noqa: S311 - the same seed must give the same numbers
-        call = drawn.choices(CALLS, weights=(2, 2, 1))[0]
-        return cls(number, call, drawn.choice(WAYS), drawn.uniform(0, BEYOND))
+        rng = random.Random(f"{seed}-{number}")  # noqa: S311 - the same seed must give the same numbers
+        call = rng.choices(CALLS, weights=(2, 2, 1))[0]
+        return cls(number, call, rng.choice(CANCEL_METHODS), rng.uniform(0, MAX_DELAY_FRACTION))
 
 
 @dataclass(slots=True)
-class Outcome:
+class CancelResult:
     """The result of a cancellation.
 
     Args:
@@ -69,7 +69,7 @@ class Outcome:
         error: an exception other than the cancellation, "" if there was none.
     """
 
-    moment: Moment
+    moment: CancelPoint
     seconds: float = 0.0
     after: str = "nothing"
     left: list[str] = field(default_factory=list)
@@ -77,48 +77,48 @@ class Outcome:
 
 
 @dataclass(frozen=True, slots=True)
-class Whole:
+class Baseline:
     """How long creating and deleting a cluster take without a cancellation."""
 
     create: float
     delete: float
 
-    def until(self, moment: Moment) -> float:
+    def until(self, moment: CancelPoint) -> float:
         """Return the seconds after which a call is cancelled at this moment."""
         return moment.part * (self.delete if moment.call == "leave" else self.create)
 
 
-class _Trial:
+class _CancelTrial:
     """One call that is cancelled."""
 
-    def __init__(self, moment: Moment, spec: ClusterSpec) -> None:
+    def __init__(self, moment: CancelPoint, spec: ClusterSpec) -> None:
         self.moment, self.spec = moment, spec
         self.ports: set[int] = set()
         self.last = "nothing"
         self._begun = asyncio.Event()
         self._scope = anyio.CancelScope()
 
-    async def carry_out(self, wait: float) -> Outcome:
+    async def run(self, wait: float) -> CancelResult:
         task = asyncio.create_task(self._work())
         begun = asyncio.create_task(self._begun.wait())
         await asyncio.wait([task, begun], return_when=asyncio.FIRST_COMPLETED)
         begun.cancel()
         await asyncio.sleep(wait)
-        found = Outcome(self.moment, after=self.last)
-        over, cancelled = task.done(), time.monotonic()
-        if not over:
+        outcome = CancelResult(self.moment, after=self.last)
+        finished, cancelled = task.done(), time.monotonic()
+        if not finished:
             task.cancel() if self.moment.way == "task" else self._scope.cancel()
         try:
-            made = await task
+            cluster = await task
         except asyncio.CancelledError:
-            made = None
+            cluster = None
         except Exception as error:  # noqa: BLE001 - every error is reported
-            found.error, made = f"{type(error).__name__}: {error}", None
-        if not over:
-            found.seconds = time.monotonic() - cancelled
-        if made is not None:
-            await made.delete()
-        return found
+            outcome.error, cluster = f"{type(error).__name__}: {error}", None
+        if not finished:
+            outcome.seconds = time.monotonic() - cancelled
+        if cluster is not None:
+            await cluster.delete()
+        return outcome
 
     async def _work(self) -> valkey_bootstrap.Cluster | None:
         """Make the call. Return the cluster if it outlives the call."""
@@ -140,17 +140,17 @@ class _Trial:
             self.ports.add(int(event.fields["address"].rpartition(":")[2]))
 
 
-async def whole(spec: ClusterSpec) -> Whole:
+async def measure_baseline(spec: ClusterSpec) -> Baseline:
     """Create and delete a cluster without a cancellation, and return how long both took."""
-    began = time.monotonic()
-    made = await valkey_bootstrap.create(spec)
+    started = time.monotonic()
+    cluster = await valkey_bootstrap.create(spec)
     created = time.monotonic()
-    await made.delete()
-    return Whole(created - began, time.monotonic() - created)
+    await cluster.delete()
+    return Baseline(created - started, time.monotonic() - created)
 
 
 def run_cancel(
-    kind: Kind, spec: ClusterSpec, moments: Sequence[Moment], at_once: int, tell: Callable[[str], None]
+    kind: Kind, spec: ClusterSpec, moments: Sequence[CancelPoint], concurrency: int, log: Callable[[str], None]
 ) -> tuple[list[str], bool]:
     """Return the table rows, and whether no call failed or leaked anything.
 
@@ -161,51 +161,61 @@ def run_cancel(
         concurrency: how many calls run concurrently, each with its own cluster.
         log: called with a message for each problem.
     """
-    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
-        root = Path(folder) / "state"
-        with Leftovers(root, [kind]) as leftovers:
-            found = asyncio.run(_series(replace(spec, state_root=str(root)), moments, at_once, leftovers, tell))
-            at_last = leftovers.anything()
-    for each in at_last:
-        tell(f"left at the end: {each}")
+    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
+        root = Path(directory) / "state"
+        with LeakDetector(root, [kind]) as leftovers:
+            outcomes = asyncio.run(
+                _run_trials(replace(spec, state_root=str(root)), moments, concurrency, leftovers, log)
+            )
+            leaks = leftovers.anything()
+    for item in leaks:
+        log(f"left at the end: {item}")
     lines = []
-    for way in WAYS:
+    for way in CANCEL_METHODS:
         for call in CALLS:
-            chosen = [each for each in found if (each.moment.way, each.moment.call) == (way, call)]
+            chosen = [item for item in outcomes if (item.moment.way, item.moment.call) == (way, call)]
             if chosen:
-                took = spread(each.seconds for each in chosen)
-                wrong = sum(bool(each.left) for each in chosen)
-                failed = sum(bool(each.error) for each in chosen)
-                lines.append(f"{kind:8} {way:6} {call:8} {len(chosen):7} {took!s:20} {wrong:5} {failed:7}")
-    return lines, not at_last and not any(each.left or each.error for each in found)
+                durations = spread(item.seconds for item in chosen)
+                leaked = sum(bool(item.left) for item in chosen)
+                failed = sum(bool(item.error) for item in chosen)
+                lines.append(f"{kind:8} {way:6} {call:8} {len(chosen):7} {durations!s:20} {leaked:5} {failed:7}")
+    return lines, not leaks and not any(item.left or item.error for item in outcomes)
 
 
 HEADER = f"{'runtime':8} {'cancel':6} {'call':8} {'moments':>7} {'cleaning up':20} {'left':>5} {'errors':>7}"
 
 
-async def _series(
-    spec: ClusterSpec, moments: Sequence[Moment], at_once: int, leftovers: Leftovers, tell: Callable[[str], None]
-) -> list[Outcome]:
-    takes = await whole(replace(spec, name=_name("whole")))
-    tell(f"{spec.runtime}: creating takes {takes.create:.2f} s, deleting {takes.delete:.2f} s")
+async def _run_trials(
+    spec: ClusterSpec,
+    moments: Sequence[CancelPoint],
+    concurrency: int,
+    leftovers: LeakDetector,
+    log: Callable[[str], None],
+) -> list[CancelResult]:
+    baseline = await measure_baseline(replace(spec, name=_unique_name("whole")))
+    log(f"{spec.runtime}: creating takes {baseline.create:.2f} s, deleting {baseline.delete:.2f} s")
     outcomes = []
 
-    async def lane(mine: Iterable[Moment]) -> None:
-        for moment in mine:
-            outcome = await _try(moment, spec, takes, leftovers)
+    async def worker(assigned: Iterable[CancelPoint]) -> None:
+        for moment in assigned:
+            outcome = await _run_trial(moment, spec, baseline, leftovers)
             outcomes.append(outcome)
             if outcome.left or outcome.error:
-                when = f"{moment.call} cancelled by {moment.way} at {takes.until(moment):.3f} s, after {outcome.after}"
-                tell(f"{moment.number}: {when}: {outcome.error or 'left'} {', '.join(outcome.left)}")
+                when = (
+                    f"{moment.call} cancelled by {moment.way} at {baseline.until(moment):.3f} s, after {outcome.after}"
+                )
+                log(f"{moment.number}: {when}: {outcome.error or 'left'} {', '.join(outcome.left)}")
 
-    await run_concurrently(partial(lane, moments[at::at_once]) for at in range(at_once))
+    await run_concurrently(partial(worker, moments[i::concurrency]) for i in range(concurrency))
     return outcomes
 
 
-async def _try(moment: Moment, spec: ClusterSpec, takes: Whole, leftovers: Leftovers) -> Outcome:
-    spec = replace(spec, name=_name(str(moment.number)))
-    trial = _Trial(moment, spec)
-    outcome = await trial.carry_out(takes.until(moment))
+async def _run_trial(
+    moment: CancelPoint, spec: ClusterSpec, baseline: Baseline, leftovers: LeakDetector
+) -> CancelResult:
+    spec = replace(spec, name=_unique_name(str(moment.number)))
+    trial = _CancelTrial(moment, spec)
+    outcome = await trial.run(baseline.until(moment))
     outcome.left = await asyncio.to_thread(leftovers.of, spec.name, trial.ports)
     if outcome.left:
         with suppress(valkey_bootstrap.BootstrapError):
@@ -213,5 +223,5 @@ async def _try(moment: Moment, spec: ClusterSpec, takes: Whole, leftovers: Lefto
     return outcome
 
 
-def _name(of: str) -> str:
-    return f"cancel{secrets.token_hex(3)}-{of}x"
+def _unique_name(label: str) -> str:
+    return f"cancel{secrets.token_hex(3)}-{label}x"

@@ -15,11 +15,11 @@ import psutil
 
 _PEAK = re.compile(r"VmHWM:\s+(\d+) kB")
 _ERROR = re.compile(r"^error:|\[ERR\]")
-LOOK_SECONDS = 0.005
+POLL_SECONDS = 0.005
 """The polling interval for the command's exit status and memory usage."""
 
 
-class Child:
+class MeasuredProcess:
     """A command whose output goes to files.
 
     ``began`` and ``ended`` are its start and exit times (`time.monotonic`). ``ended`` is None while it runs.
@@ -36,8 +36,8 @@ class Child:
         directory: where the files ``stdout`` and ``stderr`` are written.
     """
 
-    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], folder: Path) -> None:
-        self.stdout, self.stderr = folder / "stdout", folder / "stderr"
+    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], directory: Path) -> None:
+        self.stdout, self.stderr = directory / "stdout", directory / "stderr"
         self.ended: float | None = None
         self.code: int | None = None
         self.cpu_seconds = 0.0
@@ -65,28 +65,28 @@ class Child:
 
     def complaint(self) -> str:
         """Return the first printed line with an error, otherwise the last line; "" if nothing was printed."""
-        texts = [file.read_text(errors="replace").strip() for file in (self.stdout, self.stderr)]
-        lines = [line for text in texts for line in text.splitlines()]
+        outputs = [file.read_text(errors="replace").strip() for file in (self.stdout, self.stderr)]
+        lines = [line for text in outputs for line in text.splitlines()]
         return next((line for line in lines if _ERROR.search(line)), lines[-1] if lines else "")
 
     def _wait(self) -> None:
         while True:
-            self._note_peak()
-            pid, status, used = os.wait4(self._process.pid, os.WNOHANG)
+            self._update_peak()
+            pid, status, usage = os.wait4(self._process.pid, os.WNOHANG)
             if pid:
                 break
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
         ended = time.monotonic()
-        self.cpu_seconds = round(used.ru_utime + used.ru_stime, 3)
-        self.peak_kib = self.peak_kib or used.ru_maxrss // (1024 if sys.platform == "darwin" else 1)
+        self.cpu_seconds = round(usage.ru_utime + usage.ru_stime, 3)
+        self.peak_kib = self.peak_kib or usage.ru_maxrss // (1024 if sys.platform == "darwin" else 1)
         # `wait4` has collected the exit status, so Popen must not wait for the process again.
         self.code = self._process.returncode = os.waitstatus_to_exitcode(status)
         self.ended = ended
 
-    def _note_peak(self) -> None:
+    def _update_peak(self) -> None:
         try:
-            found = _PEAK.search(self._status.read_text())
+            match = _PEAK.search(self._status.read_text())
         except OSError:
             return
-        if found:
-            self.peak_kib = max(self.peak_kib, int(found[1]))
+        if match:
+            self.peak_kib = max(self.peak_kib, int(match[1]))

@@ -20,19 +20,19 @@ import anyio
 
 import valkey_bootstrap
 from scripts._bench.cold import Kind
-from scripts._bench.leftovers import Leftovers
+from scripts._bench.leftovers import LeakDetector
 from scripts._bench.results import spread
 from valkey_bootstrap import ClusterSpec
 from valkey_bootstrap.concurrency import run_concurrently
 
-LANES = 2
+CONCURRENCY = 2
 """The number of concurrent clusters per process."""
 HOLD_SECONDS = 1.0
 """The maximum lifetime of a cluster."""
 
 
 @dataclass(frozen=True, slots=True)
-class Life:
+class ChurnJob:
     """A planned cluster: its specification, and when it is created and deleted.
 
     Args:
@@ -49,7 +49,7 @@ class Life:
 
 
 @dataclass(frozen=True, slots=True)
-class Lived:
+class ChurnResult:
     """The result for one cluster.
 
     Args:
@@ -73,64 +73,66 @@ class Lived:
     error: str = ""
 
 
-def draw(seed: int, count: int, specs: Sequence[tuple[Kind, ClusterSpec]], root: str) -> list[Life]:
+def generate_jobs(seed: int, count: int, specs: Sequence[tuple[Kind, ClusterSpec]], root: str) -> list[ChurnJob]:
     """Generate random clusters of 1 to 6 nodes, some with replicas, split evenly among the runtimes."""
-    drawn = random.Random(seed)  # noqa: S311 - the same seed must give the same numbers
+    rng = random.Random(seed)  # noqa: S311 - the same seed must give the same numbers
     suffix = secrets.token_hex(3)
-    found = []
+    jobs = []
     for number in range(count):
         kind, spec = specs[number % len(specs)]
-        nodes = drawn.randint(1, 6)
-        replicas = drawn.randint(0, 1) if nodes > 1 else 0
+        nodes = rng.randint(1, 6)
+        replicas = rng.randint(0, 1) if nodes > 1 else 0
         spec = replace(spec, name=f"churn{suffix}-{number}x", nodes=nodes, replicas=replicas, state_root=root)
-        found.append(Life(kind, spec, drawn.uniform(0, 0.5), drawn.uniform(0, HOLD_SECONDS)))
-    drawn.shuffle(found)
-    return found
+        jobs.append(ChurnJob(kind, spec, rng.uniform(0, 0.5), rng.uniform(0, HOLD_SECONDS)))
+    rng.shuffle(jobs)
+    return jobs
 
 
-def live_all(lives: Sequence[Life]) -> list[Lived]:
+def run_jobs(jobs: Sequence[ChurnJob]) -> list[ChurnResult]:
     """Create and delete the clusters of one process, `CONCURRENCY` at a time."""
-    return anyio.run(_live_all, lives)
+    return anyio.run(_run_jobs, jobs)
 
 
-async def _live_all(lives: Sequence[Life]) -> list[Lived]:
-    found: list[list[Lived]] = []
+async def _run_jobs(jobs: Sequence[ChurnJob]) -> list[ChurnResult]:
+    batches: list[list[ChurnResult]] = []
 
-    async def lane(mine: Iterable[Life]) -> None:
-        found.append([await _live(life) for life in mine])
+    async def worker(assigned: Iterable[ChurnJob]) -> None:
+        batches.append([await _run_job(job) for job in assigned])
 
-    await run_concurrently(partial(lane, lives[at::LANES]) for at in range(LANES))
-    return [lived for lane_of_them in found for lived in lane_of_them]
+    await run_concurrently(partial(worker, jobs[i::CONCURRENCY]) for i in range(CONCURRENCY))
+    return [result for batch in batches for result in batch]
 
 
-async def _live(life: Life) -> Lived:
-    name = life.spec.name
-    await anyio.sleep(life.before)
-    began = time.monotonic()
+async def _run_job(job: ChurnJob) -> ChurnResult:
+    name = job.spec.name
+    await anyio.sleep(job.before)
+    started = time.monotonic()
     try:
-        cluster = await valkey_bootstrap.create(life.spec)
-        created = time.monotonic() - began
+        cluster = await valkey_bootstrap.create(job.spec)
+        created = time.monotonic() - started
         ports = tuple(address.port for address in cluster.endpoints())
-        await anyio.sleep(life.hold)
+        await anyio.sleep(job.hold)
         status = await cluster.status()
         deleting = time.monotonic()
         await cluster.delete()
     except Exception as error:  # noqa: BLE001 - every error is reported
-        return Lived(life.kind, name, began=began, ended=time.monotonic(), error=f"{type(error).__name__}: {error}")
+        return ChurnResult(
+            job.kind, name, began=started, ended=time.monotonic(), error=f"{type(error).__name__}: {error}"
+        )
     ended = time.monotonic()
-    strange = "" if status.healthy and len(status.nodes) == life.spec.nodes else "not healthy"
-    return Lived(life.kind, name, ports, began, created, ended - deleting, ended, strange)
+    problem = "" if status.healthy and len(status.nodes) == job.spec.nodes else "not healthy"
+    return ChurnResult(job.kind, name, ports, started, created, ended - deleting, ended, problem)
 
 
-async def _remove(lives: Iterable[Life]) -> None:
+async def _delete_clusters(jobs: Iterable[ChurnJob]) -> None:
     """Delete leaked clusters once they have been reported."""
-    for life in lives:
+    for job in jobs:
         with suppress(valkey_bootstrap.BootstrapError):
-            await valkey_bootstrap.delete(life.spec.name, runtime=life.kind, state_root=life.spec.state_root)
+            await valkey_bootstrap.delete(job.spec.name, runtime=job.kind, state_root=job.spec.state_root)
 
 
 def run_churn(
-    specs: Sequence[tuple[Kind, ClusterSpec]], count: int, processes: int, seed: int, tell: Callable[[str], None]
+    specs: Sequence[tuple[Kind, ClusterSpec]], count: int, processes: int, seed: int, log: Callable[[str], None]
 ) -> tuple[list[str], bool]:
     """Return the table rows, and whether no cluster failed, collided with another or leaked.
 
@@ -141,51 +143,51 @@ def run_churn(
         seed: the random seed for sizes and delays.
         log: called with a message for each problem.
     """
-    began = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
-        root = Path(folder) / "state"
-        lives = draw(seed, count, specs, str(root))
-        shares = [lives[at::processes] for at in range(processes)]
+    started = time.monotonic()
+    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
+        root = Path(directory) / "state"
+        jobs = generate_jobs(seed, count, specs, str(root))
+        shares = [jobs[i::processes] for i in range(processes)]
         # Processes that are spawned, not forked, do not inherit the open files of this one.
         with ProcessPoolExecutor(processes, get_context("spawn")) as pool:
-            lived = [each for share in pool.map(live_all, shares) for each in share]
-        took = time.monotonic() - began
-        wrong = [f"{each.name}: {each.error}" for each in lived if each.error] + collisions(lived)
-        with Leftovers(root, {kind for kind, _ in specs}) as leftovers:
-            left = [f"{each.name}: left {what}" for each in lived for what in leftovers.of(each.name, each.ports)]
-            left += [f"left at the end: {what}" for what in leftovers.anything()]
-        if left:
-            anyio.run(_remove, lives)
-    for line in (*wrong, *left):
-        tell(line)
+            results = [run for share in pool.map(run_jobs, shares) for run in share]
+        elapsed = time.monotonic() - started
+        problems = [f"{run.name}: {run.error}" for run in results if run.error] + find_collisions(results)
+        with LeakDetector(root, {kind for kind, _ in specs}) as leftovers:
+            leaks = [f"{run.name}: left {leak}" for run in results for leak in leftovers.of(run.name, run.ports)]
+            leaks += [f"left at the end: {leak}" for leak in leftovers.anything()]
+        if leaks:
+            anyio.run(_delete_clusters, jobs)
+    for line in (*problems, *leaks):
+        log(line)
     lines = [f"{'runtime':8} {'clusters':>8} {'failed':>6} {'create':20} {'delete':20}"]
-    counts = Counter(each.kind for each in lived)
+    counts = Counter(run.kind for run in results)
     for kind, _ in specs:
-        good = [each for each in lived if each.kind == kind and not each.error]
-        columns = (spread(each.created for each in good), spread(each.deleted for each in good))
+        good = [run for run in results if run.kind == kind and not run.error]
+        columns = (spread(run.created for run in good), spread(run.deleted for run in good))
         lines.append(f"{kind:8} {counts[kind]:8} {counts[kind] - len(good):6} {columns[0]!s:20} {columns[1]!s:20}")
     lines.append(
-        f"{count} clusters from {processes} processes in {took:.1f} s, at most {most_at_once(lived)} at once:"
-        f" {len(wrong)} failed or collided, {len(left)} left"
+        f"{count} clusters from {processes} processes in {elapsed:.1f} s, at most {peak_concurrency(results)} at once:"
+        f" {len(problems)} failed or collided, {len(leaks)} left"
     )
-    return lines, not wrong and not left
+    return lines, not problems and not leaks
 
 
-def collisions(lived: Iterable[Lived]) -> list[str]:
+def find_collisions(results: Iterable[ChurnResult]) -> list[str]:
     """Return a message for each pair of clusters that used the same port at the same time."""
     return [
         f"{one.name} and {other.name}: both had ports {sorted(shared)}"
-        for one, other in combinations(lived, 2)
+        for one, other in combinations(results, 2)
         if (shared := {*one.ports} & {*other.ports}) and one.began + one.created < other.ended
         and other.began + other.created < one.ended
     ]  # fmt: skip
 
 
-def most_at_once(lived: Iterable[Lived]) -> int:
+def peak_concurrency(results: Iterable[ChurnResult]) -> int:
     """Return the peak number of concurrent clusters, including unfinished ones."""
-    steps = sorted((at, change) for each in lived for at, change in ((each.began, 1), (each.ended, -1)))
-    most = now = 0
+    steps = sorted((timestamp, change) for run in results for timestamp, change in ((run.began, 1), (run.ended, -1)))
+    peak = current = 0
     for _, change in steps:
-        now += change
-        most = max(most, now)
-    return most
+        current += change
+        peak = max(peak, current)
+    return peak

@@ -17,13 +17,13 @@ from typing import Literal, get_args
 import psutil
 
 from scripts._bench import machine
-from scripts._bench.child import Child
-from scripts._bench.failures import Failure
-from scripts._bench.formation import LIMIT, close, environment, product, watch
-from scripts._bench.link import Link
+from scripts._bench.child import MeasuredProcess
+from scripts._bench.failures import BenchmarkError
+from scripts._bench.formation import TIMEOUT, bootstrap_argv, clean_environment, close_connections, poll_until_ready
+from scripts._bench.link import MeteredConnection
 from scripts._bench.results import spread
 from scripts._bench.servers import START_SECONDS
-from scripts._bench.witness import Shape, Witness
+from scripts._bench.witness import ExpectedLayout, ReadinessMonitor
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.runtimes.daemons import PROCESS_FILE
 
@@ -32,7 +32,7 @@ KINDS: tuple[Kind, ...] = get_args(Kind)
 
 
 @dataclass(frozen=True, slots=True)
-class Cold:
+class ColdStartTimings:
     """The timings of one run, in seconds since the command started.
 
     Args:
@@ -54,7 +54,7 @@ class Cold:
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class ColdStartCommands:
     """The command lines that create and delete a cluster.
 
     Args:
@@ -65,7 +65,7 @@ class Command:
     """
 
     kind: Kind
-    shape: Shape
+    shape: ExpectedLayout
     server: str
     root: Path
 
@@ -77,98 +77,102 @@ class Command:
     @property
     def create(self) -> list[str]:
         """The command line that is measured."""
-        shape = ("--nodes", str(self.shape.nodes), "--replicas", str(self.shape.replicas_each))
-        where = ("--server", self.server) if self.kind == "process" else ("--pull", "never")
-        look = ("--base-port", "auto", "--output", "json", "--progress", "json")
-        return [*product("create"), *self._which, *shape, *where, *look]
+        layout = ("--nodes", str(self.shape.nodes), "--replicas", str(self.shape.replicas_each))
+        runtime_flags = ("--server", self.server) if self.kind == "process" else ("--pull", "never")
+        other_flags = ("--base-port", "auto", "--output", "json", "--progress", "json")
+        return [*bootstrap_argv("create"), *self._which, *layout, *runtime_flags, *other_flags]
 
     @property
     def delete(self) -> list[str]:
         """The command line that deletes the cluster."""
-        return [*product("delete", "--quiet"), *self._which]
+        return [*bootstrap_argv("delete", "--quiet"), *self._which]
 
     @property
     def _which(self) -> list[str]:
         return ["--runtime", self.kind, "--state-root", str(self.root), "--name", self.name]
 
 
-def measure_cold(kind: Kind, shape: Shape, server: str) -> Cold:
+def measure_cold(kind: Kind, layout: ExpectedLayout, server: str) -> ColdStartTimings:
     """Measure one run of the whole command.
 
     Raises:
         BenchmarkError: the command did not create a cluster that is ready.
     """
-    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
-        command = Command(kind, shape, server, Path(folder) / "state")
-        child = Child(command.create, environment(), Path(folder))
+    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
+        command = ColdStartCommands(kind, layout, server, Path(directory) / "state")
+        child = MeasuredProcess(command.create, clean_environment(), Path(directory))
         try:
-            return _follow(child, command)
+            return _observe_creation(child, command)
         finally:
             child.stop()
-            subprocess.run(command.delete, env=environment(), capture_output=True, timeout=LIMIT, check=False)
+            subprocess.run(command.delete, env=clean_environment(), capture_output=True, timeout=TIMEOUT, check=False)
 
 
-def _follow(child: Child, command: Command) -> Cold:
-    links = [Link(address, within=START_SECONDS) for address in _addresses(child, command.shape.nodes)]
-    witness = Witness(links, command.shape, child.began)
+def _observe_creation(child: MeasuredProcess, command: ColdStartCommands) -> ColdStartTimings:
+    links = [
+        MeteredConnection(address, within=START_SECONDS) for address in _wait_for_addresses(child, command.shape.nodes)
+    ]
+    monitor = ReadinessMonitor(links, command.shape, child.began)
     try:
-        watch(child, witness, command.shape)
+        poll_until_ready(child, monitor, command.shape)
     finally:
-        close(links)
-    if child.code != 0 or child.ended is None or witness.ready is None:
-        raise _not_made(child)
-    last_start = _last_container(command, child) if command.kind == "docker" else _last_process(command, child)
+        close_connections(links)
+    if child.code != 0 or child.ended is None or monitor.ready is None:
+        raise _creation_error(child)
+    last_start = (
+        _last_container_start(command, child) if command.kind == "docker" else _last_process_start(command, child)
+    )
     printed = json.loads(child.stdout.read_text())["seconds"]
-    return Cold(last_start, witness.ready, child.ended - child.began, printed)
+    return ColdStartTimings(last_start, monitor.ready, child.ended - child.began, printed)
 
 
-def _addresses(child: Child, nodes: int) -> list[Address]:
+def _wait_for_addresses(child: MeasuredProcess, nodes: int) -> list[Address]:
     """Wait until the command reports that every server has responded, and return the reported addresses."""
-    end = child.began + LIMIT
-    while time.monotonic() < end:
+    deadline = child.began + TIMEOUT
+    while time.monotonic() < deadline:
         events = [json.loads(line) for line in child.stderr.read_text().splitlines(keepends=True) if line[-1:] == "\n"]
-        found = [event["address"] for event in events if event["event"] == "node.answered"]
-        if len(found) == nodes:
-            return [Address.parse(address) for address in found]
+        addresses = [event["address"] for event in events if event["event"] == "node.answered"]
+        if len(addresses) == nodes:
+            return [Address.parse(address) for address in addresses]
         if child.ended is not None:
             break
         time.sleep(0.02)
-    raise _not_made(child)
+    raise _creation_error(child)
 
 
-def _not_made(child: Child) -> Failure:
-    return Failure(f"the command made no cluster: {child.complaint()}", "run it by itself")
+def _creation_error(child: MeasuredProcess) -> BenchmarkError:
+    return BenchmarkError(f"the command made no cluster: {child.complaint()}", "run it by itself")
 
 
-def _last_process(command: Command, child: Child) -> float:
+def _last_process_start(command: ColdStartCommands, child: MeasuredProcess) -> float:
     # The OS reports all start times on the same clock, with a resolution of 10 ms.
     files = (command.root / command.name).glob(f"*/{PROCESS_FILE}")
     servers = [psutil.Process(int(json.loads(file.read_text())["pid"])) for file in files]
     return max(server.create_time() for server in servers) - child.created
 
 
-def _last_container(command: Command, child: Child) -> float:
+def _last_container_start(command: ColdStartCommands, child: MeasuredProcess) -> float:
     import docker
 
     from valkey_bootstrap.runtimes.engine.labels import CLUSTER
 
     engine = docker.from_env()
     try:
-        found = engine.containers.list(filters={"label": f"{CLUSTER}={command.name}"})
+        containers = engine.containers.list(filters={"label": f"{CLUSTER}={command.name}"})
         # A server writes its first log line immediately, and the engine timestamps it. The start time that the engine
         # reports for the container is tens of milliseconds later.
-        first = [container.logs(timestamps=True).partition(b" ")[0].decode() for container in found]
-        return max(map(_timestamp, first)) - child.began_at
+        first = [container.logs(timestamps=True).partition(b" ")[0].decode() for container in containers]
+        return max(map(_parse_timestamp, first)) - child.began_at
     finally:
         engine.close()
 
 
-def _timestamp(text: str) -> float:
+def _parse_timestamp(text: str) -> float:
     """Return a time in seconds since the epoch. Docker writes nanoseconds, but Python reads only microseconds."""
     return datetime.fromisoformat(re.sub(r"(\.\d{6})\d*", r"\1", text)).timestamp()
 
 
-def missing(kind: Kind, image: str | None = None) -> str:
+def unavailable_reason(kind: Kind, image: str | None = None) -> str:
     """Return why a runtime cannot be measured here, "" if it can."""
     if kind == "process":
         return ""
@@ -192,20 +196,20 @@ def missing(kind: Kind, image: str | None = None) -> str:
     return ""
 
 
-def run_cold(kinds: Sequence[Kind], nodes: int, runs: int, server: str, tell: Callable[[str], None]) -> list[str]:
+def run_cold(kinds: Sequence[Kind], nodes: int, runs: int, server: str, log: Callable[[str], None]) -> list[str]:
     """Benchmark the available runtimes, and return the table rows, in seconds."""
     lines = [f"{'runtime':8} {'last start':18} {'until ready':18} {'ready':18} {'exit':18} printed"]
-    machine.allow_files(nodes)
+    machine.raise_file_limit(nodes)
     for kind in kinds:
-        if reason := missing(kind):
-            tell(f"{kind}: not measured: {reason}")
+        if reason := unavailable_reason(kind):
+            log(f"{kind}: not measured: {reason}")
             continue
-        found = []
-        for turn in range(runs):
-            machine.await_room(nodes, tell)
-            found.append(run := measure_cold(kind, Shape.of(nodes), server))
-            tell(f"{kind:8} {turn + 1}/{runs}  {run.formed:.2f} s until ready, exit {run.exit:.2f} s")
-        columns = [[run.last_start, run.formed, run.ready, run.exit, run.printed] for run in found]
-        shown = " ".join(f"{spread(column)!s:18}" for column in zip(*columns, strict=True))
-        lines.append(f"{kind:8} {shown}".rstrip())
+        timings = []
+        for iteration in range(runs):
+            machine.wait_for_conntrack(nodes, log)
+            timings.append(run := measure_cold(kind, ExpectedLayout.of(nodes), server))
+            log(f"{kind:8} {iteration + 1}/{runs}  {run.formed:.2f} s until ready, exit {run.exit:.2f} s")
+        columns = [[run.last_start, run.formed, run.ready, run.exit, run.printed] for run in timings]
+        cells = " ".join(f"{spread(column)!s:18}" for column in zip(*columns, strict=True))
+        lines.append(f"{kind:8} {cells}".rstrip())
     return lines

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
-from scripts._bench.failures import Failure
+from scripts._bench.failures import BenchmarkError
 from scripts._bench.loading import fill_with_strings, plain_server
-from scripts._bench.programs import COMMAND, run_program
+from scripts._bench.programs import COMMAND, run_timed
 from valkey_bootstrap import ClusterSpec, blocking
 
 COMMANDS = 21_000
@@ -22,63 +22,67 @@ SEEDED = 1000
 def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
     """Yield the table rows. Each command is timed once, end to end, on servers with default settings."""
     yield f"{'seconds':34} {'ours':>7} {'valkey-cli':>11} {'ours is faster':>15}"
-    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
-        spec = ClusterSpec(name="bench-data", runtime="process", base_port="auto", server=server, state_root=folder)
+    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
+        spec = ClusterSpec(name="bench-data", runtime="process", base_port="auto", server=server, state_root=directory)
         with blocking.cluster(spec) as cluster:
             first = cluster.endpoints()[0]
 
-            def row(title: str, ours: str, theirs: str, wanted: int, *, empty: bool = True) -> str:
-                took = []
+            def row(title: str, ours: str, theirs: str, expected: int, *, empty: bool = True) -> str:
+                elapsed = []
                 for line in (theirs, f"{shlex.join(COMMAND)} {ours} -c {cluster.name}"):
                     if empty:
                         cluster.reset()
-                    took.append(run_program(["sh", "-c", f"{line} >/dev/null"], folder).seconds)
-                    if (found := sum(answer.reply for answer in cluster.call("DBSIZE", which="primaries"))) != wanted:
-                        raise Failure(f"{title}: the cluster has {found} keys instead of {wanted}", "run it again")
-                return f"{title:34} {took[1]:7.2f} {took[0]:11.2f} {took[0] / took[1]:15.2f}"
+                    elapsed.append(run_timed(["sh", "-c", f"{line} >/dev/null"], directory).seconds)
+                    if (
+                        actual := sum(result.reply for result in cluster.call("DBSIZE", which="primaries"))
+                    ) != expected:
+                        raise BenchmarkError(
+                            f"{title}: the cluster has {actual} keys instead of {expected}", "run it again"
+                        )
+                return f"{title:34} {elapsed[1]:7.2f} {elapsed[0]:11.2f} {elapsed[0] / elapsed[1]:15.2f}"
 
             kinds = ("SET key:{0} value", "HSET user:{0} name a age 1", "RPUSH list:{0} a b")
-            file = Path(folder, "commands.txt")
+            file = Path(directory, "commands.txt")
             file.write_text("".join(f"{kinds[number % 3].format(number)}\n" for number in range(COMMANDS)))
             ports = [node.addresses.host.port for node in cluster.nodes[:3]]
             # `--pipe` does not follow redirects, so every primary gets the whole file and rejects the others' keys.
-            theirs = _side_by_side(f"{cli} -p {port} --pipe <{file} 2>&1" for port in ports)
+            theirs = _parallel_shell_command(f"{cli} -p {port} --pipe <{file} 2>&1" for port in ports)
             yield row(f"a file of {COMMANDS} commands", f"load {file}", theirs, COMMANDS)
-            with _standalone(server, folder, keys) as source:
+            with _populated_server(server, directory, keys) as source:
                 theirs = f"{cli} --cluster import {first} --cluster-from {source} --cluster-copy"
                 yield row(f"a server with {keys} keys", f"load {source}", theirs, keys)
             # Otherwise valkey-cli has to wait five seconds for its RDB snapshot.
             cluster.call("CONFIG", "SET", "repl-diskless-sync-delay", "0")
-            theirs = _side_by_side(f"{cli} -p {port} --rdb {folder}/{port}.rdb" for port in ports)
-            yield row(f"saving {keys} keys", f"save {folder}/saved.d", theirs, keys, empty=False)
+            theirs = _parallel_shell_command(f"{cli} -p {port} --rdb {directory}/{port}.rdb" for port in ports)
+            yield row(f"saving {keys} keys", f"save {directory}/saved.d", theirs, keys, empty=False)
             cluster.reset()
             empty = _reset_milliseconds(cluster)
             file.write_text("".join(f"SET key:{number} value\n" for number in range(SEEDED)))
             cluster.load(file)
-            cluster.save(Path(folder, "seed.d"))
-        for title, data in (("commands", file), ("keys of snapshots", Path(folder, "seed.d"))):
+            cluster.save(Path(directory, "seed.d"))
+        for title, data in (("commands", file), ("keys of snapshots", Path(directory, "seed.d"))):
             with blocking.cluster(spec, from_=data) as cluster:
-                took = _reset_milliseconds(cluster)
-            yield f"a reset with {SEEDED} {title}: {took:.0f} ms, without data {empty:.0f} ms"
+                elapsed = _reset_milliseconds(cluster)
+            yield f"a reset with {SEEDED} {title}: {elapsed:.0f} ms, without data {empty:.0f} ms"
 
 
-def _side_by_side(commands: Iterable[str]) -> str:
+def _parallel_shell_command(commands: Iterable[str]) -> str:
     """Return a shell command that runs all commands concurrently and waits for them."""
     return "".join(f"{command} >/dev/null & " for command in commands) + "wait"
 
 
 def _reset_milliseconds(cluster: blocking.Cluster) -> float:
-    took = []
+    elapsed = []
     for _ in range(21):
-        began = time.monotonic()
+        started = time.monotonic()
         cluster.reset()
-        took.append(time.monotonic() - began)
-    return median(took) * 1000
+        elapsed.append(time.monotonic() - started)
+    return median(elapsed) * 1000
 
 
 @contextmanager
-def _standalone(server: str, folder: str, keys: int) -> Iterator[str]:
+def _populated_server(server: str, directory: str, keys: int) -> Iterator[str]:
     """Yield the address of a standalone server that holds `keys` small keys."""
-    with plain_server(server, folder) as client:
+    with plain_server(server, directory) as client:
         fill_with_strings(client, keys)
         yield f"127.0.0.1:{client.get_connection_kwargs()['port']}"

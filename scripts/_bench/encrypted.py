@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from scripts._bench import machine
-from scripts._bench.child import Child
-from scripts._bench.failures import Failure
-from scripts._bench.formation import LIMIT, environment, product
+from scripts._bench.child import MeasuredProcess
+from scripts._bench.failures import BenchmarkError
+from scripts._bench.formation import TIMEOUT, bootstrap_argv, clean_environment
 from scripts._bench.results import spread
 
 
@@ -22,9 +22,9 @@ def measure(nodes: int, server: str, *, tls: bool) -> float:
     Raises:
         BenchmarkError: the command did not create a healthy cluster.
     """
-    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
-        which = ["--runtime", "process", "--state-root", f"{folder}/state", "--name", f"bench-{os.getpid()}"]
-        asked = [
+    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
+        selector = ["--runtime", "process", "--state-root", f"{directory}/state", "--name", f"bench-{os.getpid()}"]
+        flags = [
             "--nodes",
             str(nodes),
             "--replicas",
@@ -36,30 +36,41 @@ def measure(nodes: int, server: str, *, tls: bool) -> float:
             "--output",
             "json",
         ]
-        child = Child([*product("create"), *which, *asked, *(["--tls"] if tls else [])], environment(), Path(folder))
+        child = MeasuredProcess(
+            [*bootstrap_argv("create"), *selector, *flags, *(["--tls"] if tls else [])],
+            clean_environment(),
+            Path(directory),
+        )
         try:
-            child.join(LIMIT)
+            child.join(TIMEOUT)
             if child.code != 0 or child.ended is None:
-                raise Failure(f"the command made no cluster: {child.complaint()}", "give a server with TLS by --server")
+                raise BenchmarkError(
+                    f"the command made no cluster: {child.complaint()}", "give a server with TLS by --server"
+                )
             if json.loads(child.stdout.read_text())["health"] != "ok":
-                raise Failure("the cluster is not healthy", "run it by itself")
+                raise BenchmarkError("the cluster is not healthy", "run it by itself")
             return child.ended - child.began
         finally:
             child.stop()
-            subprocess.run([*product("delete", "--quiet"), *which], env=environment(), capture_output=True, check=False)
+            subprocess.run(
+                [*bootstrap_argv("delete", "--quiet"), *selector],
+                env=clean_environment(),
+                capture_output=True,
+                check=False,
+            )
 
 
-def run_encrypted(sizes: Sequence[int], runs: int, server: str, tell: Callable[[str], None]) -> list[str]:
+def run_encrypted(sizes: Sequence[int], runs: int, server: str, log: Callable[[str], None]) -> list[str]:
     """Return the table rows: seconds, and the ratio of each pair of runs."""
     lines = [f"{'nodes':6} {'plain':20} {'TLS':20} TLS/plain"]
     for nodes in sizes:
-        machine.allow_files(nodes)
+        machine.raise_file_limit(nodes)
         pairs = []
-        for turn in range(runs):
-            machine.await_room(nodes, tell)
+        for iteration in range(runs):
+            machine.wait_for_conntrack(nodes, log)
             plain, encrypted = (measure(nodes, server, tls=tls) for tls in (False, True))
             pairs.append((plain, encrypted))
-            tell(f"{nodes} nodes {turn + 1}/{runs}  plain {plain:.2f} s, TLS {encrypted:.2f} s")
-        shown = " ".join(f"{spread(column)!s:20}" for column in zip(*pairs, strict=True))
-        lines.append(f"{nodes:<6} {shown} {spread(encrypted / plain for plain, encrypted in pairs)}")
+            log(f"{nodes} nodes {iteration + 1}/{runs}  plain {plain:.2f} s, TLS {encrypted:.2f} s")
+        cells = " ".join(f"{spread(column)!s:20}" for column in zip(*pairs, strict=True))
+        lines.append(f"{nodes:<6} {cells} {spread(encrypted / plain for plain, encrypted in pairs)}")
     return lines

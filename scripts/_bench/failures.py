@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Failure(Exception):
+class BenchmarkError(Exception):
     """This machine does not allow the measurement, or a server or tool did not work as expected.
 
     Args:

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from scripts._bench.failures import Failure
-from scripts._bench.formation import LIMIT, environment
+from scripts._bench.failures import BenchmarkError
+from scripts._bench.formation import TIMEOUT, clean_environment
 from scripts._bench.results import spread
 
 # The package is imported only when the first fixture is set up, so that the time for imports counts as well.
@@ -26,14 +26,14 @@ def pytest_fixture_setup(fixturedef, request):
     if not found and fixturedef.argname.startswith("valkey_cluster"):
         found["began"] = time.monotonic()
         from valkey_bootstrap.runtimes import daemons
-        spawn = daemons.spawn
+        spawn = daemons.spawn_server
 
         def noted(*args):
             pid = spawn(*args)
             found["last_start"] = time.monotonic()
             return pid
 
-        daemons.spawn = noted
+        daemons.spawn_server = noted
     result = yield
     if fixturedef.argname == "valkey_cluster":
         found["ready"] = time.monotonic()
@@ -60,7 +60,7 @@ def test_it_is_there(valkey_cluster, written):
 
 
 @dataclass(frozen=True, slots=True)
-class Waited:
+class FixtureTimings:
     """One run. Seconds count from the moment the first of the plugin's fixtures was set up.
 
     Args:
@@ -79,19 +79,19 @@ class Waited:
         return self.ready - self.last_start
 
 
-def measure_fixture(server: str) -> Waited:
+def measure_fixture(server: str) -> FixtureTimings:
     """Run a suite with one test, on local processes.
 
     Raises:
         BenchmarkError: the test failed.
     """
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as name:
-        folder = Path(name)
-        (folder / "conftest.py").write_text(CONFTEST)
-        (folder / "test_it.py").write_text(SUITE)
+        directory = Path(name)
+        (directory / "conftest.py").write_text(CONFTEST)
+        (directory / "test_it.py").write_text(SUITE)
         # Use `--flag=value`: pytest would treat a separate argument as a test path.
-        where = ("--valkey-runtime=process", f"--valkey-server={server}")
-        line = [
+        flags = ("--valkey-runtime=process", f"--valkey-server={server}")
+        argv = [
             sys.executable,
             "-m",
             "pytest",
@@ -100,27 +100,27 @@ def measure_fixture(server: str) -> Waited:
             "valkey_bootstrap.pytest_plugin",
             "-p",
             "no:cacheprovider",
-            *where,
+            *flags,
         ]
         # XDG_STATE_HOME is where clusters of local processes are stored by default.
-        variables = {**environment(), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "XDG_STATE_HOME": str(folder / "state")}
-        done = subprocess.run(
-            line, cwd=folder, env=variables, capture_output=True, text=True, timeout=LIMIT, check=False
+        env = {**clean_environment(), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "XDG_STATE_HOME": str(directory / "state")}
+        result = subprocess.run(
+            argv, cwd=directory, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False
         )
-        if done.returncode:
-            raise Failure(f"the suite failed: {done.stdout.strip()[-500:]}", "run it by itself")
-        found = json.loads((folder / "found.json").read_text())
-    began = found.pop("began")
-    return Waited(**{name: at - began for name, at in found.items()})
+        if result.returncode:
+            raise BenchmarkError(f"the suite failed: {result.stdout.strip()[-500:]}", "run it by itself")
+        timestamps = json.loads((directory / "found.json").read_text())
+    started = timestamps.pop("began")
+    return FixtureTimings(**{name: at - started for name, at in timestamps.items()})
 
 
-def run_fixture(runs: int, server: str, tell: Callable[[str], None]) -> list[str]:
+def run_fixture(runs: int, server: str, log: Callable[[str], None]) -> list[str]:
     """Return the table rows, in seconds."""
-    found = []
-    for turn in range(runs):
-        found.append(run := measure_fixture(server))
-        tell(f"{turn + 1}/{runs}  {run.formed:.2f} s until ready, written {run.written:.2f} s")
-    columns = [[run.last_start, run.formed, run.ready, run.written] for run in found]
+    timings = []
+    for iteration in range(runs):
+        timings.append(run := measure_fixture(server))
+        log(f"{iteration + 1}/{runs}  {run.formed:.2f} s until ready, written {run.written:.2f} s")
+    columns = [[run.last_start, run.formed, run.ready, run.written] for run in timings]
     return [
         f"{'last start':20} {'until ready':20} {'ready':20} written",
         " ".join(f"{spread(column)!s:20}" for column in zip(*columns, strict=True)).rstrip(),

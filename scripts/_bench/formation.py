@@ -11,25 +11,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, get_args
 
-from scripts._bench.child import Child
-from scripts._bench.link import Link
-from scripts._bench.servers import Servers, fresh_servers
-from scripts._bench.witness import Clock, Shape, Witness, poll_seconds
+from scripts._bench.child import MeasuredProcess
+from scripts._bench.link import MeteredConnection
+from scripts._bench.servers import UnformedServers, fresh_servers
+from scripts._bench.witness import Clock, ExpectedLayout, ReadinessMonitor, poll_seconds
 
 Case = Literal["up", "start"]
 CASES: tuple[Case, ...] = get_args(Case)
 Tool = Literal["ours", "valkey-cli"]
 TOOLS: tuple[Tool, ...] = get_args(Tool)
 
-LIMIT = 120.0
+TIMEOUT = 120.0
 """The timeout of a run, in seconds."""
-LIMIT_AFTER_FAILURE = 15.0
+TIMEOUT_AFTER_FAILURE = 15.0
 """How long polling continues after a tool has failed, in seconds."""
-LOG_WORDS = ("Ignore stale message", "possibly failing", "FAIL message", "as failing")
+LOG_PATTERNS = ("Ignore stale message", "possibly failing", "FAIL message", "as failing")
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class RunConfig:
     """The settings that all runs of a series have in common.
 
     Args:
@@ -100,25 +100,25 @@ class Run:
         return bool(self.flagged or sum(self.logs.values()) - self.logs.get("Ignore stale message", 0))
 
 
-def measure(case: Case, nodes: int, tool: Tool, setting: Setting) -> Run:
+def measure(case: Case, nodes: int, tool: Tool, config: RunConfig) -> Run:
     """Start servers, let a tool form them, and return the result."""
-    shape = Shape.of(nodes)
+    layout = ExpectedLayout.of(nodes)
     load = os.getloadavg()[0]
     with (
-        fresh_servers(shape, setting.server, setting.server_settings) as servers,
-        tempfile.TemporaryDirectory() as folder,
+        fresh_servers(layout, config.server, config.server_settings) as servers,
+        tempfile.TemporaryDirectory() as directory,
     ):
         links = servers.connect()
-        answered = time.monotonic()
+        responded_at = time.monotonic()
         try:
             if case == "up":
-                time.sleep(setting.up_seconds)
+                time.sleep(config.up_seconds)
             before = sum(link.client_bytes() for link in links)
-            used = time.process_time()
-            child = Child(command(tool, servers, shape, setting), environment(), Path(folder))
-            witness = Witness(links, shape, child.began)
+            cpu_before = time.process_time()
+            child = MeasuredProcess(formation_argv(tool, servers, layout, config), clean_environment(), Path(directory))
+            monitor = ReadinessMonitor(links, layout, child.began)
             try:
-                watch(child, witness, shape)
+                poll_until_ready(child, monitor, layout)
                 code = child.code
             finally:
                 child.stop()
@@ -126,62 +126,62 @@ def measure(case: Case, nodes: int, tool: Tool, setting: Setting) -> Run:
                 case=case,
                 nodes=nodes,
                 tool=tool,
-                clocks=witness.clocks,
-                ready=witness.ready,
+                clocks=monitor.clocks,
+                ready=monitor.ready,
                 exit=round(child.ended - child.began, 4) if code is not None and child.ended else None,
                 exit_code=code,
                 cpu_seconds=child.cpu_seconds,
                 peak_kib=child.peak_kib,
                 client_bytes=sum(link.client_bytes() for link in links) - before,
-                flagged=len(witness.flagged),
-                fell_back=dict(witness.fell_back),
-                left=witness.left,
-                logs={words: servers.count_in_logs(words) for words in LOG_WORDS},
-                answered=round(child.began - answered, 3),
+                flagged=len(monitor.flagged),
+                fell_back=dict(monitor.fell_back),
+                left=monitor.left,
+                logs={pattern: servers.count_in_logs(pattern) for pattern in LOG_PATTERNS},
+                answered=round(child.began - responded_at, 3),
                 load=round(load, 2),
-                witness_cpu_seconds=round(time.process_time() - used, 3),
+                witness_cpu_seconds=round(time.process_time() - cpu_before, 3),
                 complaint=child.complaint() if code != 0 else "",
             )
         finally:
-            close(links)
+            close_connections(links)
 
 
-def watch(child: Child, witness: Witness, shape: Shape) -> None:
+def poll_until_ready(child: MeasuredProcess, monitor: ReadinessMonitor, layout: ExpectedLayout) -> None:
     """Poll until the tool has exited and the cluster is ready, or until the timeout."""
-    end = child.began + LIMIT
-    while time.monotonic() < end:
-        looked = time.monotonic()
-        if witness.left:
-            witness.look()
+    deadline = child.began + TIMEOUT
+    while time.monotonic() < deadline:
+        polled_at = time.monotonic()
+        if monitor.left:
+            monitor.poll()
         if child.ended is not None:
-            if not witness.left and witness.look_again():
+            if not monitor.left and monitor.recheck():
                 return
             if child.code != 0:
-                end = min(end, child.ended + LIMIT_AFTER_FAILURE)
-        time.sleep(max(0.002, poll_seconds(shape.nodes) - (time.monotonic() - looked)))
+                deadline = min(deadline, child.ended + TIMEOUT_AFTER_FAILURE)
+        time.sleep(max(0.002, poll_seconds(layout.nodes) - (time.monotonic() - polled_at)))
 
 
-def command(tool: Tool, servers: Servers, shape: Shape, setting: Setting) -> Sequence[str]:
+def formation_argv(tool: Tool, servers: UnformedServers, layout: ExpectedLayout, config: RunConfig) -> Sequence[str]:
     """Return the command line that forms running servers, given only their addresses."""
     addresses = [str(address) for address in servers.addresses]
     if tool == "valkey-cli":
-        replicas = ("--cluster-replicas", str(shape.replicas_each))
-        return [setting.cli, "--cluster", "create", *addresses, *replicas, "--cluster-yes"]
-    look = ("--timeout", f"{LIMIT:g}", "--output", "json", "--progress", "quiet")
-    return [*product("form", *addresses), "--replicas", str(shape.replicas_each), *look]
+        replicas = ("--cluster-replicas", str(layout.replicas_each))
+        return [config.cli, "--cluster", "create", *addresses, *replicas, "--cluster-yes"]
+    flags = ("--timeout", f"{TIMEOUT:g}", "--output", "json", "--progress", "quiet")
+    return [*bootstrap_argv("form", *addresses), "--replicas", str(layout.replicas_each), *flags]
 
 
-def product(*arguments: str) -> list[str]:
+def bootstrap_argv(*arguments: str) -> list[str]:
     """Return a valkey-bootstrap command line."""
     return [sys.executable, "-P", "-m", "valkey_bootstrap", *arguments]
 
 
-def environment() -> dict[str, str]:
+def clean_environment() -> dict[str, str]:
     """Return this process's environment without the ``VALKEY_BOOTSTRAP`` variables."""
     return {name: value for name, value in os.environ.items() if not name.startswith("VALKEY_BOOTSTRAP")}
 
 
-def close(links: Sequence[Link]) -> None:
+def close_connections(links: Sequence[MeteredConnection]) -> None:
     """Close all connections."""
     for link in links:
         link.close()

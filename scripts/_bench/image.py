@@ -11,22 +11,22 @@ import docker
 from docker.errors import DockerException
 from docker.models.containers import Container
 
-from scripts._bench.failures import Failure
+from scripts._bench.failures import BenchmarkError
 from scripts._bench.results import spread
 
-_LIMIT = 60.0
+_TIMEOUT = 60.0
 _POLL_SECONDS = 0.02
 _MEGABYTE = 1e6
 
 
-class Start(NamedTuple):
+class StartupResult(NamedTuple):
     """The seconds from requesting a container until Docker reports it healthy, and its memory usage at that time."""
 
     seconds: float
     megabytes: float
 
 
-def run_image(image: str, base: str, runs: int, tell: Callable[[str], None]) -> list[str]:
+def run_image(image: str, base: str, runs: int, log: Callable[[str], None]) -> list[str]:
     """Start the image several times, and return the table rows.
 
     Raises:
@@ -36,12 +36,14 @@ def run_image(image: str, base: str, runs: int, tell: Callable[[str], None]) -> 
         with closing(docker.from_env()) as engine:
             growth = engine.images.get(image).attrs["Size"] - engine.images.get(base).attrs["Size"]
             starts = []
-            for turn in range(runs):
+            for iteration in range(runs):
                 start = _measure(engine, image)
-                tell(f"{turn + 1}/{runs}  {start.seconds:.2f} s")
+                log(f"{iteration + 1}/{runs}  {start.seconds:.2f} s")
                 starts.append(start)
     except DockerException as error:
-        raise Failure(f"{image} cannot be measured: {error}", "docs/air-gapped.md says how to build it") from error
+        raise BenchmarkError(
+            f"{image} cannot be measured: {error}", "docs/air-gapped.md says how to build it"
+        ) from error
     return [
         f"seconds until healthy     {spread(start.seconds for start in starts)}",
         f"MB of memory              {spread(start.megabytes for start in starts)}",
@@ -49,23 +51,23 @@ def run_image(image: str, base: str, runs: int, tell: Callable[[str], None]) -> 
     ]
 
 
-def _measure(engine: docker.DockerClient, image: str) -> Start:
-    began = time.monotonic()
+def _measure(engine: docker.DockerClient, image: str) -> StartupResult:
+    started = time.monotonic()
     container = engine.containers.run(image, detach=True)
     try:
         _await_health(container)
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - started
         statistics = container.stats(stream=False)
         assert isinstance(statistics, dict)
-        return Start(seconds, statistics["memory_stats"]["usage"] / _MEGABYTE)
+        return StartupResult(seconds, statistics["memory_stats"]["usage"] / _MEGABYTE)
     finally:
         container.remove(force=True, v=True)
 
 
 def _await_health(container: Container) -> None:
-    deadline = time.monotonic() + _LIMIT
+    deadline = time.monotonic() + _TIMEOUT
     while container.health != "healthy":
         if time.monotonic() > deadline:
-            raise Failure(f"the container is not healthy after {_LIMIT:g} s", "run the image by itself")
+            raise BenchmarkError(f"the container is not healthy after {_TIMEOUT:g} s", "run the image by itself")
         time.sleep(_POLL_SECONDS)
         container.reload()

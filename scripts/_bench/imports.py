@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from statistics import median
 
-from scripts._bench.failures import Failure
-from scripts._bench.formation import environment
+from scripts._bench.failures import BenchmarkError
+from scripts._bench.formation import clean_environment
 from scripts._bench.results import spread
 
 _COLLECT = ("-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider")
@@ -26,34 +26,36 @@ CASES: Mapping[str, tuple[str, Sequence[str]]] = {
 """Case -> the case that it is compared with, and the interpreter's arguments."""
 
 
-def run_imports(rounds: int, tell: Callable[[str], None]) -> list[str]:
+def run_imports(rounds: int, log: Callable[[str], None]) -> list[str]:
     """Measure all cases in interleaved rounds, and return the table rows, in milliseconds."""
-    took: dict[str, list[float]] = {case: [] for case in CASES}
-    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
-        Path(folder, "test_nothing.py").write_text("def test_nothing():\n    pass\n")
+    timings: dict[str, list[float]] = {case: [] for case in CASES}
+    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
+        Path(directory, "test_nothing.py").write_text("def test_nothing():\n    pass\n")
         # The first round does not count, since it reads all files from the disk and compiles them.
-        for turn in range(rounds + 1):
+        for iteration in range(rounds + 1):
             for case, (_, arguments) in CASES.items():
-                seconds = _seconds(arguments, folder)
-                if turn:
-                    took[case].append(1000 * seconds)
-            if turn and turn % 10 == 0:
-                tell(f"round {turn} of {rounds}")
+                seconds = _time_python(arguments, directory)
+                if iteration:
+                    timings[case].append(1000 * seconds)
+            if iteration and iteration % 10 == 0:
+                log(f"round {iteration} of {rounds}")
     lines = [f"{'milliseconds':28} {'whole':22} {'more':>6}  than"]
     for case, (base, _) in CASES.items():
-        more = f"{median(took[case]) - median(took[base]):6.1f}  {base}" if base else ""
-        lines.append(f"{case:28} {spread(took[case])!s:22} {more}".rstrip())
+        overhead = f"{median(timings[case]) - median(timings[base]):6.1f}  {base}" if base else ""
+        lines.append(f"{case:28} {spread(timings[case])!s:22} {overhead}".rstrip())
     return lines
 
 
-def _seconds(arguments: Sequence[str], folder: str) -> float:
+def _time_python(arguments: Sequence[str], directory: str) -> float:
     # Other installed plugins must not be measured.
-    variables = {**environment(), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    began = time.monotonic()
-    done = subprocess.run(
-        [sys.executable, *arguments], cwd=folder, env=variables, capture_output=True, text=True, check=False
+    env = {**clean_environment(), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    started = time.monotonic()
+    result = subprocess.run(
+        [sys.executable, *arguments], cwd=directory, env=env, capture_output=True, text=True, check=False
     )
-    took = time.monotonic() - began
-    if done.returncode:
-        raise Failure(f"`python {' '.join(arguments)}` fails: {done.stderr.strip()[-200:]}", "run it by itself")
-    return took
+    elapsed = time.monotonic() - started
+    if result.returncode:
+        raise BenchmarkError(
+            f"`python {' '.join(arguments)}` fails: {result.stderr.strip()[-200:]}", "run it by itself"
+        )
+    return elapsed

@@ -16,12 +16,12 @@ import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
-from scripts._bench.failures import Failure
-from scripts._bench.formation import environment
-from scripts._bench.programs import COMMAND, LIMIT, run_program
+from scripts._bench.failures import BenchmarkError
+from scripts._bench.formation import clean_environment
+from scripts._bench.programs import COMMAND, TIMEOUT, run_timed
 
 _POLL_SECONDS = 0.005
-_WATCH_SECONDS = 0.02
+_SAMPLE_SECONDS = 0.02
 _MIXED = """
 for i = ARGV[1], ARGV[2] do
   local kind = i % 4
@@ -31,7 +31,7 @@ for i = ARGV[1], ARGV[2] do
   else redis.call('RPUSH', 'list:' .. i, 'a', 'b') end
 end
 """
-_KEYS_IN_A_SCRIPT = 100_000
+_KEYS_PER_SCRIPT = 100_000
 _LINES = {"SET": "SET key:{0} value", "XADD": "XADD events * n {0}", "INCR": "INCR visits:{0}"}
 
 
@@ -39,86 +39,101 @@ def run_loading(server: str, keys: int, runs: int) -> Iterator[str]:
     """Yield the table rows. Command files have ``keys / 5`` lines, and the large value has ``10 * keys`` bytes."""
     yield f"{'create --nodes 6 --from':44} {'seconds':>8} {'MB':>5} {'against':>8} {'ratio':>6}"
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as name:
-        folder = Path(name)
-        for title, fill in (("short strings", fill_with_strings), ("keys of four kinds", _fill_with_all_kinds)):
+        directory = Path(name)
+        for title, fill in (("short strings", fill_with_strings), ("keys of four kinds", _fill_with_mixed_types)):
             with plain_server(server, name) as client:
                 client.flushall()
                 fill(client, keys)
                 client.save()
             yield _row(
-                f"{keys} {title}; a plain server", server, folder / "dump.rdb", lambda: _start_on(server, name), runs
+                f"{keys} {title}; a plain server",
+                server,
+                directory / "dump.rdb",
+                lambda: _time_server_start(server, name),
+                runs,
             )
 
         lines = keys // 5
         for command, line in _LINES.items():
-            (folder / command).write_text("".join(f"{line.format(number)}\n" for number in range(lines)))
+            (directory / command).write_text("".join(f"{line.format(number)}\n" for number in range(lines)))
         for command in ("XADD", "INCR"):
             yield _row(
                 f"{lines} lines of {command}; of SET",
                 server,
-                folder / command,
-                lambda: _create(server, folder / "SET")[0],
+                directory / command,
+                lambda: _measure_create(server, directory / "SET")[0],
                 runs,
             )
 
-        (folder / "quoted").write_text(f'SET document "{"x" * keys * 10}"\n')
-        seconds, megabytes = _create(server, folder / "quoted")
+        (directory / "quoted").write_text(f'SET document "{"x" * keys * 10}"\n')
+        seconds, megabytes = _measure_create(server, directory / "quoted")
         yield f"{f'a quoted value of {keys / 100_000:g} MB':44} {seconds:8.2f} {megabytes:5.0f}"
 
 
-def _row(title: str, server: str, source: Path, yardstick: Callable[[], float], runs: int) -> str:
+def _row(title: str, server: str, source: Path, measure_baseline: Callable[[], float], runs: int) -> str:
     """Alternate between the command and its baseline, since machine speed drifts."""
-    rounds = [(*_create(server, source), yardstick()) for _ in range(runs)]
-    seconds, megabytes, against = map(median, zip(*rounds, strict=True))
-    return f"{title:44} {seconds:8.2f} {megabytes:5.0f} {against:8.2f} {seconds / against:6.1f}"
+    rounds = [(*_measure_create(server, source), measure_baseline()) for _ in range(runs)]
+    seconds, megabytes, baseline = map(median, zip(*rounds, strict=True))
+    return f"{title:44} {seconds:8.2f} {megabytes:5.0f} {baseline:8.2f} {seconds / baseline:6.1f}"
 
 
-def _create(server: str, source: Path) -> tuple[float, float]:
+def _measure_create(server: str, source: Path) -> tuple[float, float]:
     """Return the command's duration in seconds, and its peak memory usage in megabytes."""
     state = str(source.parent / "state")
     argv = [*COMMAND, "create", "bench-data", "--nodes", "6", "--runtime", "process", "--base-port", "auto", "--quiet"]
     argv += ["--server", server, "--from", str(source), "--state-root", state]
-    variables = {name: value for name, value in environment().items() if name != "PYTHONDONTWRITEBYTECODE"}
-    began = time.monotonic()
+    env = {name: value for name, value in clean_environment().items() if name != "PYTHONDONTWRITEBYTECODE"}
+    started = time.monotonic()
     peak = 0
-    with psutil.Popen(argv, env=variables, stdout=subprocess.DEVNULL) as process:
-        while process.poll() is None and time.monotonic() < began + LIMIT:
+    with psutil.Popen(argv, env=env, stdout=subprocess.DEVNULL) as process:
+        while process.poll() is None and time.monotonic() < started + TIMEOUT:
             peak = max(peak, process.memory_info().rss)
-            time.sleep(_WATCH_SECONDS)
+            time.sleep(_SAMPLE_SECONDS)
         if process.poll() is None:
             process.terminate()
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - started
     if process.returncode:
-        raise Failure(f"`create --from {source.name}` ended with {process.returncode}", "see its error above")
-    run_program([*COMMAND, "delete", "bench-data", "--runtime", "process"], state)
+        raise BenchmarkError(f"`create --from {source.name}` ended with {process.returncode}", "see its error above")
+    run_timed([*COMMAND, "delete", "bench-data", "--runtime", "process"], state)
     return seconds, peak / 1e6
 
 
-def _start_on(server: str, folder: str) -> float:
-    began = time.monotonic()
-    with plain_server(server, folder):
-        return time.monotonic() - began
+def _time_server_start(server: str, directory: str) -> float:
+    started = time.monotonic()
+    with plain_server(server, directory):
+        return time.monotonic() - started
 
 
 def fill_with_strings(client: redis.Redis, keys: int) -> None:
     client.execute_command("DEBUG", "POPULATE", keys)  # type: ignore[no-untyped-call]
 
 
-def _fill_with_all_kinds(client: redis.Redis, keys: int) -> None:
-    for first in range(0, keys, _KEYS_IN_A_SCRIPT):
-        client.eval(_MIXED, 0, first, min(keys, first + _KEYS_IN_A_SCRIPT) - 1)
+def _fill_with_mixed_types(client: redis.Redis, keys: int) -> None:
+    for first in range(0, keys, _KEYS_PER_SCRIPT):
+        client.eval(_MIXED, 0, first, min(keys, first + _KEYS_PER_SCRIPT) - 1)
 
 
 @contextmanager
-def plain_server(server: str, folder: str) -> Iterator[redis.Redis]:
+def plain_server(server: str, directory: str) -> Iterator[redis.Redis]:
     """Yield a client for a standalone server, once it has loaded the RDB snapshot in `directory`."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    flags = ["--bind", "127.0.0.1", "--port", str(port), "--dir", folder, "--save", "", "--enable-debug-command", "yes"]
-    patience = Retry(ConstantBackoff(_POLL_SECONDS), round(LIMIT / _POLL_SECONDS))
+    flags = [
+        "--bind",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--dir",
+        directory,
+        "--save",
+        "",
+        "--enable-debug-command",
+        "yes",
+    ]
+    retry = Retry(ConstantBackoff(_POLL_SECONDS), round(TIMEOUT / _POLL_SECONDS))
     with subprocess.Popen([server, *flags], stdout=subprocess.DEVNULL) as process:
         try:
-            with redis.Redis("127.0.0.1", port, socket_timeout=LIMIT, retry=patience) as client:
+            with redis.Redis("127.0.0.1", port, socket_timeout=TIMEOUT, retry=retry) as client:
                 client.dbsize()
                 yield client
         finally:

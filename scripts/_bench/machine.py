@@ -15,16 +15,16 @@ from pathlib import Path
 
 import psutil
 
-from scripts._bench.failures import Failure
+from scripts._bench.failures import BenchmarkError
 
 CONNTRACK = Path("/proc/sys/net/netfilter")
-ROOM = 0.8
+MAX_CONNTRACK_USAGE = 0.8
 """How full the kernel's conntrack table may become."""
-ROOM_SECONDS = 180.0
+CONNTRACK_WAIT_SECONDS = 180.0
 """How long to wait for free conntrack entries. A closed connection stays in the table for 120 s."""
 
 
-def connections_of(nodes: int) -> int:
+def max_connections(nodes: int) -> int:
     """Return how many entries one run may leave in the table.
 
     Nodes that meet open more links than they keep, and the tools connect to every node.
@@ -32,7 +32,7 @@ def connections_of(nodes: int) -> int:
     return 4 * nodes * nodes
 
 
-def await_room(nodes: int, tell: Callable[[str], None], folder: Path = CONNTRACK) -> None:
+def wait_for_conntrack(nodes: int, log: Callable[[str], None], directory: Path = CONNTRACK) -> None:
     """Wait until the kernel's conntrack table has capacity for one run.
 
     If the table is full, the kernel drops packets that open connections, and runs take ten times longer regardless of
@@ -41,30 +41,32 @@ def await_room(nodes: int, tell: Callable[[str], None], folder: Path = CONNTRACK
     Raises:
         BenchmarkError: the table is too small, or stayed too full for `CONNTRACK_WAIT_SECONDS`.
     """
-    end, reported = time.monotonic() + ROOM_SECONDS, False
-    while (table := _read_table(folder)) is not None:
-        count, most = table
-        if count + connections_of(nodes) < ROOM * most:
+    deadline, reported = time.monotonic() + CONNTRACK_WAIT_SECONDS, False
+    while (table := _read_table(directory)) is not None:
+        count, limit = table
+        if count + max_connections(nodes) < MAX_CONNTRACK_USAGE * limit:
             return
-        hint = f"raise net.netfilter.nf_conntrack_max to {2 * connections_of(nodes)}, or measure fewer nodes"
-        if connections_of(nodes) >= ROOM * most:
-            raise Failure(f"{nodes} nodes need more than the {most} entries of the connection table", hint)
-        if time.monotonic() > end:
-            raise Failure(f"the connection table has {count} of {most} entries for over {ROOM_SECONDS:g} s", hint)
+        hint = f"raise net.netfilter.nf_conntrack_max to {2 * max_connections(nodes)}, or measure fewer nodes"
+        if max_connections(nodes) >= MAX_CONNTRACK_USAGE * limit:
+            raise BenchmarkError(f"{nodes} nodes need more than the {limit} entries of the connection table", hint)
+        if time.monotonic() > deadline:
+            raise BenchmarkError(
+                f"the connection table has {count} of {limit} entries for over {CONNTRACK_WAIT_SECONDS:g} s", hint
+            )
         if not reported:
-            tell(f"waiting for room in the connection table ({count} of {most} entries) ...")
+            log(f"waiting for room in the connection table ({count} of {limit} entries) ...")
             reported = True
         time.sleep(1)
 
 
-def _read_table(folder: Path) -> tuple[int, int] | None:
+def _read_table(directory: Path) -> tuple[int, int] | None:
     try:
-        return int((folder / "nf_conntrack_count").read_text()), int((folder / "nf_conntrack_max").read_text())
+        return int((directory / "nf_conntrack_count").read_text()), int((directory / "nf_conntrack_max").read_text())
     except OSError:
         return None
 
 
-def allow_files(nodes: int) -> None:
+def raise_file_limit(nodes: int) -> None:
     """Raise the limit of open files if it is too low. Servers and tools inherit it.
 
     Raises:
@@ -72,13 +74,15 @@ def allow_files(nodes: int) -> None:
     """
     # A server has two links to every other server, some files, and its clients. The tool and the monitor have one
     # connection to each server.
-    wanted = 4 * nodes + 256
+    needed = 4 * nodes + 256
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= wanted:
+    if soft == resource.RLIM_INFINITY or soft >= needed:
         return
-    if hard != resource.RLIM_INFINITY and hard < wanted:
-        raise Failure(f"{nodes} nodes need {wanted} open files, and the limit is {hard}", f"`ulimit -Hn {wanted}`")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    if hard != resource.RLIM_INFINITY and hard < needed:
+        raise BenchmarkError(
+            f"{nodes} nodes need {needed} open files, and the limit is {hard}", f"`ulimit -Hn {needed}`"
+        )
+    resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
 
 
 def limit_cores(cores: int) -> None:
@@ -88,10 +92,10 @@ def limit_cores(cores: int) -> None:
         BenchmarkError: the system has no CPU affinity, or fewer cores.
     """
     if sys.platform != "linux":
-        raise Failure("--cores needs Linux", "leave it out")
+        raise BenchmarkError("--cores needs Linux", "leave it out")
     available = sorted(os.sched_getaffinity(0))
     if cores > len(available):
-        raise Failure(f"{cores} cores are not available", f"pass --cores {len(available)}")
+        raise BenchmarkError(f"{cores} cores are not available", f"pass --cores {len(available)}")
     os.sched_setaffinity(0, available[:cores])
 
 
@@ -102,16 +106,16 @@ def version_of(*command: str) -> str:
         BenchmarkError: the binary cannot be run, or prints no version.
     """
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)
     except (OSError, subprocess.SubprocessError) as error:
-        raise Failure(
+        raise BenchmarkError(
             f"`{command[0]}` cannot be run: {error}", "give the path of a program for this machine"
         ) from error
-    found = re.search(r"(?:v=|\s)(\d+\.\d+\.\d+)", done.stdout)
-    if found is None:
-        said = next(iter(done.stdout.splitlines()), "nothing")
-        raise Failure(f"`{command[0]}` says no version, but {said!r}", "give the path of another program")
-    return found[1]
+    match = re.search(r"(?:v=|\s)(\d+\.\d+\.\d+)", result.stdout)
+    if match is None:
+        output = next(iter(result.stdout.splitlines()), "nothing")
+        raise BenchmarkError(f"`{command[0]}` says no version, but {output!r}", "give the path of another program")
+    return match[1]
 
 
 def describe() -> dict[str, str | int]:
@@ -126,15 +130,15 @@ def describe() -> dict[str, str | int]:
     }
 
 
-def name_processor() -> str:
+def cpu_model() -> str:
     """Return the CPU model, or the architecture if the OS does not report one."""
     try:
-        found = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+        match = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     except OSError:
-        found = None
-    return found[1] if found else platform.machine()
+        match = None
+    return match[1] if match else platform.machine()
 
 
-def count_gibibytes() -> int:
+def total_memory_gib() -> int:
     """Return the size of the machine's memory."""
     return round(psutil.virtual_memory().total / 2**30)

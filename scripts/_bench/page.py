@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from scripts._bench.failures import Failure
+from scripts._bench.failures import BenchmarkError
 
 PROJECT = Path(__file__).parents[2]
 PAGE = PROJECT / "docs" / "benchmarks.md"
@@ -22,14 +22,14 @@ BLOCK = re.compile(r"^```\n\$ scripts/bench (?P<arguments>[^\n]+)\n(?P<output>.*
 def with_new_results(page: str, measure: Callable[[str], str]) -> str:
     """Return the page, with each block's output replaced by what `measure` returns for the block's arguments."""
 
-    def measured(block: re.Match[str]) -> str:
+    def update_block(block: re.Match[str]) -> str:
         output = measure(block["arguments"]).strip("\n")
         return f"```\n$ scripts/bench {block['arguments']}\n{output}\n```"
 
-    return BLOCK.sub(measured, page)
+    return BLOCK.sub(update_block, page)
 
 
-def run_page(tell: Callable[[str], None]) -> None:
+def run_page(log: Callable[[str], None]) -> None:
     """Run all measurements, and rewrite the page. After a failure it stays as it is, so that it never mixes runs.
 
     Raises:
@@ -37,12 +37,14 @@ def run_page(tell: Callable[[str], None]) -> None:
     """
 
     def measure(arguments: str) -> str:
-        tell(f"$ scripts/bench {arguments}")
+        log(f"$ scripts/bench {arguments}")
         command = [sys.executable, "-P", "-m", "scripts._bench", *shlex.split(arguments)]
-        done = subprocess.run(command, cwd=PROJECT, stdout=subprocess.PIPE, text=True, check=False)
-        tell(done.stdout)
-        if done.returncode:
-            raise Failure(f"`scripts/bench {arguments}` has failed; the page was not changed", "see its error above")
-        return done.stdout
+        result = subprocess.run(command, cwd=PROJECT, stdout=subprocess.PIPE, text=True, check=False)
+        log(result.stdout)
+        if result.returncode:
+            raise BenchmarkError(
+                f"`scripts/bench {arguments}` has failed; the page was not changed", "see its error above"
+            )
+        return result.stdout
 
     PAGE.write_text(with_new_results(PAGE.read_text(), measure))

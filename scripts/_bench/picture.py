@@ -8,12 +8,12 @@ from textwrap import fill
 from typing import TYPE_CHECKING
 
 from scripts._bench.formation import Case, Tool
-from scripts._bench.results import FLOORS, Results, Spread, spread, title
+from scripts._bench.results import FLOORS, Results, Spread, case_title, spread
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-LOOKS: Mapping[Tool, tuple[str, str, str]] = {
+STYLES: Mapping[Tool, tuple[str, str, str]] = {
     # Tool -> name, colour, marker.
     "ours": ("valkey-bootstrap", "#0b6e4f", "o"),
     "valkey-cli": ("valkey-cli --cluster create", "#b5482a", "s"),
@@ -44,10 +44,10 @@ def draw(results: Results, path: Path) -> None:
 
 
 def _draw_case(panel: Axes, results: Results, case: Case) -> None:
-    panel.set_title(title(case, results.about), fontsize=11)
+    panel.set_title(case_title(case, results.about), fontsize=11)
     panel.set_xscale("log")
     panel.set_yscale("log")
-    for tool in LOOKS:
+    for tool in STYLES:
         _draw_tool(panel, results, case, tool)
     floor = FLOORS[case]
     panel.axhline(floor, color="#555555", linestyle="--", linewidth=1)
@@ -55,16 +55,16 @@ def _draw_case(panel: Axes, results: Results, case: Case) -> None:
         f"the servers' own delay, {floor:g} s", (0.98, floor), xycoords=("axes fraction", "data"),
         xytext=(0, -11), textcoords="offset points", ha="right", fontsize=8, color="#555555",
     )  # fmt: skip
-    _label(panel, results.nodes(case))
+    _label_axes(panel, results.nodes(case))
 
 
 def _draw_tool(panel: Axes, results: Results, case: Case, tool: Tool) -> None:
-    name, color, marker = LOOKS[tool]
+    name, color, marker = STYLES[tool]
     points: dict[int, Spread] = {}
     for nodes in results.nodes(case):
-        found = spread(run.ready for run in results.of(case, nodes, tool) if run.good)
-        if found is not None:
-            points[nodes] = found
+        stats = spread(run.ready for run in results.of(case, nodes, tool) if run.good)
+        if stats is not None:
+            points[nodes] = stats
     if not points:
         return
     medians = [point.median for point in points.values()]
@@ -76,7 +76,7 @@ def _draw_tool(panel: Axes, results: Results, case: Case, tool: Tool) -> None:
     )  # fmt: skip
 
 
-def _label(panel: Axes, nodes: list[int]) -> None:
+def _label_axes(panel: Axes, nodes: list[int]) -> None:
     """Label the axes with the measured numbers of nodes and with plain seconds, not with powers of ten."""
     panel.set_xlabel("nodes")
     panel.set_xticks(nodes, [str(count) for count in nodes])

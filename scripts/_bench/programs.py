@@ -10,30 +10,30 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from scripts._bench.failures import Failure
-from scripts._bench.formation import environment
+from scripts._bench.failures import BenchmarkError
+from scripts._bench.formation import clean_environment
 
 COMMAND = (str(Path(sys.executable).with_name("valkey-bootstrap")),)
-LIMIT = 600.0
+TIMEOUT = 600.0
 """The timeout of a command, in seconds."""
 
 
-class Took(NamedTuple):
+class Timing(NamedTuple):
     seconds: float
     cpu: float
 
 
-def run_program(argv: Sequence[str], state_root: str) -> Took:
+def run_timed(argv: Sequence[str], state_root: str) -> Timing:
     """Run a command to completion. Bytecode caching is enabled, to match an installed package."""
-    variables = {**environment(), "VALKEY_BOOTSTRAP_STATE_ROOT": state_root}
-    variables.pop("PYTHONDONTWRITEBYTECODE", None)
-    began, used = time.monotonic(), _cpu_of_children()
-    done = subprocess.run(argv, env=variables, capture_output=True, text=True, timeout=LIMIT, check=False)
-    took = Took(time.monotonic() - began, _cpu_of_children() - used)
-    if done.returncode:
-        said = (done.stderr or done.stdout).strip()[-200:]
-        raise Failure(f"{Path(argv[0]).name} ended with {done.returncode}: {said}", "run it again")
-    return took
+    env = {**clean_environment(), "VALKEY_BOOTSTRAP_STATE_ROOT": state_root}
+    env.pop("PYTHONDONTWRITEBYTECODE", None)
+    started, cpu_before = time.monotonic(), _cpu_of_children()
+    result = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    timing = Timing(time.monotonic() - started, _cpu_of_children() - cpu_before)
+    if result.returncode:
+        output = (result.stderr or result.stdout).strip()[-200:]
+        raise BenchmarkError(f"{Path(argv[0]).name} ended with {result.returncode}: {output}", "run it again")
+    return timing
 
 
 def _cpu_of_children() -> float:

@@ -9,17 +9,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from scripts._bench.cold import Kind
-from scripts._bench.failures import Failure
-from scripts._bench.formation import LIMIT
-from scripts._bench.link import Link
+from scripts._bench.failures import BenchmarkError
+from scripts._bench.formation import TIMEOUT
+from scripts._bench.link import MeteredConnection
 from scripts._bench.results import spread
 from valkey_bootstrap import ClusterSpec, blocking
 
-LOOK_SECONDS = 0.02
+POLL_SECONDS = 0.02
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class ResetTimings:
     """The timings of one round, in seconds. Those after a kill start at the call that kills the primary.
 
     Args:
@@ -35,31 +35,31 @@ class Turn:
     at_once: float
 
 
-def measure_reset(cluster: blocking.Cluster) -> Turn:
+def measure_reset(cluster: blocking.Cluster) -> ResetTimings:
     """Measure one round on a cluster, which is restored afterwards."""
     _reset(cluster)
-    began = time.monotonic()
+    started = time.monotonic()
     cluster.reset()
-    idle = time.monotonic() - began
+    idle = time.monotonic() - started
 
-    began = time.monotonic()
+    started = time.monotonic()
     _kill_first(cluster)
-    _await_successor(cluster)
-    own = time.monotonic() - began
-    cluster.reset(timeout=LIMIT)
-    after = time.monotonic() - began
-    _insist(cluster)
+    _wait_for_failover(cluster)
+    failover = time.monotonic() - started
+    cluster.reset(timeout=TIMEOUT)
+    after = time.monotonic() - started
+    _verify_restored(cluster)
 
-    began = time.monotonic()
+    started = time.monotonic()
     _kill_first(cluster)
-    cluster.reset(timeout=LIMIT)
-    at_once = time.monotonic() - began
-    _insist(cluster)
-    return Turn(idle, own, after, at_once)
+    cluster.reset(timeout=TIMEOUT)
+    immediate = time.monotonic() - started
+    _verify_restored(cluster)
+    return ResetTimings(idle, failover, after, immediate)
 
 
 def _reset(cluster: blocking.Cluster) -> None:
-    cluster.reset(timeout=LIMIT)
+    cluster.reset(timeout=TIMEOUT)
     # After a reset, the servers still exchange the changes by gossip.
     time.sleep(1)
 
@@ -70,49 +70,49 @@ def _kill_first(cluster: blocking.Cluster) -> None:
     blocking.run(lambda: runtime.control(cluster.name, cluster.nodes[0].name, "kill"))
 
 
-def _await_successor(cluster: blocking.Cluster) -> None:
+def _wait_for_failover(cluster: blocking.Cluster) -> None:
     """Wait until a replica has replaced the first node, and all other nodes report ok."""
     assert cluster.plan is not None
     replicas = {node.name for node in cluster.plan.replicas if node.primary == cluster.nodes[0].name}
-    links = {node.name: Link(node.addresses.control, within=5) for node in cluster.nodes[1:]}
-    end = time.monotonic() + LIMIT
+    links = {node.name: MeteredConnection(node.addresses.control, within=5) for node in cluster.nodes[1:]}
+    deadline = time.monotonic() + TIMEOUT
     try:
         while True:
-            replies = {name: link.ask("CLUSTER INFO", "INFO replication") for name, link in links.items()}
-            leads = any(b"role:master" in replies[name]["INFO replication"] for name in replicas)
-            if leads and all(b"cluster_state:ok" in each["CLUSTER INFO"] for each in replies.values()):
+            replies = {name: link.query("CLUSTER INFO", "INFO replication") for name, link in links.items()}
+            promoted = any(b"role:master" in replies[name]["INFO replication"] for name in replicas)
+            if promoted and all(b"cluster_state:ok" in reply["CLUSTER INFO"] for reply in replies.values()):
                 return
-            if time.monotonic() > end:
-                raise Failure("the servers did not fail over", "see their logs")
-            time.sleep(LOOK_SECONDS)
+            if time.monotonic() > deadline:
+                raise BenchmarkError("the servers did not fail over", "see their logs")
+            time.sleep(POLL_SECONDS)
     finally:
         for link in links.values():
             link.close()
 
 
-def _insist(cluster: blocking.Cluster) -> None:
+def _verify_restored(cluster: blocking.Cluster) -> None:
     status = cluster.status()
     assert cluster.plan is not None
     if not status.healthy or status.agreement.layout != cluster.plan.layout:
-        raise Failure(f"not as it was made: {status.agreement.doubts}", "run it again")
+        raise BenchmarkError(f"not as it was made: {status.agreement.doubts}", "run it again")
 
 
-def run_resets(specs: Sequence[tuple[Kind, ClusterSpec]], runs: int, tell: Callable[[str], None]) -> list[str]:
+def run_resets(specs: Sequence[tuple[Kind, ClusterSpec]], runs: int, log: Callable[[str], None]) -> list[str]:
     """Return the table rows, in seconds. Each runtime uses one cluster for all rounds."""
     titles = ("idle", "own failover", "then reset", "reset at once", "at once/own")
     lines = [f"{'runtime':8} {' '.join(f'{title:20}' for title in titles)}".rstrip()]
     for kind, spec in specs:
-        with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
-            chosen = replace(spec, name=f"bench-{secrets.token_hex(3)}x", state_root=f"{folder}/state")
-            with blocking.cluster(chosen) as cluster:
-                found = []
+        with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
+            run_spec = replace(spec, name=f"bench-{secrets.token_hex(3)}x", state_root=f"{directory}/state")
+            with blocking.cluster(run_spec) as cluster:
+                timings = []
                 for number in range(runs):
-                    found.append(turn := measure_reset(cluster))
-                    tell(
-                        f"{kind:8} {number + 1}/{runs}  idle {turn.idle:.3f} s, own failover {turn.own:.2f} s, then"
-                        f" reset {turn.after:.2f} s, reset at once {turn.at_once:.2f} s"
+                    timings.append(run := measure_reset(cluster))
+                    log(
+                        f"{kind:8} {number + 1}/{runs}  idle {run.idle:.3f} s, own failover {run.own:.2f} s, then"
+                        f" reset {run.after:.2f} s, reset at once {run.at_once:.2f} s"
                     )
-        columns = ([getattr(turn, name) for turn in found] for name in ("idle", "own", "after", "at_once"))
-        shown = " ".join(f"{spread(column)!s:20}" for column in columns)
-        lines.append(f"{kind:8} {shown} {spread(turn.at_once / turn.own for turn in found)}")
+        columns = ([getattr(run, name) for run in timings] for name in ("idle", "own", "after", "at_once"))
+        cells = " ".join(f"{spread(column)!s:20}" for column in columns)
+        lines.append(f"{kind:8} {cells} {spread(run.at_once / run.own for run in timings)}")
     return lines

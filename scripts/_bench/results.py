@@ -9,7 +9,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from scripts._bench.failures import Failure
+from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import CASES, Case, Run, Tool
 from scripts._bench.witness import CLOCKS
 
@@ -65,7 +65,7 @@ def read_results(path: Path) -> Results:
         assert document["format_version"] == FORMAT_VERSION, f"not format {FORMAT_VERSION}"
         return Results(document["about"], [Run(**run) for run in document["runs"]])
     except (OSError, AssertionError, ValueError, KeyError, TypeError) as error:
-        raise Failure(f"`{path}` cannot be read: {error}", "give a file that --json wrote") from error
+        raise BenchmarkError(f"`{path}` cannot be read: {error}", "give a file that --json wrote") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ def spread(values: Iterable[float | None]) -> Spread | None:
     return Spread(median(known), min(known), max(known)) if known else None
 
 
-def table(results: Results, case: Case) -> list[str]:
+def format_table(results: Results, case: Case) -> list[str]:
     """Return the lines of a case's table: seconds, and the resources that valkey-bootstrap used."""
     tool = f"{'writes':>6}  {'ready':16}{'exit':>6}"
     used = f"{'CPU s':>5} {'MiB':>4} {'KiB':>6}"
@@ -97,20 +97,20 @@ def table(results: Results, case: Case) -> list[str]:
     ]
 
 
-def failures(results: Results) -> list[str]:
+def format_failures(results: Results) -> list[str]:
     """Return a line for each run whose tool failed, or whose cluster did not become ready."""
-    return [f"{run.tool}, {run.nodes} nodes: {_failure(run)}" for run in results.runs if not run.good]
+    return [f"{run.tool}, {run.nodes} nodes: {_format_failure(run)}" for run in results.runs if not run.good]
 
 
-def title(case: Case, about: Mapping[str, Any]) -> str:
+def case_title(case: Case, about: Mapping[str, Any]) -> str:
     """Return a title that says in which state the servers were when the tool started."""
     return f"Servers up for {about['up_seconds']:g} s" if case == "up" else "Servers just started"
 
 
-def run_line(run: Run) -> str:
+def format_run(run: Run) -> str:
     """Return a line that describes a run."""
     if not run.good:
-        return _failure(run)
+        return _format_failure(run)
     slowest = max(CLOCKS, key=lambda clock: run.clocks[clock] or 0)
     flags = ", fail flags" if run.fail_flags else ""
     return f"ready {_seconds(run.ready)} s ({slowest}), exit {_seconds(run.exit)} s{flags}"
@@ -120,14 +120,15 @@ def _row(results: Results, case: Case, nodes: int) -> str:
     ours, other = results.of(case, nodes, "ours"), results.of(case, nodes, "valkey-cli")
     ready = [spread(run.ready for run in runs if run.good) for runs in (ours, other)]
     ratio = f"{ready[1].median / ready[0].median:.1f}" if ready[0] and ready[1] else "-"
-    used = [spread(values) for values in _used(ours)]
+    used = [spread(values) for values in _resource_usage(ours)]
     return (
-        f"{nodes:5}  {_times(ours)}  {_times(other)}  {ratio:>6}  {_figure(used[0], 2):>5} {_figure(used[1], 0):>4}"
-        f" {_figure(used[2], 0):>6}  {_flags(ours)} / {_flags(other)}"
+        f"{nodes:5}  {_format_times(ours)}  {_format_times(other)}  {ratio:>6}"
+        f"  {_figure(used[0], 2):>5} {_figure(used[1], 0):>4}"
+        f" {_figure(used[2], 0):>6}  {_format_fail_flags(ours)} / {_format_fail_flags(other)}"
     )
 
 
-def _used(runs: Sequence[Run]) -> list[list[float]]:
+def _resource_usage(runs: Sequence[Run]) -> list[list[float]]:
     return [
         [run.cpu_seconds for run in runs],
         [run.peak_kib / 1024 for run in runs],
@@ -135,7 +136,7 @@ def _used(runs: Sequence[Run]) -> list[list[float]]:
     ]
 
 
-def _times(runs: Sequence[Run]) -> str:
+def _format_times(runs: Sequence[Run]) -> str:
     """Return the seconds until writes work, until ready and until exit or, if some runs failed, how many."""
     good = [run for run in runs if run.good]
     if not runs:
@@ -152,12 +153,12 @@ def _median(seconds: Spread | None) -> str:
     return _seconds(seconds.median) if seconds else "-"
 
 
-def _flags(runs: Sequence[Run]) -> str:
+def _format_fail_flags(runs: Sequence[Run]) -> str:
     """Return in how many runs a node was reported as failing."""
     return f"{sum(run.fail_flags for run in runs)} of {len(runs)}" if runs else "-"
 
 
-def _failure(run: Run) -> str:
+def _format_failure(run: Run) -> str:
     left = ", ".join(f"{clock} not right on {count}" for clock, count in run.left.items()) or "all views right"
     ended = "did not end" if run.exit_code is None else f"exit code {run.exit_code} after {_seconds(run.exit)} s"
     return f"failed: {ended}; {left}; {run.complaint or 'no error was told'}"

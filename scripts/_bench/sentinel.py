@@ -13,14 +13,14 @@ from typing import Any, NamedTuple
 
 import redis
 
-from scripts._bench.failures import Failure
-from scripts._bench.programs import COMMAND, run_program
+from scripts._bench.failures import BenchmarkError
+from scripts._bench.programs import COMMAND, run_timed
 from valkey_bootstrap import blocking
 
 NAME = "bench-sentinel"
 HOST = "127.0.0.1"
 PRIMARY_NAME = "mymaster"
-LIMIT_SECONDS = 60.0
+TIMEOUT_SECONDS = 60.0
 POLL_SECONDS = 0.02
 
 
@@ -36,10 +36,10 @@ def run_sentinel(rounds: int, server: str) -> list[str]:
     ours = []
     theirs = []
     for _ in range(rounds):
-        with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
-            seconds, ports = _by_this_tool(server, folder)
+        with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
+            seconds, ports = _time_create(server, directory)
             ours.append(seconds)
-            theirs.append(_by_hand(server, Path(folder), ports))
+            theirs.append(_time_manual_setup(server, Path(directory), ports))
     cases = {"valkey-bootstrap create": median(ours), "by hand": median(theirs)}
     return [
         f"{'medians':26} {'seconds':>8} {'ratio':>6}",
@@ -47,60 +47,62 @@ def run_sentinel(rounds: int, server: str) -> list[str]:
     ]
 
 
-def _by_this_tool(server: str, folder: str) -> tuple[float, Ports]:
+def _time_create(server: str, directory: str) -> tuple[float, Ports]:
     """Return the time of the command plus the readiness check, and the ports, which are free again."""
     flags = ("--mode", "sentinel", "--replicas", "2", "--runtime", "process", "--server", server, "--base-port", "auto")
     try:
-        took = run_program((*COMMAND, "create", NAME, *flags), folder)
-        nodes = blocking.attach(NAME, runtime="process", state_root=folder).nodes
+        timing = run_timed((*COMMAND, "create", NAME, *flags), directory)
+        nodes = blocking.attach(NAME, runtime="process", state_root=directory).nodes
         ports = Ports(
             servers=[node.addresses.host.port for node in nodes if not node.sentinel],
             sentinels=[node.addresses.host.port for node in nodes if node.sentinel],
         )
-        return took.seconds + _seconds_until(lambda: _could_fail_over(ports)), ports
+        return timing.seconds + _seconds_until(lambda: _can_fail_over(ports)), ports
     finally:
-        blocking.delete(NAME, runtime="process", state_root=folder)
+        blocking.delete(NAME, runtime="process", state_root=directory)
 
 
-def _by_hand(server: str, folder: Path, ports: Ports) -> float:
+def _time_manual_setup(server: str, directory: Path, ports: Ports) -> float:
     """Start all nodes concurrently with minimal config files, as Compose files do."""
     primary, *replicas = ports.servers
     lines = {primary: ""}
     lines |= dict.fromkeys(replicas, f"replicaof {HOST} {primary}")
     lines |= dict.fromkeys(ports.sentinels, f"sentinel monitor {PRIMARY_NAME} {HOST} {primary} 2")
-    began = time.monotonic()
+    started = time.monotonic()
     with ExitStack() as stack:
         for port, line in lines.items():
-            own = folder / str(port)
-            own.mkdir()
-            (own / "node.conf").write_text(f"bind {HOST}\nport {port}\nlogfile log\n{line}\n")
-            argv = [server, str(own / "node.conf")]
+            node_dir = directory / str(port)
+            node_dir.mkdir()
+            (node_dir / "node.conf").write_text(f"bind {HOST}\nport {port}\nlogfile log\n{line}\n")
+            argv = [server, str(node_dir / "node.conf")]
             if port in ports.sentinels:
                 argv.append("--sentinel")
-            process = stack.enter_context(subprocess.Popen(argv, cwd=own))
+            process = stack.enter_context(subprocess.Popen(argv, cwd=node_dir))
             stack.callback(process.kill)
-        _seconds_until(lambda: _could_fail_over(ports))
-        return time.monotonic() - began
+        _seconds_until(lambda: _can_fail_over(ports))
+        return time.monotonic() - started
 
 
 def _seconds_until(check: Callable[[], bool]) -> float:
-    began = time.monotonic()
+    started = time.monotonic()
     while not check():
-        if time.monotonic() - began > LIMIT_SECONDS:
-            raise Failure(f"the Sentinels were not ready within {LIMIT_SECONDS:g} s", "run it on an idle machine")
+        if time.monotonic() - started > TIMEOUT_SECONDS:
+            raise BenchmarkError(
+                f"the Sentinels were not ready within {TIMEOUT_SECONDS:g} s", "run it on an idle machine"
+            )
         time.sleep(POLL_SECONDS)
-    return time.monotonic() - began
+    return time.monotonic() - started
 
 
-def _could_fail_over(ports: Ports) -> bool:
+def _can_fail_over(ports: Ports) -> bool:
     """Return whether every Sentinel knows its peers, and knows that every replica is in sync."""
     try:
-        return all(_knows_all(port, ports) for port in ports.sentinels)
+        return all(_is_sentinel_ready(port, ports) for port in ports.sentinels)
     except redis.ConnectionError:
         return False
 
 
-def _knows_all(port: int, ports: Ports) -> bool:
+def _is_sentinel_ready(port: int, ports: Ports) -> bool:
     primary, *replicas = ports.servers
     without_retries: dict[str, Any] = {"retry": None}
     sentinel: Any = redis.Redis(HOST, port, decode_responses=True, protocol=2, **without_retries)

@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass
 
 import valkey_bootstrap
 from scripts._bench import machine
-from scripts._bench.formation import Case, Run, Setting, Tool, measure
-from scripts._bench.results import Results, run_line
+from scripts._bench.formation import Case, Run, RunConfig, Tool, measure
+from scripts._bench.results import Results, format_run
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,10 +27,10 @@ class Series:
     nodes: Sequence[int]
     tools: Sequence[Tool]
     runs: int
-    setting: Setting
+    setting: RunConfig
 
 
-def run_series(series: Series, tell: Callable[[str], None], add: Callable[[Results], None]) -> Results:
+def run_series(series: Series, log: Callable[[str], None], save: Callable[[Results], None]) -> Results:
     """Run all benchmarks of a series.
 
     Args:
@@ -41,35 +41,35 @@ def run_series(series: Series, tell: Callable[[str], None], add: Callable[[Resul
     Raises:
         BenchmarkError: the machine cannot run the benchmark, or servers did not start.
     """
-    machine.allow_files(max(series.nodes))
+    machine.raise_file_limit(max(series.nodes))
     about = describe(series)
-    done: list[Run] = []
+    runs: list[Run] = []
     for case in series.cases:
         for nodes in series.nodes:
-            for turn in range(series.runs):
-                for tool in _in_turn(series.tools, turn):
-                    machine.await_room(nodes, tell)
+            for iteration in range(series.runs):
+                for tool in _tool_order(series.tools, iteration):
+                    machine.wait_for_conntrack(nodes, log)
                     run = measure(case, nodes, tool, series.setting)
-                    done.append(run)
-                    tell(f"{case:5} {nodes:3} nodes  {turn + 1}/{series.runs}  {tool:10}  {run_line(run)}")
-                    add(Results(about, done))
-    return Results(about, done)
+                    runs.append(run)
+                    log(f"{case:5} {nodes:3} nodes  {iteration + 1}/{series.runs}  {tool:10}  {format_run(run)}")
+                    save(Results(about, runs))
+    return Results(about, runs)
 
 
 def describe(series: Series) -> dict[str, object]:
     """Return a description of the machine, the versions and the settings, without any path."""
-    setting = series.setting
-    cli = {"valkey_cli": machine.version_of(setting.cli, "--version")} if setting.cli else {}
+    config = series.setting
+    cli = {"valkey_cli": machine.version_of(config.cli, "--version")} if config.cli else {}
     return {
         **machine.describe(),
         "valkey_bootstrap": valkey_bootstrap.__version__,
-        "server": machine.version_of(setting.server, "--version"),
+        "server": machine.version_of(config.server, "--version"),
         **cli,
         "runs": series.runs,
-        **{name: value for name, value in asdict(setting).items() if name not in ("server", "cli")},
+        **{name: value for name, value in asdict(config).items() if name not in ("server", "cli")},
     }
 
 
-def _in_turn(tools: Sequence[Tool], turn: int) -> Sequence[Tool]:
+def _tool_order(tools: Sequence[Tool], iteration: int) -> Sequence[Tool]:
     """Reverse the order of the tools in every other round, so that neither always runs second."""
-    return tools if turn % 2 == 0 else tools[::-1]
+    return tools if iteration % 2 == 0 else tools[::-1]

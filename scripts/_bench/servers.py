@@ -11,9 +11,9 @@ from pathlib import Path
 
 import anyio
 
-from scripts._bench.failures import Failure
-from scripts._bench.link import Link
-from scripts._bench.witness import Shape
+from scripts._bench.failures import BenchmarkError
+from scripts._bench.link import MeteredConnection
+from scripts._bench.witness import ExpectedLayout
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Taken
 from valkey_bootstrap.planning.addressing import Address
@@ -30,7 +30,7 @@ PORT_TRIES = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Servers:
+class UnformedServers:
     """Running servers that form no cluster yet. The process runtime has recorded them under the name `NAME`.
 
     Args:
@@ -46,26 +46,26 @@ class Servers:
         """The addresses of the servers."""
         return [node.addresses.control for node in self.plan.nodes]
 
-    def connect(self) -> list[Link]:
+    def connect(self) -> list[MeteredConnection]:
         """Connect to every server, and return the connections once all have responded to PING.
 
         Raises:
             BenchmarkError: a server did not respond within `START_SECONDS`.
         """
-        links = [Link(address, within=START_SECONDS) for address in self.addresses]
+        links = [MeteredConnection(address, within=START_SECONDS) for address in self.addresses]
         for link in links:
-            if link.ask("PING")["PING"] != b"PONG":
-                raise Failure(f"the server at {link.address} does not answer PING", "see its log")
+            if link.query("PING")["PING"] != b"PONG":
+                raise BenchmarkError(f"the server at {link.address} does not answer PING", "see its log")
         return links
 
-    def count_in_logs(self, words: str) -> int:
+    def count_in_logs(self, text: str) -> int:
         """Return how many lines of all logs contain this text."""
         logs = [self.root / NAME / node.name / LOG_FILE for node in self.plan.nodes]
-        return sum(words in line for log in logs for line in log.read_text(errors="replace").splitlines())
+        return sum(text in line for log in logs for line in log.read_text(errors="replace").splitlines())
 
 
 @contextmanager
-def fresh_servers(shape: Shape, server: str, settings: Mapping[str, str]) -> Iterator[Servers]:
+def fresh_servers(layout: ExpectedLayout, server: str, settings: Mapping[str, str]) -> Iterator[UnformedServers]:
     """Run servers during a block, in a temporary directory. Afterwards delete them and the directory.
 
     Args:
@@ -73,20 +73,20 @@ def fresh_servers(shape: Shape, server: str, settings: Mapping[str, str]) -> Ite
         server: the path of the server binary.
         settings: extra settings of all servers.
     """
-    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder:
-        runtime = ProcessRuntime(folder, server=server)
+    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
+        runtime = ProcessRuntime(directory, server=server)
         spec = ClusterSpec(
             name=NAME,
-            nodes=shape.nodes,
-            replicas=shape.replicas_each,
+            nodes=layout.nodes,
+            replicas=layout.replicas_each,
             runtime="process",
             base_port="auto",
             server=server,
-            state_root=folder,
+            state_root=directory,
             settings=settings,
         )
         try:
-            yield Servers(Path(folder), anyio.run(_start, spec, runtime))
+            yield UnformedServers(Path(directory), anyio.run(_start, spec, runtime))
         finally:
             anyio.run(runtime.remove, NAME)
 

@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Callable
 from statistics import median
 
-from scripts._bench.programs import COMMAND, Took, run_program
+from scripts._bench.programs import COMMAND, Timing, run_timed
 from valkey_bootstrap import blocking
 
 NAME = "bench-status"
@@ -19,24 +19,24 @@ CASES = {
 }
 
 
-def run_status(rounds: int, server: str, tell: Callable[[str], None]) -> list[str]:
+def run_status(rounds: int, server: str, log: Callable[[str], None]) -> list[str]:
     """Run all cases in interleaved rounds against six local nodes, and return the table rows."""
-    took: dict[str, list[Took]] = {case: [] for case in CASES}
+    timings: dict[str, list[Timing]] = {case: [] for case in CASES}
     with (
-        tempfile.TemporaryDirectory(prefix="valkey-bench-") as folder,
-        blocking.cluster(name=NAME, runtime="process", server=server, state_root=folder),
+        tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory,
+        blocking.cluster(name=NAME, runtime="process", server=server, state_root=directory),
     ):
         cases = dict(CASES)
-        if len(blocking.clusters(state_root=folder)) > 1:
-            tell("status without a name: not measured: the container engine has clusters, too")
-            del cases["status"], took["status"]
+        if len(blocking.clusters(state_root=directory)) > 1:
+            log("status without a name: not measured: the container engine has clusters, too")
+            del cases["status"], timings["status"]
         # The first round does not count, since it reads all files from the disk and compiles them.
-        for turn in range(rounds + 1):
+        for iteration in range(rounds + 1):
             for case, argv in cases.items():
-                result = run_program(argv, folder)
-                if turn:
-                    took[case].append(result)
-    medians = {case: Took(*map(median, zip(*results, strict=True))) for case, results in took.items()}
+                result = run_timed(argv, directory)
+                if iteration:
+                    timings[case].append(result)
+    medians = {case: Timing(*map(median, zip(*results, strict=True))) for case, results in timings.items()}
     base = medians[BASE]
     return [
         f"{'medians':26} {'ms':>6} {'ratio':>6} {'CPU ms':>7} {'ratio':>6}",

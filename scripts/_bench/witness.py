@@ -24,7 +24,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from scripts._bench.link import Answers, Link, Question, field
+from scripts._bench.link import MeteredConnection, Query, Replies, info_field
 
 Clock = Literal["roles", "state", "links", "listed"]
 CLOCKS: tuple[Clock, ...] = get_args(Clock)
@@ -33,21 +33,21 @@ SLOTS = 16384
 _FAULTS = ("cluster_slots_pfail", "cluster_slots_fail", "cluster_nodes_pfail", "cluster_nodes_fail")
 _ID = re.compile(rb"\$40\r\n([0-9a-f]{40})\r\n")
 
-EVERYTHING: tuple[Question, ...] = ("CLUSTER INFO", "INFO replication", "CLUSTER NODES", "CLUSTER SLOTS")
+ALL_QUERIES: tuple[Query, ...] = ("CLUSTER INFO", "INFO replication", "CLUSTER NODES", "CLUSTER SLOTS")
 
-Line = tuple[bytes, bool, bytes, tuple[bytes, ...]]
+ViewEntry = tuple[bytes, bool, bytes, tuple[bytes, ...]]
 """A node in a view: its id, whether it is a replica, the id of its primary, and its slots."""
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class ExpectedLayout:
     """The expected numbers: all nodes, and the replicas among them."""
 
     nodes: int
     replicas: int
 
     @classmethod
-    def of(cls, nodes: int) -> Shape:
+    def of(cls, nodes: int) -> ExpectedLayout:
         """Return the layout for this many nodes. From 6 on, each primary has a replica, and an odd node is another."""
         return cls(nodes, nodes - nodes // 2 if nodes >= 6 else 0)
 
@@ -61,7 +61,7 @@ class Shape:
 class View:
     """What a node reports about all nodes, and whether it is a replica itself."""
 
-    lines: frozenset[Line]
+    lines: frozenset[ViewEntry]
     replica: bool
 
 
@@ -72,7 +72,7 @@ def poll_seconds(nodes: int) -> float:
     return 0.1 if nodes <= 100 else 0.25
 
 
-class Witness:
+class ReadinessMonitor:
     """Polls the servers, and stops the clocks.
 
     ``flagged`` has the nodes that have reported another one as failing, or possibly failing. ``fell_back`` counts for
@@ -84,10 +84,10 @@ class Witness:
         began: when the tool was started (`time.monotonic`).
     """
 
-    def __init__(self, links: Sequence[Link], shape: Shape, began: float) -> None:
+    def __init__(self, links: Sequence[MeteredConnection], layout: ExpectedLayout, began: float) -> None:
         self.flagged: set[int] = set()
         self.fell_back: Counter[Clock] = Counter()
-        self._links, self._shape, self._began = links, shape, began
+        self._links, self._layout, self._began = links, layout, began
         self._restart()
 
     @property
@@ -105,87 +105,87 @@ class Witness:
         """Clock -> how many nodes do not meet its condition yet."""
         return {clock: len(nodes) for clock, nodes in self._waiting.items() if nodes}
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Query each node once for the conditions that it does not meet yet."""
-        promising = []
-        for node, answers in self._ask({node: self._questions(node) for node in range(len(self._links))}):
-            if self._judge(node, answers):
-                promising.append(node)
-        for node, answers in self._ask({node: ["CLUSTER NODES"] for node in promising}):
-            self._judge_view(node, answers["CLUSTER NODES"])
+        candidates = []
+        for node, replies in self._query({node: self._pending_queries(node) for node in range(len(self._links))}):
+            if self._check_replies(node, replies):
+                candidates.append(node)
+        for node, replies in self._query({node: ["CLUSTER NODES"] for node in candidates}):
+            self._check_view(node, replies["CLUSTER NODES"])
         self._compare()
 
-    def look_again(self) -> bool:
+    def recheck(self) -> bool:
         """Recheck all conditions, and return whether all still hold. The clocks of those that do not are resumed."""
-        kept = self._last
+        previous = self._last
         self._restart()
-        for node, answers in self._ask(dict.fromkeys(range(len(self._links)), EVERYTHING)):
-            self._judge(node, answers)
-            self._judge_view(node, answers["CLUSTER NODES"])
+        for node, replies in self._query(dict.fromkeys(range(len(self._links)), ALL_QUERIES)):
+            self._check_replies(node, replies)
+            self._check_view(node, replies["CLUSTER NODES"])
         self._compare()
         for clock in CLOCKS:
             if self._waiting[clock]:
                 self.fell_back[clock] += 1
             else:
-                self._last[clock] = kept[clock]
+                self._last[clock] = previous[clock]
         return not self.left
 
     def _restart(self) -> None:
-        everyone = range(len(self._links))
-        self._waiting: dict[Clock, set[int]] = {clock: set(everyone) for clock in CLOCKS}
-        if not self._shape.replicas:
+        all_nodes = range(len(self._links))
+        self._waiting: dict[Clock, set[int]] = {clock: set(all_nodes) for clock in CLOCKS}
+        if not self._layout.replicas:
             self._waiting["links"].clear()
         self._last: dict[Clock, float] = dict.fromkeys(CLOCKS, 0.0)
         self._views: dict[int, View] = {}
         self._up: set[int] = set()
 
-    def _ask(self, questions: Mapping[int, Sequence[Question]]) -> Iterator[tuple[int, Answers]]:
+    def _query(self, queries: Mapping[int, Sequence[Query]]) -> Iterator[tuple[int, Replies]]:
         """Send all queries before reading the first reply."""
-        for node, asked in questions.items():
-            if asked:
-                self._links[node].send(asked)
-        for node, asked in questions.items():
-            if asked:
+        for node, batch in queries.items():
+            if batch:
+                self._links[node].send(batch)
+        for node, batch in queries.items():
+            if batch:
                 yield node, self._links[node].receive()
 
-    def _questions(self, node: int) -> list[Question]:
-        questions: list[Question] = []
+    def _pending_queries(self, node: int) -> list[Query]:
+        queries: list[Query] = []
         if node in self._waiting["state"] or node in self._waiting["roles"]:
-            questions.append("CLUSTER INFO")
+            queries.append("CLUSTER INFO")
         if node in self._waiting["links"]:
-            questions.append("INFO replication")
+            queries.append("INFO replication")
         if node in self._waiting["listed"] and node not in self._waiting["roles"]:
-            questions.append("CLUSTER SLOTS")
-        return questions
+            queries.append("CLUSTER SLOTS")
+        return queries
 
-    def _judge(self, node: int, answers: Answers) -> bool:
+    def _check_replies(self, node: int, replies: Replies) -> bool:
         """Update the clocks, and return whether to query the node's CLUSTER NODES."""
-        if b"master_link_status:up" in answers.get("INFO replication", b""):
+        if b"master_link_status:up" in replies.get("INFO replication", b""):
             self._up.add(node)
-            self._right("links", node)
-            if len(self._up) == self._shape.replicas:
+            self._mark_met("links", node)
+            if len(self._up) == self._layout.replicas:
                 self._waiting["links"].clear()
-        if len(set(_ID.findall(answers.get("CLUSTER SLOTS", b"")))) == self._shape.nodes:
-            self._right("listed", node)
-        info = answers.get("CLUSTER INFO", b"")
-        if any(field(info, fault) for fault in _FAULTS):
+        if len(set(_ID.findall(replies.get("CLUSTER SLOTS", b"")))) == self._layout.nodes:
+            self._mark_met("listed", node)
+        info = replies.get("CLUSTER INFO", b"")
+        if any(info_field(info, fault) for fault in _FAULTS):
             self.flagged.add(node)
         if b"cluster_state:ok" in info:
-            self._right("state", node)
+            self._mark_met("state", node)
         return (
             node in self._waiting["roles"]
-            and field(info, "cluster_known_nodes") == self._shape.nodes
-            and field(info, "cluster_size") == self._shape.nodes - self._shape.replicas
-            and field(info, "cluster_slots_assigned") == SLOTS
+            and info_field(info, "cluster_known_nodes") == self._layout.nodes
+            and info_field(info, "cluster_size") == self._layout.nodes - self._layout.replicas
+            and info_field(info, "cluster_slots_assigned") == SLOTS
         )
 
-    def _judge_view(self, node: int, text: bytes) -> None:
+    def _check_view(self, node: int, text: bytes) -> None:
         if b"fail" in text:  # "fail" and "fail?"; an id is hexadecimal, and names are not shown with a port
             self.flagged.add(node)
-        view = read_view(text, self._shape)
+        view = read_view(text, self._layout)
         if view is not None:
             self._views[node] = view
-            self._right("roles", node)
+            self._mark_met("roles", node)
             if not view.replica:
                 self._waiting["links"].discard(node)
 
@@ -195,20 +195,20 @@ class Witness:
             return
         counts = Counter(view.lines for view in self._views.values())
         if len(counts) > 1:
-            usual = counts.most_common(1)[0][0]
-            self._waiting["roles"] = {node for node, view in self._views.items() if view.lines != usual}
+            most_common = counts.most_common(1)[0][0]
+            self._waiting["roles"] = {node for node, view in self._views.items() if view.lines != most_common}
 
-    def _right(self, clock: Clock, node: int) -> None:
+    def _mark_met(self, clock: Clock, node: int) -> None:
         if node in self._waiting[clock]:
             self._waiting[clock].discard(node)
             self._last[clock] = time.monotonic() - self._began
 
 
-def read_view(text: bytes, shape: Shape) -> View | None:
+def read_view(text: bytes, layout: ExpectedLayout) -> View | None:
     """Parse a node's CLUSTER NODES. Return None unless it is complete and has the expected layout."""
     if b"handshake" in text or b"noaddr" in text or b"fail" in text:
         return None
-    if text.count(b"\n") != shape.nodes or text.count(b"slave") != shape.replicas:
+    if text.count(b"\n") != layout.nodes or text.count(b"slave") != layout.replicas:
         return None
     lines, replica = set(), False
     for line in text.splitlines():
@@ -216,15 +216,15 @@ def read_view(text: bytes, shape: Shape) -> View | None:
         lines.add((node_id, b"slave" in flags, primary, tuple(slots)))
         replica = replica or flags == b"myself,slave"
     primaries = {node_id for node_id, is_replica, _, slots in lines if slots and not is_replica}
-    covered = sum(_width(slots) for line in lines for slots in line[3])
-    if covered != SLOTS or len(primaries) != shape.nodes - shape.replicas:
+    covered = sum(_count_slots(slots) for line in lines for slots in line[3])
+    if covered != SLOTS or len(primaries) != layout.nodes - layout.replicas:
         return None
     if not all(primary in primaries for _, is_replica, primary, _ in lines if is_replica):
         return None
     return View(frozenset(lines), replica)
 
 
-def _width(slots: bytes) -> int:
+def _count_slots(slots: bytes) -> int:
     """Return the size of a slot range such as ``0-5460`` or ``7``. A migrating slot, in brackets, counts as 0."""
     if slots.startswith(b"["):
         return 0

@@ -32,19 +32,19 @@ COMPOSED = re.compile(r"^server-|-taken$|-port-blocked$")
 
 
 @cache
-def _syntax() -> list[tuple[str, ast.AST]]:
+def _ast_nodes() -> list[tuple[str, ast.AST]]:
     """Return every AST node of the package, each with the name of its top-level subpackage or module."""
     package = PROJECT / "bootstrap"
     files = {path: path.relative_to(package).parts[0] for path in package.rglob("*.py")}
-    return [(folder, node) for path, folder in files.items() for node in ast.walk(ast.parse(path.read_text()))]
+    return [(subpackage, node) for path, subpackage in files.items() for node in ast.walk(ast.parse(path.read_text()))]
 
 
-def _texts(node: ast.AST) -> list[str]:
+def _string_literals(node: ast.AST) -> list[str]:
     match node:
         case ast.Constant(str(text)):
             return [text]
         case ast.IfExp(_, one, other):
-            return _texts(one) + _texts(other)
+            return _string_literals(one) + _string_literals(other)
         case _:
             return []
 
@@ -61,19 +61,19 @@ def exit_codes() -> dict[str, set[int]]:
     for module in walk_packages(valkey_bootstrap.__path__, "valkey_bootstrap."):
         if not module.name.endswith("__main__"):
             import_module(module.name)  # it may define an exception class
-    classes = {each.__name__: each.exit_code for each in _with_subclasses(BootstrapError)}
-    found = defaultdict[str, set[int]](set)
-    for each in _with_subclasses(BootstrapError):
-        found[each.default_code].add(each.exit_code)
-    for _, node in _syntax():
+    classes = {item.__name__: item.exit_code for item in _with_subclasses(BootstrapError)}
+    by_code = defaultdict[str, set[int]](set)
+    for item in _with_subclasses(BootstrapError):
+        by_code[item.default_code].add(item.exit_code)
+    for _, node in _ast_nodes():
         if isinstance(node, ast.Call):
             called = ast.unparse(node.func)
-            for code in (text for each in node.keywords if each.arg == "code" for text in _texts(each.value)):
-                found[code] |= {classes[called]} if called in classes else set()
+            for code in (text for item in node.keywords if item.arg == "code" for text in _string_literals(item.value)):
+                by_code[code] |= {classes[called]} if called in classes else set()
     for exit_code, codes in KNOWN["exit_codes"].items():
         for code in codes:
-            found[code].add(int(exit_code))
-    return dict(found)
+            by_code[code].add(int(exit_code))
+    return dict(by_code)
 
 
 def causes() -> list[str]:
@@ -83,17 +83,17 @@ def causes() -> list[str]:
     return [cause for cell in cells for cause in re.findall(r"`(.+?)`", cell)]
 
 
-def _names(node: ast.AST) -> Iterator[str]:
+def _candidate_names(node: ast.AST) -> Iterator[str]:
     """Yield the strings in an AST node that may be a code or a cause."""
     match node:
         case ast.Constant(str(text)) if "-" in text:
             yield text
         case ast.Call(ast.Name("Finding"), [_, cause, *_]):
-            yield from _texts(cause)
+            yield from _string_literals(cause)
         case ast.Tuple(items):
             for word, following in pairwise(items):
-                if isinstance(following, ast.JoinedStr) or " " in "".join(_texts(following)):
-                    yield from _texts(word)
+                if isinstance(following, ast.JoinedStr) or " " in "".join(_string_literals(following)):
+                    yield from _string_literals(word)
         case _:
             pass
 
@@ -102,15 +102,22 @@ def problems() -> list[str]:
     """Return a message for each code or cause that is undocumented, or documented but no longer in the source."""
     toml, explained_causes = "scripts/_reference/codes.toml", causes()
     explained = {*MEANINGS, *explained_causes}
-    found = [f"explain the error code {code} in {toml}" for code in exit_codes() if code not in MEANINGS]
-    found += [f"add {code} to `exit_codes` in {toml}" for code in MEANINGS if not exit_codes().get(code)]
-    names = {(folder, name) for folder, node in _syntax() if folder in WITH_TABLES for name in _names(node)}
-    for folder, name in names:
-        fitting = explained_causes if folder == "doctor" else explained
+    messages = [f"explain the error code {code} in {toml}" for code in exit_codes() if code not in MEANINGS]
+    messages += [f"add {code} to `exit_codes` in {toml}" for code in MEANINGS if not exit_codes().get(code)]
+    names = {
+        (subpackage, name)
+        for subpackage, node in _ast_nodes()
+        if subpackage in WITH_TABLES
+        for name in _candidate_names(node)
+    }
+    for subpackage, name in names:
+        documented = explained_causes if subpackage == "doctor" else explained
         other = not WORD.fullmatch(name) or any(fnmatch(name, pattern) for pattern in KNOWN["other_words"])
-        if not other and name not in fitting and f"server-{name}" not in fitting:
-            place = "docs/doctor.md if it is a cause" if folder == "doctor" else f"{toml} if it is an error code"
-            found.append(f"explain {name} in {place}; otherwise add it to `other_words` in {toml}")
-    texts = {text for _, node in _syntax() for text in _texts(node)}
-    gone = [name for name in explained if not texts & {name, COMPOSED.sub("", name)}]
-    return sorted({*found, *(f"remove {name} from {toml} or docs/doctor.md: the source lacks it" for name in gone)})
+        if not other and name not in documented and f"server-{name}" not in documented:
+            location = "docs/doctor.md if it is a cause" if subpackage == "doctor" else f"{toml} if it is an error code"
+            messages.append(f"explain {name} in {location}; otherwise add it to `other_words` in {toml}")
+    literals = {text for _, node in _ast_nodes() for text in _string_literals(node)}
+    obsolete = [name for name in explained if not literals & {name, COMPOSED.sub("", name)}]
+    return sorted(
+        {*messages, *(f"remove {name} from {toml} or docs/doctor.md: the source lacks it" for name in obsolete)}
+    )

@@ -45,7 +45,7 @@ Rows = dict[str, str]
 def page() -> str:
     """Return the text of the page."""
     context = click.Context(cli)
-    commands = {name: found for name in cli.list_commands(context) if (found := cli.get_command(context, name))}
+    commands = {name: cmd for name in cli.list_commands(context) if (cmd := cli.get_command(context, name))}
     shared = {
         heading: {flag: row for flag, row in _rows(commands[name]).items() if flag in flags.split()}
         for heading, (name, flags) in SHARED.items()
@@ -66,8 +66,8 @@ def _section(name: str, command: click.Command, shared: Mapping[str, Rows]) -> I
         same = [flag for flag, row in group.items() if rows.get(flag) == row]
         if len(same) > len(group) / 2:
             own = {flag: row for flag, row in own.items() if flag not in same}
-            lacking = ", ".join(f"`{flag}`" for flag in group if flag not in rows)
-            links.append(_link(heading.lower()) + (f" (except {lacking})" if lacking else ""))
+            missing = ", ".join(f"`{flag}`" for flag in group if flag not in rows)
+            links.append(_link(heading.lower()) + (f" (except {missing})" if missing else ""))
     usage = " ".join(command.collect_usage_pieces(click.Context(command)))
     yield f"## {name}\n\n`valkey-bootstrap {name} {usage}`\n\n{inspect.cleandoc(command.help or '')}\n"
     if own:
@@ -77,7 +77,7 @@ def _section(name: str, command: click.Command, shared: Mapping[str, Rows]) -> I
 
 
 def _rows(command: click.Command) -> Rows:
-    options = (each for each in command.params if isinstance(each, click.Option) and not each.hidden)
+    options = (param for param in command.params if isinstance(param, click.Option) and not param.hidden)
     return {max(option.opts, key=len): _row(option, click.Context(command)) for option in options}
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.contract_world import World
+from tests.support.contract_world import ContractWorld
 from tests.support.engine.containers import image_of, ready_engine
 from valkey_bootstrap.reconcile.client import connector
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
@@ -35,14 +35,14 @@ def engine_images() -> None:
 @pytest.fixture(params=WORLDS)
 async def world(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[World]:
+) -> AsyncIterator[ContractWorld]:
     if request.param == "fake":
         servers = FakeServers()
-        yield World(FakeRuntime(servers), servers.connector)
+        yield ContractWorld(FakeRuntime(servers), servers.connector)
         return
-    real = partial(connector, timeout=ROUND_TRIP_SECONDS)
+    real_connector = partial(connector, timeout=ROUND_TRIP_SECONDS)
     if request.param == "process":
-        made = World(ProcessRuntime(tmp_path / "s"), real)
+        instance = ContractWorld(ProcessRuntime(tmp_path / "s"), real_connector)
     else:
         request.getfixturevalue("engine_images")
         # The directory in which secrets are stored.
@@ -50,7 +50,7 @@ async def world(
         # Names are unique on an engine, and other tests use it at the same time.
         name = f"t{os.getpid()}-{next(_numbers)}"
         runtime = EngineRuntime(image=image_of("valkey-9.1"), pull="never")
-        made = World(runtime, real, name=f"{name}t", other=f"{name}u")
-    yield made
-    for name in (made.name, made.other):
-        assert not await made.runtime.remove(name)
+        instance = ContractWorld(runtime, real_connector, name=f"{name}t", other=f"{name}u")
+    yield instance
+    for name in (instance.name, instance.other):
+        assert not await instance.runtime.remove(name)

@@ -8,7 +8,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.support.contract_world import World, eventually, view_of
+from tests.support.contract_world import ContractWorld, eventually, view_of
 from tests.support.server_module import build_module
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lifecycle.reset import reset
@@ -18,9 +18,9 @@ from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import covering_key, key_slot
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.readiness import module_paths
-from valkey_bootstrap.reconcile.rules.keyspace_stats import CENSUS_COMMANDS, NodeStats, read_stock
+from valkey_bootstrap.reconcile.rules.keyspace_stats import STATS_COMMANDS, NodeStats, parse_node_stats
 from valkey_bootstrap.reconcile.rules.migrations import modules_allow_jobs
-from valkey_bootstrap.reconcile.rules.users import digest
+from valkey_bootstrap.reconcile.rules.users import hash_password
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View
 from valkey_bootstrap.testing import FakeRuntime
 
@@ -39,7 +39,7 @@ def announced(node: PlannedNode) -> Address:
     return node.addresses.announced or node.addresses.host
 
 
-async def test_a_closed_port_is_unreachable(world: World) -> None:
+async def test_a_closed_port_is_unreachable(world: ContractWorld) -> None:
     plan = await world.prepared()
     await world.start(plan, 0)
     one, two = (node.addresses.control for node in plan.nodes)
@@ -52,7 +52,7 @@ async def test_a_closed_port_is_unreachable(world: World) -> None:
         assert await client.poll() == PollFailure("cannot be reached: connection refused")
 
 
-async def test_a_client_survives_its_server(world: World) -> None:
+async def test_a_client_survives_its_server(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     async with world.client(plan.nodes[0].addresses.control) as client:
         assert await client.run() == []
@@ -64,7 +64,7 @@ async def test_a_client_survives_its_server(world: World) -> None:
         assert await client.run(("PING",)) == ["PONG"]
 
 
-async def test_a_server_that_does_not_answer_is_silent(world: World) -> None:
+async def test_an_unresponsive_server_is_a_poll_failure(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     async with world.client(plan.nodes[0].addresses.control) as client:
         await client.run(("PING",))
@@ -81,7 +81,7 @@ async def test_a_server_that_does_not_answer_is_silent(world: World) -> None:
 
 
 @pytest.mark.parametrize("password", [None, "wrong"])
-async def test_a_refused_login_has_its_own_code(world: World, password: str | None) -> None:
+async def test_an_authentication_failure_has_its_own_code(world: ContractWorld, password: str | None) -> None:
     plan = await world.started(nodes=1)
     assert await world.ask(plan, 0, "CONFIG", "SET", "requirepass", "right") == "OK"
     where = plan.nodes[0].addresses.control
@@ -105,7 +105,7 @@ async def test_a_refused_login_has_its_own_code(world: World, password: str | No
 
 
 @pytest.mark.parametrize("world", [pytest.param("process", marks=pytest.mark.servers)], indirect=True)
-async def test_servers_that_are_not_ready_are_reachable(world: World) -> None:
+async def test_servers_that_are_not_ready_are_reachable(world: ContractWorld) -> None:
     settings = {"key-load-delay": "200", "replica-serve-stale-data": "no"}
     plan = (await world.formed(nodes=2, replicas=1, settings=settings)).plan
     primary, replica = (node.addresses.control for node in plan.nodes)
@@ -117,16 +117,16 @@ async def test_servers_that_are_not_ready_are_reachable(world: World) -> None:
         async def lacks_its_primary() -> bool:
             return str((await other.run(("PING",)))[0]).startswith("MASTERDOWN ")
 
-        async def loads() -> bool:
+        async def is_loading() -> bool:
             view = await client.poll()
             return isinstance(view, PollFailure) and view.code == "busy" and view.reason.startswith("answers LOADING ")
 
         await eventually(lacks_its_primary)
         await world.launch(plan.name, plan.nodes[0])
-        await eventually(loads)
+        await eventually(is_loading)
 
 
-async def test_errors_are_values_in_their_place(world: World) -> None:
+async def test_errors_are_returned_in_command_order(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     async with world.client(plan.nodes[0].addresses.control) as client:
         replies = await client.run(("PING",), ("CLUSTER", "FORGET", UNKNOWN_NODE), ("NONSENSE", "a"), ("PING",))
@@ -138,7 +138,7 @@ async def test_errors_are_values_in_their_place(world: World) -> None:
     ]
 
 
-async def test_a_node_that_reports_to_its_primary_still_answers_in_order(world: World) -> None:
+async def test_a_node_that_reports_to_its_primary_still_responds_in_order(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     async with world.client(plan.nodes[0].addresses.control) as client:
         answers = await client.run(("CLUSTER", "MYID"), ("PING",))
@@ -150,7 +150,7 @@ async def test_a_node_that_reports_to_its_primary_still_answers_in_order(world: 
         assert await client.run(("CLUSTER", "MYID"), ("PING",)) == answers
 
 
-async def test_raw_replies_are_what_was_sent(world: World) -> None:
+async def test_raw_replies_are_what_was_sent(world: ContractWorld) -> None:
     plan = (await world.formed()).plan
     key, value = covering_key(0, 100, "").encode() + b"\xff\r\n\0", b"\x1b\xfe\0\r\n"
     async with world.client(plan.nodes[0].addresses.control) as client:
@@ -161,7 +161,7 @@ async def test_raw_replies_are_what_was_sent(world: World) -> None:
         assert await client.run_raw(("DEL", key), ("DEL", key), within=9) == [1, 0]
 
 
-async def test_a_reply_cannot_control_a_terminal(world: World) -> None:
+async def test_a_reply_cannot_control_a_terminal(world: ContractWorld) -> None:
     plan = (await world.formed()).plan
     key = covering_key(*plan.nodes[0].slots[0], "x")
     async with world.client(plan.nodes[0].addresses.control) as client:
@@ -169,7 +169,7 @@ async def test_a_reply_cannot_control_a_terminal(world: World) -> None:
         assert await client.run(("GET", key), ("DEL", key)) == [r"\x1b[2Jtext", 1]
 
 
-async def test_arguments_that_are_not_utf8(world: World) -> None:
+async def test_arguments_that_are_not_utf8(world: ContractWorld) -> None:
     """They arrive from the command line as surrogate escapes, as produced by `os.fsdecode`."""
     plan = (await world.formed()).plan
     key = covering_key(*plan.nodes[0].slots[0], "x")
@@ -179,7 +179,7 @@ async def test_arguments_that_are_not_utf8(world: World) -> None:
         assert await client.run(("GET", key), ("DEL", key)) == [r"\xff\xfe", 1]
 
 
-async def test_settings_are_read_and_set(world: World) -> None:
+async def test_settings_are_read_and_set(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     name = "cluster-ping-interval"
     async with world.client(plan.nodes[0].addresses.control) as client:
@@ -194,7 +194,7 @@ async def test_settings_are_read_and_set(world: World) -> None:
         ]
 
 
-async def test_a_blank_node_looks_the_same(world: World) -> None:
+async def test_a_blank_node_looks_the_same(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     view = await view_of(world, plan, 0)
     where = plan.nodes[0].addresses
@@ -217,7 +217,7 @@ async def test_a_blank_node_looks_the_same(world: World) -> None:
     assert await world.ask(plan, 0, "CLUSTER", "MYID") == view.id
 
 
-async def test_an_epoch_is_set_once_and_before_the_node_meets_others(world: World) -> None:
+async def test_an_epoch_is_set_once_and_before_the_node_meets_others(world: ContractWorld) -> None:
     plan = await world.started()
     assert await world.asks(
         plan,
@@ -244,7 +244,7 @@ async def test_an_epoch_is_set_once_and_before_the_node_meets_others(world: Worl
     assert view.epoch == view.myself.epoch == 3
 
 
-async def test_slots_are_added_all_or_none(world: World) -> None:
+async def test_slots_are_added_all_or_none(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     assert await world.asks(
         plan,
@@ -275,7 +275,7 @@ async def test_slots_are_added_all_or_none(world: World) -> None:
     assert not view.blank
 
 
-async def test_nodes_meet_by_address(world: World) -> None:
+async def test_nodes_meet_by_address(world: ContractWorld) -> None:
     plan = await world.started()
     other = plan.nodes[1]
     assert await world.asks(
@@ -301,7 +301,7 @@ async def test_nodes_meet_by_address(world: World) -> None:
     ]
 
 
-async def test_a_handshake_with_a_missing_server_stays_open(world: World) -> None:
+async def test_a_handshake_with_a_missing_server_stays_open(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     (free,) = (await world.planned(name=world.other, nodes=1)).nodes
     nowhere = free.addresses
@@ -319,7 +319,7 @@ async def test_a_handshake_with_a_missing_server_stays_open(world: World) -> Non
     assert len(peer.id) == 40
 
 
-async def test_only_known_nodes_are_followed_or_forgotten(world: World) -> None:
+async def test_only_known_nodes_are_replicated_or_forgotten(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     me = await world.ask(plan, 0, "CLUSTER", "MYID")
     assert await world.asks(
@@ -339,7 +339,7 @@ async def test_only_known_nodes_are_followed_or_forgotten(world: World) -> None:
     ]
 
 
-async def test_keys_need_a_served_slot(world: World) -> None:
+async def test_keys_need_a_served_slot(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     assert await world.asks(plan, 0, "SET k 1") == ["CLUSTERDOWN Hash slot not served"]
     assert await world.asks(plan, 0, "CLUSTER ADDSLOTSRANGE 0 16000") == ["OK"]
@@ -350,7 +350,7 @@ async def test_keys_need_a_served_slot(world: World) -> None:
     ]
 
 
-async def test_a_first_write_moves_the_offset_and_nothing_else(world: World) -> None:
+async def test_a_first_write_moves_the_offset_and_nothing_else(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     before = await view_of(world, plan, 0)
     assert await world.asks(plan, 0, "FUNCTION FLUSH") == ["OK"]
@@ -359,39 +359,42 @@ async def test_a_first_write_moves_the_offset_and_nothing_else(world: World) -> 
     assert replace(after, offset=0) == before
 
 
-async def test_a_primary_with_too_few_replicas_refuses_writes(world: World) -> None:
+async def test_a_primary_with_too_few_replicas_refuses_writes(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     replies = await world.asks(plan, 0, "CONFIG SET min-replicas-to-write 1", "FUNCTION FLUSH")
     assert replies == ["OK", "NOREPLICAS Not enough good replicas to write."]
 
 
-async def test_waiting_for_more_replicas_than_there_are_moves_the_offset(world: World) -> None:
+async def test_waiting_for_more_replicas_than_there_are_moves_the_offset(world: ContractWorld) -> None:
     plan = (await world.formed(nodes=4, replicas=1)).plan
     before = await view_of(world, plan, 0)
     assert await world.ask(plan, 0, "WAIT", "1000", "1") == 1
     assert (await view_of(world, plan, 0)).offset > before.offset
 
 
-async def test_a_formed_cluster_looks_the_same_from_every_node(world: World) -> None:
+async def test_a_formed_cluster_looks_the_same_from_every_node(world: ContractWorld) -> None:
     plan = (await world.formed(nodes=5)).plan
     views = [await view_of(world, plan, index) for index in range(5)]
     ids = {node.name: view.id for node, view in zip(plan.nodes, views, strict=True)}
     assert len(set(ids.values())) == 5
     epochs = {node.name: node.epoch for node in plan.nodes}
     for node, view in zip(plan.nodes, views, strict=True):
-        myself = {each.name: frozenset({"myself"} if each.name == node.name else ()) for each in plan.nodes}
+        myself = {
+            planned_node.name: frozenset({"myself"} if planned_node.name == node.name else ())
+            for planned_node in plan.nodes
+        }
         peers = {
-            ids[each.name]: Peer(
-                id=ids[each.name],
-                address=each.addresses.meet,
-                bus_port=each.addresses.bus_port,
-                flags=myself[each.name] | {"slave" if each.primary else "master"},
-                primary=ids[each.primary] if each.primary else None,
+            ids[planned_node.name]: Peer(
+                id=ids[planned_node.name],
+                address=planned_node.addresses.meet,
+                bus_port=planned_node.addresses.bus_port,
+                flags=myself[planned_node.name] | {"slave" if planned_node.primary else "master"},
+                primary=ids[planned_node.primary] if planned_node.primary else None,
                 connected=True,
-                epoch=epochs[each.primary or each.name],
-                slots=each.slots,
+                epoch=epochs[planned_node.primary or planned_node.name],
+                slots=planned_node.slots,
             )
-            for each in plan.nodes
+            for planned_node in plan.nodes
         }
         expected = NodeView(
             id=ids[node.name],
@@ -401,14 +404,16 @@ async def test_a_formed_cluster_looks_the_same_from_every_node(world: World) -> 
             epoch=epochs[node.primary or node.name],
             peers=peers,
             link="up" if node.primary else "",
-            attached=tuple(each.addresses.control.port for each in plan.nodes if each.primary == node.name),
-            listed={ids[each.name]: announced(each) for each in plan.nodes},
+            attached=tuple(
+                planned_node.addresses.control.port for planned_node in plan.nodes if planned_node.primary == node.name
+            ),
+            listed={ids[planned_node.name]: announced(planned_node) for planned_node in plan.nodes},
         )
         assert view.offset > 0
         assert replace(view, offset=0, run_id="") == expected
 
 
-async def test_a_formed_cluster_takes_keys_and_refuses_changes_of_its_shape(world: World) -> None:
+async def test_a_formed_cluster_accepts_keys_and_refuses_topology_changes(world: ContractWorld) -> None:
     plan = (await world.formed()).plan
     first, second, replica = plan.nodes[0], plan.nodes[1], plan.nodes[2]
     ids = [str(await world.ask(plan, index, "CLUSTER", "MYID")) for index in range(4)]
@@ -440,7 +445,7 @@ async def test_a_formed_cluster_takes_keys_and_refuses_changes_of_its_shape(worl
     ]
 
 
-async def test_a_replica_takes_over_and_a_primary_does_not(world: World) -> None:
+async def test_a_replica_can_be_promoted_and_a_primary_cannot(world: ContractWorld) -> None:
     plan = (await world.formed()).plan
     assert plan.nodes[2].primary == plan.nodes[1].name
     assert await world.asks(plan, 0, "CLUSTER FAILOVER") == ["You should send CLUSTER FAILOVER to a replica"]
@@ -457,7 +462,7 @@ async def test_a_replica_takes_over_and_a_primary_does_not(world: World) -> None
     assert (await view_of(world, plan, 2)).myself.slots == plan.nodes[1].slots
 
 
-async def test_a_reset_node_knows_no_other_and_has_another_id(world: World) -> None:
+async def test_a_reset_node_knows_no_other_and_has_another_id(world: ContractWorld) -> None:
     plan = (await world.formed()).plan
     before = await view_of(world, plan, 0)
     key = covering_key(*plan.nodes[0].slots[0], "x")
@@ -473,9 +478,9 @@ async def test_a_reset_node_knows_no_other_and_has_another_id(world: World) -> N
     assert (after.epoch, after.keys) == (0, {})
 
 
-async def test_a_reset_cluster_is_as_planned(world: World) -> None:
-    made = await world.formed()
-    plan, deployment = made.plan, made.deployment
+async def test_a_reset_cluster_is_as_planned(world: ContractWorld) -> None:
+    formed_plan = await world.formed()
+    plan, deployment = formed_plan.plan, formed_plan.deployment
     key = covering_key(*plan.nodes[0].slots[0], "x")
 
     async def ids_after_reset() -> list[str]:
@@ -498,7 +503,7 @@ async def test_a_reset_cluster_is_as_planned(world: World) -> None:
     assert set(await ids_after_reset()).isdisjoint(ids)
 
 
-async def test_a_cancelled_look_leaves_no_replies_for_the_next_command(world: World) -> None:
+async def test_a_cancelled_poll_leaves_no_replies_for_the_next_command(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     async with world.client(plan.nodes[0].addresses.control) as client:
         assert await client.run(("PING",)) == ["PONG"]
@@ -512,7 +517,7 @@ async def test_a_cancelled_look_leaves_no_replies_for_the_next_command(world: Wo
 
 
 @pytest.mark.parametrize("world", ["fake", pytest.param("process", marks=pytest.mark.servers)], indirect=True)
-async def test_a_module_is_listed_and_refuses_jobs_that_move_slots(world: World, tmp_path: Path) -> None:
+async def test_a_module_is_listed_and_refuses_jobs_that_move_slots(world: ContractWorld, tmp_path: Path) -> None:
     fake = isinstance(world.runtime, FakeRuntime)
     path = str(tmp_path / "tiny.so" if fake else build_module(tmp_path))
     plan = await world.prepared(modules=(f"{path} one two",))
@@ -529,39 +534,41 @@ async def test_a_module_is_listed_and_refuses_jobs_that_move_slots(world: World,
     assert modules_allow_jobs(str(await world.ask(plan, 1, "INFO", "modules")))
 
 
-async def test_a_server_finds_the_keys_of_a_command(world: World) -> None:
+async def test_a_server_finds_the_keys_of_a_command(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     asked = ("GET x", "SET x 1", "DBSIZE", "PING")
-    found = [await world.ask(plan, 0, "COMMAND", "GETKEYS", *command.split()) for command in asked]
-    assert found[:2] == [["x"], ["x"]]
-    assert [str(reply).removeprefix("ERR ") for reply in found[2:]] == ["The command has no key arguments"] * 2
+    replies = [await world.ask(plan, 0, "COMMAND", "GETKEYS", *command.split()) for command in asked]
+    assert replies[:2] == [["x"], ["x"]]
+    assert [str(reply).removeprefix("ERR ") for reply in replies[2:]] == ["The command has no key arguments"] * 2
 
 
-async def test_a_user_has_several_passwords_until_one_is_required(world: World) -> None:
+async def test_a_user_has_several_passwords_until_one_is_required(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     where = plan.nodes[0].addresses.control
 
     async def accepted() -> list[str]:
-        found = []
+        passwords = []
         for password in ("old", "new", "third"):
             async with world.client(where, password) as client:
                 if isinstance(await client.poll(), NodeView):
-                    found.append(password)
-        return found
+                    passwords.append(password)
+        return passwords
 
     assert await world.ask(plan, 0, "CONFIG", "SET", "requirepass", "old") == "OK"
     async with world.client(where) as client:
         assert await client.run(("AUTH", "default", "old")) == ["OK"]
-        assert await client.run(("ACL", "SETUSER", "default", f"#{digest('new')}")) == ["OK"]
+        assert await client.run(("ACL", "SETUSER", "default", f"#{hash_password('new')}")) == ["OK"]
     assert await accepted() == ["old", "new"]
     async with world.client(where, "new") as client:
-        assert await client.run(("ACL", "SETUSER", "default", f"#{digest('old')}", f"!{digest('old')}")) == ["OK"]
+        assert await client.run(
+            ("ACL", "SETUSER", "default", f"#{hash_password('old')}", f"!{hash_password('old')}")
+        ) == ["OK"]
         assert await accepted() == ["new"]
         assert await client.run(("CONFIG", "SET", "requirepass", "third")) == ["OK"]
     assert await accepted() == ["third"]
 
 
-async def test_a_memory_limit_of_one_byte_refuses_writes_or_evicts_everything(world: World) -> None:
+async def test_a_memory_limit_of_one_byte_refuses_writes_or_evicts_everything(world: ContractWorld) -> None:
     plan = (await world.formed(nodes=1, replicas=0)).plan
     assert await world.ask(plan, 0, "SET", "key", "value") == "OK"
     assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory", "1") == "OK"
@@ -574,16 +581,16 @@ async def test_a_memory_limit_of_one_byte_refuses_writes_or_evicts_everything(wo
     assert await world.ask(plan, 0, "GET", "key") is None
 
 
-async def test_a_census_counts_keys_evictions_and_writes(world: World) -> None:
+async def test_keyspace_stats_count_keys_evictions_and_writes(world: ContractWorld) -> None:
     plan = (await world.formed(nodes=1, replicas=0)).plan
 
-    async def stock() -> NodeStats:
-        return read_stock(*[await world.ask(plan, 0, *command) for command in CENSUS_COMMANDS])
+    async def node_stats() -> NodeStats:
+        return parse_node_stats(*[await world.ask(plan, 0, *command) for command in STATS_COMMANDS])
 
-    before = await stock()
+    before = await node_stats()
     assert await world.ask(plan, 0, "SET", "key", "value") == "OK"
-    filled = await stock()
-    assert (filled.slots, filled.lasting_keys, filled.usage.leads) == (((0, 16383),), 1, True)
+    filled = await node_stats()
+    assert (filled.slots, filled.persistent_keys, filled.usage.is_primary) == (((0, 16383),), 1, True)
     assert (filled.limit, filled.policy, filled.usage.databases) == (0, "noeviction", (0,))
     assert filled.calls["set"] == before.calls.get("set", 0) + 1
     assert 0 < filled.usage.startup_bytes < filled.usage.bytes_without_keys() <= filled.usage.used_bytes
@@ -591,11 +598,11 @@ async def test_a_census_counts_keys_evictions_and_writes(world: World) -> None:
     assert await world.ask(plan, 0, "BGSAVE") == "Background saving started"
 
     assert await world.ask(plan, 0, "CONFIG", "SET", "maxmemory", "1", "maxmemory-policy", "allkeys-lru") == "OK"
-    emptied = await stock()
+    emptied = await node_stats()
     assert (emptied.usage.keys, emptied.evicted, emptied.above_limit) == (0, 1, True)
 
 
-async def test_some_settings_are_only_taken_at_the_start(world: World) -> None:
+async def test_some_settings_can_only_be_set_at_startup(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     assert await world.ask(plan, 0, "CONFIG", "GET", "tcp-backlog") == ["tcp-backlog", "511"]
     assert "can't set immutable config" in str(await world.ask(plan, 0, "CONFIG", "SET", "tcp-backlog", "511"))

@@ -5,33 +5,35 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from tests.support.contract_world import World, answers, eventually, view_of
-from valkey_bootstrap.operations.drivers.cluster.startup_delay import first_files
+from tests.support.contract_world import ContractWorld, eventually, responds_to_ping, view_of
+from valkey_bootstrap.operations.drivers.cluster.startup_delay import initial_files
 from valkey_bootstrap.planning.configuration import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import covering_key
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
-from valkey_bootstrap.reconcile.rules.placeholder_primary import follows_placeholder, hide_state, show_state
+from valkey_bootstrap.reconcile.rules.placeholder_primary import hide_state, is_placeholder_replica, show_state
 from valkey_bootstrap.reconcile.rules.views import HIDDEN
 
 pytestmark = pytest.mark.sampled("fake", "process", "is_ok_at_once")
 
 
-async def start_first(world: World, plan: Plan, index: int = 0) -> None:
+async def start_first(world: ContractWorld, plan: Plan, index: int = 0) -> None:
     """Start a node as `create` does, and wait until it responds."""
     node = plan.nodes[index]
-    await world.runtime.start(plan.name, node, {CONFIG_FILE: render_config(node)}, first=first_files(node))
+    await world.runtime.start(plan.name, node, {CONFIG_FILE: render_config(node)}, first=initial_files(node))
     async with world.client(node.addresses.control) as client:
-        await eventually(lambda: answers(client))
+        await eventually(lambda: responds_to_ping(client))
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-async def test_it_is_ok_at_once_with_slots_of_its_own_and_clients_are_not_told(world: World, nodes: int) -> None:
+async def test_it_is_ok_immediately_with_slots_of_its_own_and_clients_do_not_see_it(
+    world: ContractWorld, nodes: int
+) -> None:
     plan = await world.prepared(nodes=nodes)
     await start_first(world, plan)
     started, node = await view_of(world, plan, 0), plan.nodes[0]
-    assert follows_placeholder(started)
+    assert is_placeholder_replica(started)
     assert started.state == "fail"
     steps = next_steps(Goal(plan.nodes[:1]), {world.node(0): started}).steps
     async with world.client(node.addresses.control) as client:
@@ -49,36 +51,36 @@ async def test_it_is_ok_at_once_with_slots_of_its_own_and_clients_are_not_told(w
     assert view.id != started.id
 
 
-async def test_a_restart_changes_nothing(world: World) -> None:
+async def test_a_restart_changes_nothing(world: ContractWorld) -> None:
     plan = await world.prepared()
     await start_first(world, plan)
     await world.runtime.control(world.name, world.node(0), "kill")
     await world.start(plan, 0)
-    assert follows_placeholder(await view_of(world, plan, 0))
+    assert is_placeholder_replica(await view_of(world, plan, 0))
 
 
-async def test_a_server_that_ran_before_keeps_what_it_has(world: World) -> None:
+async def test_a_server_that_ran_before_keeps_what_it_has(world: ContractWorld) -> None:
     created = await world.formed(nodes=1, replicas=0)
     await world.ask(created.plan, 0, "SET", "k", "v")
     await world.runtime.control(world.name, world.node(0), "stop")
     await start_first(world, created.plan)
     view = await view_of(world, created.plan, 0)
-    assert not follows_placeholder(view)
+    assert not is_placeholder_replica(view)
     assert view.keys == {"db0": 1}
 
 
-async def test_a_file_for_every_start_replaces_an_older_one(world: World) -> None:
+async def test_a_file_for_every_start_replaces_an_older_one(world: ContractWorld) -> None:
     """A reset relies on this: otherwise a restarted primary does not report ok for two seconds."""
     plan = await world.started(nodes=1)
     node = plan.nodes[0]
     await world.runtime.control(world.name, node.name, "stop")
-    await world.runtime.start(plan.name, node, {CONFIG_FILE: render_config(node), **first_files(node)})
+    await world.runtime.start(plan.name, node, {CONFIG_FILE: render_config(node), **initial_files(node)})
     async with world.client(node.addresses.control) as client:
-        await eventually(lambda: answers(client))
-    assert follows_placeholder(await view_of(world, plan, 0))
+        await eventually(lambda: responds_to_ping(client))
+    assert is_placeholder_replica(await view_of(world, plan, 0))
 
 
-async def test_errors_in_a_transaction_are_values_in_their_place(world: World) -> None:
+async def test_errors_in_a_transaction_are_returned_in_command_order(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     key = covering_key(0, 100, "")
     async with world.client(plan.nodes[0].addresses.control) as client:

@@ -10,7 +10,7 @@ from functools import partial
 import anyio
 import pytest
 
-from tests.support.contract_world import World, answers, eventually
+from tests.support.contract_world import ContractWorld, eventually, responds_to_ping
 from tests.support.planned_nodes import identity_of_nodes
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, NodeFailed, PortTaken, RuntimeUnavailable
@@ -20,8 +20,8 @@ from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE, rende
 from valkey_bootstrap.planning.plan import PlannedNode, fill_symbols
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.runtimes.base import Action
-from valkey_bootstrap.runtimes.records import differences
+from valkey_bootstrap.runtimes.base import ControlAction
+from valkey_bootstrap.runtimes.records import spec_differences
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, InjectedFault, StoredState, UnfinishedSet
 from valkey_bootstrap.testing import FakeRuntime
 
@@ -32,9 +32,9 @@ pytestmark = pytest.mark.sampled(
 )  # fmt: skip
 
 TIMEOUT = "cluster-node-timeout"
-ENDS: tuple[Action, ...] = ("stop", "kill")
+TERMINATING_ACTIONS: tuple[ControlAction, ...] = ("stop", "kill")
 """The actions that terminate a server. Tests try them on one cluster, since containers are slow to start."""
-GONE = 2**22 + 1
+UNUSED_PID = 2**22 + 1
 """An id that no process has."""
 
 
@@ -42,21 +42,21 @@ def configured(node: PlannedNode, key: str, value: str) -> PlannedNode:
     return replace(node, settings=tuple({**dict(node.settings), key: value}.items()))
 
 
-async def test_a_cluster_that_does_not_exist_has_no_record(world: World) -> None:
+async def test_a_cluster_that_does_not_exist_has_no_record(world: ContractWorld) -> None:
     assert not await world.clusters()
     assert not await world.runtime.inventory(world.name)
     assert await world.runtime.remove(world.name) == ()
 
 
-async def test_fetch_reports_nothing_if_nothing_is_missing(world: World) -> None:
-    told: list[Event] = []
-    await world.runtime.fetch(None, Reporter(world.name, told.append))
+async def test_fetch_reports_nothing_if_nothing_is_missing(world: ContractWorld) -> None:
+    events: list[Event] = []
+    await world.runtime.fetch(None, Reporter(world.name, events.append))
     await world.prepared(nodes=1)
-    await world.runtime.fetch(await world.record(), Reporter(world.name, told.append))
-    assert not told
+    await world.runtime.fetch(await world.record(), Reporter(world.name, events.append))
+    assert not events
 
 
-async def test_the_survey_can_be_planned_for(world: World) -> None:
+async def test_the_survey_can_be_planned_for(world: ContractWorld) -> None:
     site = await world.runtime.survey()
     assert site.runtime == world.runtime.kind
     assert site.hosts
@@ -65,7 +65,7 @@ async def test_the_survey_can_be_planned_for(world: World) -> None:
     assert [node.name for node in plan.nodes] == [f"{world.name}0", f"{world.name}1"]
 
 
-async def test_prepare_records_the_cluster_and_may_be_repeated(world: World) -> None:
+async def test_prepare_records_the_cluster_and_may_be_repeated(world: ContractWorld) -> None:
     plan = await world.prepared()
     record = await world.record()
     facts = await world.runtime.prepare(plan)
@@ -80,7 +80,7 @@ async def test_prepare_records_the_cluster_and_may_be_repeated(world: World) -> 
     ]
 
 
-async def test_a_later_cluster_of_the_same_name_has_another_time_of_creation(world: World) -> None:
+async def test_a_later_cluster_of_the_same_name_has_another_time_of_creation(world: ContractWorld) -> None:
     await world.prepared()
     before = await world.record()
     await world.runtime.remove(world.name)
@@ -88,24 +88,24 @@ async def test_a_later_cluster_of_the_same_name_has_another_time_of_creation(wor
     assert (await world.record()).created_at != before.created_at
 
 
-async def test_the_facts_fill_all_symbols_and_the_record_gives_the_same_plan(world: World) -> None:
+async def test_the_facts_fill_all_symbols_and_the_record_gives_the_same_plan(world: ContractWorld) -> None:
     plan = await world.planned(zones=("a", "b"))
     bound = fill_symbols(plan, await world.runtime.prepare(plan))
     assert "${" not in str(bound.nodes)
     record = await world.record()
     site = await world.runtime.survey(record)
-    again = build_plan(plan.spec, site, kept=record.kept)
+    again = build_plan(plan.spec, site, retained=record.kept)
     assert (again.nodes, again.network, again.announcement) == (plan.nodes, plan.network, plan.announcement)
     assert fill_symbols(again, await world.runtime.prepare(again)).nodes == bound.nodes
 
 
-async def test_differences_from_a_record_are_listed_by_field(world: World) -> None:
+async def test_differences_from_a_record_are_listed_by_field(world: ContractWorld) -> None:
     await world.prepared(zones=("a", "b"), settings={"maxmemory": "10mb"})
     record = await world.record()
     same = ClusterSpec(name=world.name, nodes=2, replicas=0, zones=("a", "b"), settings={"maxmemory": "10mb"})
-    assert not differences(same, record)
+    assert not spec_differences(same, record)
     other = ClusterSpec(name=world.name, nodes=4, replicas=1, zones=("a", "b"), base_port=1234)
-    assert differences(other, record) == {
+    assert spec_differences(other, record) == {
         "nodes": (2, 4),
         "replicas": (0, 1),
         "settings": ({"maxmemory": "10mb"}, {}),
@@ -113,7 +113,7 @@ async def test_differences_from_a_record_are_listed_by_field(world: World) -> No
     }
 
 
-async def test_a_started_node_answers_and_is_adopted_when_started_again(world: World) -> None:
+async def test_a_started_node_responds_and_is_adopted_when_started_again(world: ContractWorld) -> None:
     plan = await world.started()
     before = await world.ask(plan, 0, "CLUSTER", "MYID")
     await world.ask(plan, 0, "CONFIG", "SET", "cluster-node-timeout", "4321")
@@ -125,7 +125,7 @@ async def test_a_started_node_answers_and_is_adopted_when_started_again(world: W
     assert await world.ask(plan, 0, "CONFIG", "GET", "cluster-node-timeout") == ["cluster-node-timeout", "4321"]
 
 
-async def test_the_beginning_of_a_file_can_be_read(world: World) -> None:
+async def test_the_beginning_of_a_file_can_be_read(world: ContractWorld) -> None:
     plan = (await world.formed(nodes=1, replicas=0)).plan
     node = world.node(0)
     await world.runtime.control(plan.name, node, "stop")
@@ -134,7 +134,7 @@ async def test_the_beginning_of_a_file_can_be_read(world: World) -> None:
     assert await world.runtime.read_beginning(plan.name, node, "missing", 40) == b""
 
 
-async def test_a_file_tells_when_it_was_written(world: World) -> None:
+async def test_a_file_has_a_modification_time(world: ContractWorld) -> None:
     before = time.time()
     plan = (await world.formed(nodes=1, replicas=0)).plan
     # File systems may round down.
@@ -142,7 +142,7 @@ async def test_a_file_tells_when_it_was_written(world: World) -> None:
     assert await world.runtime.changed_at(plan.name, world.node(0), "missing") == 0
 
 
-async def test_a_provided_node_takes_files_and_does_not_run(world: World) -> None:
+async def test_a_provided_node_takes_files_and_does_not_run(world: ContractWorld) -> None:
     plan = await world.prepared(nodes=1, replicas=0)
     [node] = plan.nodes
     for _ in range(2):
@@ -152,7 +152,7 @@ async def test_a_provided_node_takes_files_and_does_not_run(world: World) -> Non
     assert not record.running
 
 
-async def test_files_configure_the_server_at_every_start_but_saved_users_remain(world: World) -> None:
+async def test_files_configure_the_server_at_every_start_but_saved_users_remain(world: ContractWorld) -> None:
     plan = await world.prepared(nodes=1)
 
     async def start(timeout: str) -> None:
@@ -161,7 +161,7 @@ async def test_files_configure_the_server_at_every_start_but_saved_users_remain(
         files = {CONFIG_FILE: config, ACL_FILE: b"user default on nopass ~* &* +@all\n"}
         await world.runtime.start(plan.name, node, files)
         async with world.client(node.addresses.control) as client:
-            await eventually(lambda: answers(client))
+            await eventually(lambda: responds_to_ping(client))
         assert await world.ask(plan, 0, "CONFIG", "GET", TIMEOUT) == [TIMEOUT, timeout]
 
     await start("3210")
@@ -171,7 +171,7 @@ async def test_files_configure_the_server_at_every_start_but_saved_users_remain(
     assert [line.split()[1] for line in await world.ask(plan, 0, "ACL", "LIST")] == ["app", "default"]
 
 
-async def test_secrets_are_kept_until_the_cluster_is_removed(world: World) -> None:
+async def test_secrets_are_kept_until_the_cluster_is_removed(world: ContractWorld) -> None:
     assert not (await world.runtime.stored_secrets(world.name)).files
     await world.prepared(nodes=1)
     await world.runtime.store_secrets(world.name, {"password": b"one", "ca.key": b"\x00\xff"})
@@ -180,15 +180,15 @@ async def test_secrets_are_kept_until_the_cluster_is_removed(world: World) -> No
     assert kept.files == {"password": b"horse", "ca.key": b"\x00\xff"}
     assert "horse" not in repr(kept)
     if kept.folder:
-        folder = anyio.Path(kept.folder)
-        assert (await folder.stat()).st_mode & 0o777 == 0o700
-        assert {(await each.stat()).st_mode & 0o777 async for each in folder.iterdir()} == {0o600}
+        directory = anyio.Path(kept.folder)
+        assert (await directory.stat()).st_mode & 0o777 == 0o700
+        assert {(await each.stat()).st_mode & 0o777 async for each in directory.iterdir()} == {0o600}
     assert "horse" not in repr(await world.record())
     assert await world.runtime.remove(world.name) == ()
     assert not (await world.runtime.stored_secrets(world.name)).files
 
 
-async def test_a_server_that_dies_at_its_start_says_why_and_can_be_started_again(world: World) -> None:
+async def test_a_server_that_dies_at_its_start_says_why_and_can_be_started_again(world: ContractWorld) -> None:
     plan = await world.prepared(nodes=1)
     (node,) = plan.nodes
     name = world.node(0)
@@ -210,10 +210,10 @@ async def test_a_server_that_dies_at_its_start_says_why_and_can_be_started_again
     assert await world.runs(0)
 
 
-async def test_an_ended_node_keeps_its_data_and_can_be_started_again(world: World) -> None:
+async def test_an_exited_node_keeps_its_data_and_can_be_started_again(world: ContractWorld) -> None:
     plan = await world.started()
     before = await world.ask(plan, 0, "CLUSTER", "MYID")
-    for action in ENDS:
+    for action in TERMINATING_ACTIONS:
         await world.runtime.control(world.name, world.node(0), action)
         assert not await world.runs(0)
         assert await world.runs(1)
@@ -227,7 +227,7 @@ async def test_an_ended_node_keeps_its_data_and_can_be_started_again(world: Worl
         assert await world.ask(plan, 0, "CLUSTER", "MYID") == before
 
 
-async def test_a_paused_node_runs_and_does_not_answer(world: World) -> None:
+async def test_a_paused_node_runs_and_does_not_respond(world: ContractWorld) -> None:
     plan = await world.started()
     await world.runtime.control(world.name, world.node(0), "pause")
     assert await world.runs(0)
@@ -239,7 +239,7 @@ async def test_a_paused_node_runs_and_does_not_answer(world: World) -> None:
     assert await world.ask(plan, 0, "PING") == "PONG"
 
 
-async def test_a_node_can_be_paused_and_resumed_twice(world: World) -> None:
+async def test_a_node_can_be_paused_and_resumed_twice(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     for _ in range(2):
         await world.runtime.control(world.name, world.node(0), "pause")
@@ -251,9 +251,9 @@ async def test_a_node_can_be_paused_and_resumed_twice(world: World) -> None:
     assert await world.ask(plan, 0, "PING") == "PONG"
 
 
-async def test_a_paused_node_can_be_ended_and_removed(world: World) -> None:
+async def test_a_paused_node_can_be_terminated_and_removed(world: ContractWorld) -> None:
     plan = await world.started()
-    for action in ENDS:
+    for action in TERMINATING_ACTIONS:
         await world.runtime.control(world.name, world.node(0), "pause")
         await world.runtime.control(world.name, world.node(0), action)
         assert not await world.runs(0)
@@ -264,19 +264,19 @@ async def test_a_paused_node_can_be_ended_and_removed(world: World) -> None:
     assert len((await world.record()).running) == 2
 
 
-async def test_several_tasks_can_end_a_node_at_the_same_time(world: World) -> None:
+async def test_several_tasks_can_terminate_a_node_at_the_same_time(world: ContractWorld) -> None:
     plan = await world.prepared(nodes=1)
-    for action in ENDS:
+    for action in TERMINATING_ACTIONS:
         await world.start(plan, 0)
         outcomes: list[str] = []
-        await run_concurrently([partial(end, world, action, outcomes)] * 4)
+        await run_concurrently([partial(terminate, world, action, outcomes)] * 4)
         assert len(outcomes) == 4
         assert "" in outcomes
         assert set(outcomes) <= {"", "not-running"}
         assert await world.idle(0)
 
 
-async def end(world: World, action: Action, outcomes: list[str]) -> None:
+async def terminate(world: ContractWorld, action: ControlAction, outcomes: list[str]) -> None:
     """Terminate the first node, and append the error code, if any."""
     try:
         await world.runtime.control(world.name, world.node(0), action)
@@ -285,10 +285,10 @@ async def end(world: World, action: Action, outcomes: list[str]) -> None:
         outcomes.append(error.code)
 
 
-async def test_what_does_not_run_cannot_be_controlled(world: World) -> None:
+async def test_a_node_that_is_not_running_cannot_be_controlled(world: ContractWorld) -> None:
     await world.prepared()
     first = world.node(0)
-    actions: tuple[Action, ...] = (*ENDS, "pause", "resume")
+    actions: tuple[ControlAction, ...] = (*TERMINATING_ACTIONS, "pause", "resume")
     for action in actions:
         for cluster, node in ((world.name, first), (world.name, "nobody"), (world.other, first)):
             with pytest.raises(NodeFailed) as caught:
@@ -296,7 +296,7 @@ async def test_what_does_not_run_cannot_be_controlled(world: World) -> None:
             assert caught.value.code == "not-running"
 
 
-async def test_nothing_starts_unprepared(world: World) -> None:
+async def test_nothing_starts_unprepared(world: ContractWorld) -> None:
     (node,) = (await world.planned(nodes=1)).nodes
     with pytest.raises(RuntimeUnavailable) as caught:
         await world.launch(world.name, node)
@@ -304,7 +304,7 @@ async def test_nothing_starts_unprepared(world: World) -> None:
     assert not await world.clusters()
 
 
-async def test_logs_are_whole_or_their_last_lines(world: World) -> None:
+async def test_logs_are_whole_or_their_last_lines(world: ContractWorld) -> None:
     await world.started(nodes=1)
 
     async def complete() -> bool:
@@ -321,7 +321,7 @@ async def test_logs_are_whole_or_their_last_lines(world: World) -> None:
     assert await world.runtime.logs(world.other, world.node(0)) == ""
 
 
-async def test_logs_outlive_the_server(world: World) -> None:
+async def test_logs_outlive_the_server(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
     first = await world.runtime.logs(world.name, world.node(0))
     await world.runtime.control(world.name, world.node(0), "stop")
@@ -330,29 +330,29 @@ async def test_logs_outlive_the_server(world: World) -> None:
     assert (await world.runtime.logs(world.name, world.node(0))).startswith(first)
 
 
-async def test_logs_can_be_followed_over_a_restart(world: World) -> None:
+async def test_logs_can_be_followed_over_a_restart(world: ContractWorld) -> None:
     plan = await world.started(nodes=1)
-    heard: list[str] = []
+    received: list[str] = []
 
     async def listen() -> None:
         async with aclosing(world.runtime.follow(world.name, world.node(0))) as pieces:  # type: ignore[type-var]
             async for piece in pieces:
-                heard.append(piece)  # noqa: PERF401 - it is read meanwhile
+                received.append(piece)  # noqa: PERF401 - it is read meanwhile
 
     before = await world.runtime.logs(world.name, world.node(0))
     async with anyio.create_task_group() as group:
         group.start_soon(listen)
         # It is not known when the listener has started. So the server is restarted until the listener gets lines.
         with anyio.fail_after(60):
-            while not heard:
+            while not received:
                 await world.runtime.control(world.name, world.node(0), "stop")
                 await world.start(plan, 0)
         group.cancel_scope.cancel()
     whole = await world.runtime.logs(world.name, world.node(0))
-    assert "".join(heard) in whole[len(before) :]
+    assert "".join(received) in whole[len(before) :]
 
 
-async def test_following_begins_with_the_last_lines(world: World) -> None:
+async def test_following_begins_with_the_last_lines(world: ContractWorld) -> None:
     await world.started(nodes=1)
     for tail in (None, 1):
         with anyio.fail_after(60):
@@ -362,7 +362,7 @@ async def test_following_begins_with_the_last_lines(world: World) -> None:
         assert (whole if tail is None else whole.splitlines(keepends=True)[-1]).startswith(first)
 
 
-async def test_following_ends_with_the_cluster(world: World) -> None:
+async def test_following_ends_with_the_cluster(world: ContractWorld) -> None:
     await world.started(nodes=1)
     with anyio.fail_after(60):
         async with anyio.create_task_group() as group:
@@ -370,7 +370,7 @@ async def test_following_ends_with_the_cluster(world: World) -> None:
             await world.runtime.remove(world.name)
 
 
-async def test_following_a_node_that_does_not_exist_ends_at_once(world: World) -> None:
+async def test_following_a_node_that_does_not_exist_ends_immediately(world: ContractWorld) -> None:
     with anyio.fail_after(60):
         assert not [piece async for piece in world.runtime.follow(world.name, world.node(0), tail=None)]
         await world.prepared()
@@ -378,35 +378,35 @@ async def test_following_a_node_that_does_not_exist_ends_at_once(world: World) -
     assert [node.name for node in (await world.record()).nodes] == [world.node(0), world.node(1)]
 
 
-async def test_a_node_is_followed_from_before_its_start_until_it_is_removed(world: World) -> None:
+async def test_a_node_is_followed_from_before_its_start_until_it_is_removed(world: ContractWorld) -> None:
     plan = await world.prepared(nodes=2)
-    heard: list[str] = []
+    received: list[str] = []
 
     async def listen() -> None:
         async for piece in world.runtime.follow(world.name, world.node(0)):
-            heard.append(piece)  # noqa: PERF401 - it is read meanwhile
+            received.append(piece)  # noqa: PERF401 - it is read meanwhile
 
-    async def told() -> bool:
-        return "".join(heard) == await world.runtime.logs(world.name, world.node(0))
+    async def has_output() -> bool:
+        return "".join(received) == await world.runtime.logs(world.name, world.node(0))
 
     with anyio.fail_after(60):
         async with anyio.create_task_group() as group:
             group.start_soon(listen)
             await world.start(plan, 1)
             await world.start(plan, 0)
-            await eventually(told)
+            await eventually(has_output)
             await world.runtime.remove(world.name, [world.node(0)])
-    assert heard
+    assert received
     assert await world.idle(0)
     assert not await world.idle(1)
 
 
-async def _drain(world: World) -> None:
+async def _drain(world: ContractWorld) -> None:
     async for _ in world.runtime.follow(world.name, world.node(0)):
         pass
 
 
-async def test_a_claim_excludes_others_until_it_ends(world: World) -> None:
+async def test_a_lock_excludes_others_until_it_is_released(world: ContractWorld) -> None:
     async with world.runtime.claim(world.name):
         with pytest.raises(Conflict) as caught:
             async with world.runtime.claim(world.name):
@@ -421,7 +421,7 @@ async def test_a_claim_excludes_others_until_it_ends(world: World) -> None:
         pass
 
 
-async def test_remove_leaves_nothing_and_may_be_repeated(world: World) -> None:
+async def test_remove_leaves_nothing_and_may_be_repeated(world: ContractWorld) -> None:
     plan = await world.started()
     assert await world.runtime.remove(world.name) == ()
     assert not await world.runtime.inventory(world.name)
@@ -432,7 +432,7 @@ async def test_remove_leaves_nothing_and_may_be_repeated(world: World) -> None:
     await world.prepared()
 
 
-async def test_a_cluster_that_was_only_partly_started_is_found_and_removed(world: World) -> None:
+async def test_a_cluster_that_was_only_partly_started_is_found_and_removed(world: ContractWorld) -> None:
     plan = await world.prepared(nodes=3)
     assert not (await world.record()).running
     await world.start(plan, 1)
@@ -443,7 +443,7 @@ async def test_a_cluster_that_was_only_partly_started_is_found_and_removed(world
     assert not await world.clusters()
 
 
-async def test_some_nodes_can_be_removed_and_come_back_blank(world: World) -> None:
+async def test_some_nodes_can_be_removed_and_come_back_blank(world: ContractWorld) -> None:
     plan = await world.started()
     before = [await world.ask(plan, index, "CLUSTER", "MYID") for index in (0, 1)]
     assert await world.runtime.remove(world.name, [world.node(1), "nobody"]) == ()
@@ -453,7 +453,7 @@ async def test_some_nodes_can_be_removed_and_come_back_blank(world: World) -> No
     assert await world.ask(plan, 1, "CLUSTER", "MYID") != before[1]
 
 
-async def test_other_clusters_are_not_touched(world: World) -> None:
+async def test_other_clusters_are_not_touched(world: ContractWorld) -> None:
     one, other = await world.started(nodes=1), await world.started(nodes=1, name=world.other)
     assert await world.clusters() == [world.name, world.other]
     await world.runtime.remove(world.name)
@@ -463,7 +463,9 @@ async def test_other_clusters_are_not_touched(world: World) -> None:
 
 
 @pytest.mark.parametrize("which", [0, -1])
-async def test_a_port_that_was_taken_meanwhile_is_refused_at_the_latest_by_the_start(world: World, which: int) -> None:
+async def test_a_port_that_was_taken_meanwhile_is_refused_at_the_latest_by_the_start(
+    world: ContractWorld, which: int
+) -> None:
     plan = await world.planned()
     port = world.ports(plan)[which]
     with world.occupied(port):
@@ -478,7 +480,7 @@ async def test_a_port_that_was_taken_meanwhile_is_refused_at_the_latest_by_the_s
     assert len((await world.record()).running) == 2
 
 
-async def test_ports_of_recorded_clusters_are_avoided_by_choice(world: World) -> None:
+async def test_ports_of_recorded_clusters_are_avoided_by_choice(world: ContractWorld) -> None:
     first = await world.prepared()
     base = first.nodes[0].addresses.control.port
     site = await world.runtime.survey()
@@ -490,26 +492,26 @@ async def test_ports_of_recorded_clusters_are_avoided_by_choice(world: World) ->
     await world.runtime.prepare(again)
 
 
-async def test_vantages_distinguish_open_ports_from_closed_ones(world: World) -> None:
+async def test_probe_origins_distinguish_open_ports_from_closed_ones(world: ContractWorld) -> None:
     plan = await world.prepared()
     await world.start(plan, 0)
     there, absent = (node.addresses for node in plan.nodes)
     assert (await world.runtime.inspect(plan.name))[plan.nodes[0].name].state == "running"
-    vantages = [each for each in world.runtime.vantages(await world.record()) if each.among_servers]
-    here = [each for each in vantages if each.node in ("", plan.nodes[0].name)]
+    origins = [candidate for candidate in world.runtime.vantages(await world.record()) if candidate.among_servers]
+    here = [candidate for candidate in origins if candidate.node in ("", plan.nodes[0].name)]
     assert here
-    for vantage in here:
-        assert vantage.name
+    for origin in here:
+        assert origin.name
         for address in (there.meet, there.bus):
-            assert (await vantage.dial(address.host, address.port, timeout=5)).outcome == "open"
-        asked = await vantage.dial(there.meet.host, there.meet.port, timeout=5, ask="plain")
+            assert (await origin.dial(address.host, address.port, timeout=5)).outcome == "open"
+        asked = await origin.dial(there.meet.host, there.meet.port, timeout=5, ask="plain")
         assert len(asked.answer) == 40, "its node id"
-        assert (await vantage.dial(there.meet.host, absent.meet.port, timeout=5)).outcome == "refused"
+        assert (await origin.dial(there.meet.host, absent.meet.port, timeout=5)).outcome == "refused"
         for address in (absent.meet, absent.bus):
-            assert (await vantage.dial(address.host, address.port, timeout=0.5)).outcome != "open"
+            assert (await origin.dial(address.host, address.port, timeout=0.5)).outcome != "open"
 
 
-async def test_inspect_returns_the_state_and_the_log_of_each_server(world: World) -> None:
+async def test_inspect_returns_the_state_and_the_log_of_each_server(world: ContractWorld) -> None:
     plan = await world.prepared()
     first, second = (node.name for node in plan.nodes)
     assert {name: server.state for name, server in (await world.runtime.inspect(plan.name)).items()} == {
@@ -527,10 +529,10 @@ async def test_inspect_returns_the_state_and_the_log_of_each_server(world: World
     assert await world.runtime.inspect("nothing-of-that-name") == {}
 
 
-async def test_amend_records_a_new_node_and_a_missing_index(world: World) -> None:
-    made = await world.started(nodes=3)
+async def test_amend_records_a_new_node_and_a_missing_index(world: ContractWorld) -> None:
+    initial_plan = await world.started(nodes=3)
     before = await world.record()
-    plan = await world.amended(made, without=[1], replicas={5: world.node(0)})
+    plan = await world.amended(initial_plan, without=[1], replicas={5: world.node(0)})
     record = await world.record()
     assert [node.name for node in record.nodes] == [world.node(0), world.node(2), world.node(5)]
     assert record.running == {world.node(0), world.node(2)}
@@ -540,18 +542,20 @@ async def test_amend_records_a_new_node_and_a_missing_index(world: World) -> Non
     assert (record.created_at, record.base_port, record.owner) == (before.created_at, before.base_port, before.owner)
     assert (record.spec["nodes"], record.spec["replicas"]) == (3, 0)
     # No server was started or removed. A server without a record can still be removed.
-    assert await world.ask(made, 1, "PING") == "PONG"
+    assert await world.ask(initial_plan, 1, "PING") == "PONG"
     assert (await world.runtime.inspect(world.name)).keys() == {node.name for node in plan.nodes}
     assert await world.runtime.remove(world.name, [world.node(1)]) == ()
     with pytest.raises(Unreachable):
-        await world.ask(made, 1, "PING")
+        await world.ask(initial_plan, 1, "PING")
     await world.start(plan, 2)
     assert len((await world.record()).running) == 3
     assert await world.ask(plan, 2, "PING") == "PONG"
 
 
-async def test_an_orphan_belongs_to_no_process_after_a_change(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(world.runtime, "_owner", GONE)
+async def test_an_orphan_belongs_to_no_process_after_a_change(
+    world: ContractWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(world.runtime, "_owner", UNUSED_PID)
     plan = await world.prepared()
     assert (await world.record()).orphan
     await world.runtime.amend(plan)
@@ -559,8 +563,8 @@ async def test_an_orphan_belongs_to_no_process_after_a_change(world: World, monk
     assert (record.owner, record.orphan) == ({}, False)
 
 
-async def test_the_state_and_the_rest_of_the_record_are_replaced_apart(world: World) -> None:
-    made = await world.prepared(nodes=2)
+async def test_the_state_and_the_rest_of_the_record_are_replaced_separately(world: ContractWorld) -> None:
+    initial_plan = await world.prepared(nodes=2)
     before = await world.record()
     state = StoredState(
         faults=(InjectedFault("fill-memory", (world.node(0),), 1.5, {world.node(0): {"maxmemory": "0"}}),),
@@ -572,16 +576,16 @@ async def test_the_state_and_the_rest_of_the_record_are_replaced_apart(world: Wo
     )
     await world.runtime.store_state(world.name, state)
     assert await world.record() == replace(before, state=state)
-    await world.amended(made, replicas={2: world.node(0)})
+    await world.amended(initial_plan, replicas={2: world.node(0)})
     grown = await world.record()
     assert (len(grown.nodes), grown.state) == (3, state)
     await world.runtime.store_state(world.name, StoredState())
     assert await world.record() == replace(grown, state=StoredState())
 
 
-async def test_amend_may_be_repeated_and_followed_by_others(world: World) -> None:
-    made = await world.prepared(nodes=3)
-    one = await world.amended(made, replicas={7: world.node(1)})
+async def test_amend_may_be_repeated_and_followed_by_others(world: ContractWorld) -> None:
+    initial_plan = await world.prepared(nodes=3)
+    one = await world.amended(initial_plan, replicas={7: world.node(1)})
     record = await world.record()
     await world.runtime.amend(one)
     assert await world.record() == record
@@ -594,13 +598,13 @@ async def test_amend_may_be_repeated_and_followed_by_others(world: World) -> Non
     assert not await world.runtime.inventory(world.name)
 
 
-async def test_changed_members_are_kept_while_all_are_stopped(world: World) -> None:
-    made = await world.prepared(nodes=3)
-    plan = await world.amended(made, without=[0], replicas={4: world.node(1)})
+async def test_changed_members_are_kept_while_all_are_stopped(world: ContractWorld) -> None:
+    initial_plan = await world.prepared(nodes=3)
+    plan = await world.amended(initial_plan, without=[0], replicas={4: world.node(1)})
     await world.begin(plan)
     await world.runtime.control(world.name, world.node(4), "stop")
     record = await world.record()
-    again = build_plan(plan.spec, await world.runtime.survey(record), kept=record.kept)
+    again = build_plan(plan.spec, await world.runtime.survey(record), retained=record.kept)
     bound = fill_symbols(again, await world.runtime.prepare(again))
     assert bound.nodes == plan.nodes
     await world.start(bound, 2)
@@ -610,10 +614,10 @@ async def test_changed_members_are_kept_while_all_are_stopped(world: World) -> N
     assert {node.addresses.control.port for node in plan.nodes} <= reserved.keys()
 
 
-async def test_amend_refuses_taken_ports_of_new_nodes(world: World) -> None:
-    made = await world.started(nodes=1)
+async def test_amend_refuses_taken_ports_of_new_nodes(world: ContractWorld) -> None:
+    initial_plan = await world.started(nodes=1)
     before = await world.record()
-    plan = await world.replanned(made, replicas={1: world.node(0)})
+    plan = await world.replanned(initial_plan, replicas={1: world.node(0)})
     port = world.ports(replace(plan, nodes=plan.nodes[1:]))[0]
     with world.occupied(port):
         with pytest.raises(PortTaken) as caught:
@@ -626,7 +630,7 @@ async def test_amend_refuses_taken_ports_of_new_nodes(world: World) -> None:
     assert len((await world.record()).nodes) == 2
 
 
-async def test_amend_refuses_a_cluster_without_a_record(world: World) -> None:
+async def test_amend_refuses_a_cluster_without_a_record(world: ContractWorld) -> None:
     with pytest.raises(RuntimeUnavailable) as caught:
         await world.runtime.amend(await world.planned())
     assert caught.value.code == "not-prepared"

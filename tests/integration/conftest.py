@@ -17,13 +17,13 @@ from filelock import FileLock
 from redis.asyncio.cluster import RedisCluster
 
 from tests.support.network.free_ports import free_block
-from tests.support.network.ports import own_bases
+from tests.support.network.ports import worker_bases
 from tests.support.waiting import until
 
 if TYPE_CHECKING:
-    from tests.support.doc_reader import Reader
+    from tests.support.doc_reader import DocReader
 from tests.support.commands.pace import FASTEST_POLL
-from tests.support.commands.real import Command, end_servers
+from tests.support.commands.real import Command, kill_servers
 from tests.support.needs import VERSIONS, cli_path, find_server, require_root, skip_or_fail
 
 if not hasattr(RedisCluster, "aclose"):
@@ -34,8 +34,8 @@ if not hasattr(RedisCluster, "aclose"):
 def beside_other_workers() -> Iterator[None]:
     """Keep clusters created in this process off other workers' ports, and poll less often."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("valkey_bootstrap.planning.ports._random_bases", own_bases)
-        patched.setattr("valkey_bootstrap.reconcile.loop.FASTEST_POLL", FASTEST_POLL)
+        patched.setattr("valkey_bootstrap.planning.ports._random_bases", worker_bases)
+        patched.setattr("valkey_bootstrap.reconcile.loop.MIN_POLL_SECONDS", FASTEST_POLL)
         yield
 
 
@@ -81,17 +81,17 @@ def valkey_cli() -> str:
 @pytest.fixture
 def command(tmp_path: Path) -> Iterator[Command]:
     """A command with its own state root. Servers that a failed test leaves are killed afterwards."""
-    made = Command(tmp_path / "state")
-    yield made
-    end_servers(made)
+    cli = Command(tmp_path / "state")
+    yield cli
+    kill_servers(cli)
 
 
 @pytest.fixture(scope="module")
 def shared_command(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Command]:
     """Like `command`, but module-scoped."""
-    made = Command(tmp_path_factory.mktemp("shared") / "state")
-    yield made
-    end_servers(made)
+    cli = Command(tmp_path_factory.mktemp("shared") / "state")
+    yield cli
+    kill_servers(cli)
 
 
 @pytest.fixture(scope="session")
@@ -118,28 +118,28 @@ def rig(request, mode):
 @pytest.fixture
 def processes(tmp_path, mode):
     """The rig with local processes."""
-    from tests.support.commands.rigs import opened
+    from tests.support.commands.rigs import open_rig
 
-    with opened("process", tmp_path / "state", mode=mode) as made:
-        yield made
+    with open_rig("process", tmp_path / "state", mode=mode) as new_rig:
+        yield new_rig
 
 
 @pytest.fixture
 def containers(tmp_path, mode):
     """The rig with containers."""
-    from tests.support.commands.rigs import opened
+    from tests.support.commands.rigs import open_rig
 
-    with opened("docker", tmp_path / "state", mode=mode) as made:
-        yield made
+    with open_rig("docker", tmp_path / "state", mode=mode) as new_rig:
+        yield new_rig
 
 
 @pytest.fixture
-def reader(tmp_path: Path) -> Iterator[Reader]:
+def reader(tmp_path: Path) -> Iterator[DocReader]:
     """Runs documented commands and examples as a user would."""
-    from tests.support.doc_reader import reading
+    from tests.support.doc_reader import open_reader
 
-    with reading(tmp_path) as made:
-        yield made
+    with open_reader(tmp_path) as runner:
+        yield runner
 
 
 @pytest.fixture
@@ -168,9 +168,9 @@ def standalone(tmp_path):
     def start(version="valkey-9.1", *settings, password=None):
         port = free_block(1)
         (tmp_path / "log").unlink(missing_ok=True)
-        own = ["--bind", "127.0.0.1", "--port", str(port), "--dir", tmp_path, "--save", "", "--logfile", "log"]
-        own += ["--repl-diskless-sync-delay", "0", *(["--requirepass", password] if password else [])]
-        process = subprocess.Popen([find_server(version), *own, *settings])
+        flags = ["--bind", "127.0.0.1", "--port", str(port), "--dir", tmp_path, "--save", "", "--logfile", "log"]
+        flags += ["--repl-diskless-sync-delay", "0", *(["--requirepass", password] if password else [])]
+        process = subprocess.Popen([find_server(version), *flags, *settings])
         started.append((process, client := redis.Redis("127.0.0.1", port, password=password, protocol=2)))
         until(lambda: (tmp_path / "log").exists() and "Ready to accept" in (tmp_path / "log").read_text())
         return client

@@ -60,9 +60,9 @@ class Job:
 
 @pytest.fixture
 def job(tmp_path, engine):
-    made = Job(tmp_path)
-    yield made
-    for name in made.clusters:
+    workflow_job = Job(tmp_path)
+    yield workflow_job
+    for name in workflow_job.clusters:
         blocking.delete(name, runtime="docker", state_root=str(tmp_path / "state" / "valkey-bootstrap"))
 
 
@@ -134,7 +134,7 @@ def test_a_switch_that_is_neither_true_nor_false_fails_the_step(job):
 
 
 @pytest.mark.parametrize(("version", "image"), [("8.99", "valkey/valkey:8.99"), ("redis-7.99", "redis:7.99")])
-def test_a_version_that_cannot_be_had_fails_the_step(job, version, image):
+def test_an_unavailable_version_fails_the_step(job, version, image):
     job.environment["VALKEY_BOOTSTRAP_PULL"] = "never"
     done = job.use_action(version=version)
     assert done.returncode == 3

@@ -36,7 +36,7 @@ def root(command):
     return str(command.root)
 
 
-def two(rig, **fields):
+def two_primaries(rig, **fields):
     """Return the arguments for two primaries, unless `fields` overrides them."""
     return rig.spec(**{"nodes": 2, "replicas": 0, **fields})
 
@@ -46,18 +46,18 @@ async def assert_nothing_left(rig, name=None):
 
 
 async def record_of(rig, name):
-    (found,) = [each for each in await valkey_bootstrap.clusters(**rig.where) if each.name == name]
-    return found
+    (record,) = [entry for entry in await valkey_bootstrap.clusters(**rig.where) if entry.name == name]
+    return record
 
 
 # The context manager.
 
 
-async def test_a_cluster_for_a_block(rig, blockbuster, capfd):
+async def test_a_cluster_as_a_context_manager(rig, blockbuster, capfd):
     logger = logging.getLogger("valkey_bootstrap")
     handlers, level, seen = list(logger.handlers), logger.level, []
     # Containers take longer, so only processes show the default size.
-    given = two(rig) if rig.runtime == "docker" else rig.spec()
+    given = two_primaries(rig) if rig.runtime == "docker" else rig.spec()
     del given["name"], given["base_port"]
     async with valkey_bootstrap.cluster(**given, observer=seen.append) as cluster:
         assert cluster.name.startswith("vb-")
@@ -102,19 +102,19 @@ def error_code(function, *args):
 
 @pytest.mark.docker
 async def test_no_addresses_for_the_network(containers):
-    async with valkey_bootstrap.cluster(**two(containers, nodes=1, announce="client-address")) as cluster:
+    async with valkey_bootstrap.cluster(**two_primaries(containers, nodes=1, announce="client-address")) as cluster:
         assert cluster.endpoints()[0].host == "127.0.0.1"
         for use in (cluster.endpoints, cluster.connection_kwargs):
             assert error_code(use, "network") == "no-such-audience"
 
 
 @pytest.mark.sampled("process")
-async def test_several_clusters_at_once(rig):
+async def test_several_clusters_concurrently(rig):
     # Concurrently, so that the clusters compete for ports and subnets.
-    given, clusters, timelines, all_ready = two(rig), [], [Timeline() for _ in range(3)], asyncio.Barrier(3)
+    given, clusters, timelines, all_ready = two_primaries(rig), [], [Timeline() for _ in range(3)], asyncio.Barrier(3)
     del given["name"]
 
-    async def one(timeline):
+    async def use_cluster(timeline):
         async with valkey_bootstrap.cluster(**given, observer=timeline) as cluster:
             clusters.append(cluster)
             await all_ready.wait()
@@ -122,7 +122,7 @@ async def test_several_clusters_at_once(rig):
 
     async with anyio.create_task_group() as group:
         for timeline in timelines:
-            group.start_soon(one, timeline)
+            group.start_soon(use_cluster, timeline)
     assert len({cluster.name for cluster in clusters}) == 3
     assert len({address for cluster in clusters for address in cluster.endpoints()}) == 6
     for cluster, timeline in zip(clusters, timelines, strict=True):
@@ -137,7 +137,7 @@ async def test_several_clusters_at_once(rig):
 @pytest.mark.sampled("process")
 async def test_an_exception_in_the_block_removes_the_cluster(rig):
     with pytest.raises(ZeroDivisionError):
-        async with valkey_bootstrap.cluster(**two(rig, nodes=1)):
+        async with valkey_bootstrap.cluster(**two_primaries(rig, nodes=1)):
             raise ZeroDivisionError
     await assert_nothing_left(rig)
 
@@ -156,14 +156,14 @@ async def test_an_observer_that_raises_ends_the_creation(command: Command, root:
 @pytest.mark.parametrize("delay", [0.0, 0.05, 0.15, 0.25, 0.5, 1.0, 2.5])
 async def test_cancellation_removes_the_cluster(rig, delay):
     with anyio.move_on_after(delay) as scope:
-        async with valkey_bootstrap.cluster(**two(rig)):
+        async with valkey_bootstrap.cluster(**two_primaries(rig)):
             await anyio.sleep_forever()
     assert scope.cancelled_caught
     await assert_nothing_left(rig)
 
 
 async def test_a_cluster_may_be_kept(processes):
-    async with valkey_bootstrap.cluster(**two(processes), keep=True):
+    async with valkey_bootstrap.cluster(**two_primaries(processes), keep=True):
         pass
     record = await record_of(processes, processes.name)
     assert (len(record.running), record.orphan) == (2, False)
@@ -174,14 +174,14 @@ async def test_a_cluster_may_be_kept(processes):
 
 @pytest.mark.sampled("process")
 async def test_create_stop_create_attach_delete(rig, blockbuster, tmp_path):
-    made = await valkey_bootstrap.create(**two(rig))
+    created = await valkey_bootstrap.create(**two_primaries(rig))
     by_name = await valkey_bootstrap.attach(rig.name, **rig.where)
-    assert (by_name.nodes, by_name.plan) == (made.nodes, None)
+    assert (by_name.nodes, by_name.plan) == (created.nodes, None)
     # With another state root, the cluster counts as external. The other addresses are those that the nodes announce.
-    first, elsewhere = made.endpoints()[0], {"runtime": "process", "state_root": str(tmp_path / "other")}
+    first, elsewhere = created.endpoints()[0], {"runtime": "process", "state_root": str(tmp_path / "other")}
     by_address = await valkey_bootstrap.attach(str(first), **elsewhere)
     assert len(by_address.endpoints()) == 2
-    assert set(by_address.endpoints()) <= {*made.endpoints(), *made.plan.announced.values()}
+    assert set(by_address.endpoints()) <= {*created.endpoints(), *created.plan.announced.values()}
     assert (await by_address.status()).healthy
     with pytest.raises(valkey_bootstrap.UsageError) as theirs:
         await by_address.delete()
@@ -189,17 +189,17 @@ async def test_create_stop_create_attach_delete(rig, blockbuster, tmp_path):
 
     await by_name.stop()
     assert not (await record_of(rig, rig.name)).running
-    assert not (await made.status()).healthy
-    assert not (await valkey_bootstrap.create(**two(rig))).created.made
+    assert not (await created.status()).healthy
+    assert not (await valkey_bootstrap.create(**two_primaries(rig))).created.made
     # The server need not be given again.
     named = {"name": rig.name, "replicas": 0, **rig.where}
-    assert (await valkey_bootstrap.create(**named, nodes=2)).endpoints() == made.endpoints()
+    assert (await valkey_bootstrap.create(**named, nodes=2)).endpoints() == created.endpoints()
     with pytest.raises(valkey_bootstrap.Conflict) as differs:
         await valkey_bootstrap.create(**named, nodes=4)
     assert differs.value.code == "spec-differs"
     # The context manager reuses an existing cluster unchanged, and does not delete it.
     async with valkey_bootstrap.cluster(**named, nodes=2) as same:
-        assert same.endpoints() == made.endpoints()
+        assert same.endpoints() == created.endpoints()
 
     assert await valkey_bootstrap.delete(rig.name, **rig.where)
     assert not await valkey_bootstrap.delete(rig.name, **rig.where)
@@ -211,7 +211,7 @@ async def test_create_stop_create_attach_delete(rig, blockbuster, tmp_path):
         await valkey_bootstrap.attach(str(first), **elsewhere)
 
 
-async def test_errors_carry_what_programs_need_and_print_nothing(command, root, capfd):
+async def test_errors_carry_what_applications_need_and_print_nothing(command, root, capfd):
     with pytest.raises(valkey_bootstrap.SpecError) as wrong:
         await valkey_bootstrap.create(nodes=0, replicas=-1, name="../x", runtime="process", state_root=root)
     assert [problem.field for problem in wrong.value.problems] == ["name", "nodes", "replicas"]
@@ -225,7 +225,7 @@ async def test_errors_carry_what_programs_need_and_print_nothing(command, root, 
 
 async def test_a_deadline_that_is_too_short(rig):
     with pytest.raises((valkey_bootstrap.NotConverged, valkey_bootstrap.NodeFailed), match=r"0\.05 s") as late:
-        await valkey_bootstrap.create(**two(rig, replicas=1), timeout=0.05)
+        await valkey_bootstrap.create(**two_primaries(rig, replicas=1), timeout=0.05)
     assert late.value.hint
     await assert_nothing_left(rig)
 
@@ -233,7 +233,7 @@ async def test_a_deadline_that_is_too_short(rig):
 @pytest.mark.docker
 async def test_an_image_that_is_not_there(containers):
     with pytest.raises(valkey_bootstrap.RuntimeUnavailable) as missing:
-        await valkey_bootstrap.create(**two(containers, image="valkey-bootstrap-test:nothing"))
+        await valkey_bootstrap.create(**two_primaries(containers, image="valkey-bootstrap-test:nothing"))
     assert (missing.value.code, missing.value.exit_code) == ("no-image", 3)
     await assert_nothing_left(containers)
 
@@ -250,7 +250,7 @@ def test_plans_are_pure() -> None:
 # Effects on the application that uses the library.
 
 
-def python(program: str, *args: str) -> subprocess.CompletedProcess[str]:
+def run_python(program: str, *args: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-c", program, *args], capture_output=True, text=True, timeout=60, check=False, cwd=PROJECT
     )
@@ -261,13 +261,13 @@ def python(program: str, *args: str) -> subprocess.CompletedProcess[str]:
 )
 def test_importing_it_loads_nothing_heavy(use: str) -> None:
     heavy = ["redis", "docker", "structlog", "rich", "click", "anyio", "psutil", "asyncio"]
-    done = python(f"import valkey_bootstrap, sys; {use}; print([name for name in {heavy} if name in sys.modules])")
+    done = run_python(f"import valkey_bootstrap, sys; {use}; print([name for name in {heavy} if name in sys.modules])")
     assert done.stdout == "[]\n", done.stderr
 
 
 def test_a_plan_loads_no_client() -> None:
     heavy = ["redis", "docker", "structlog", "rich", "click", "psutil"]
-    done = python(
+    done = run_python(
         f"import sys, valkey_bootstrap as vb; vb.plan(); print([name for name in {heavy} if name in sys.modules])"
     )
     assert done.stdout == "[]\n", done.stderr
@@ -286,15 +286,15 @@ anyio.run(main)
 """
 
 
-def test_the_program_configures_what_is_logged(root: str) -> None:
+def test_the_application_configures_what_is_logged(root: str) -> None:
     # structlog is left as it is found, too: unconfigured, it would print to stdout.
-    told = python(LOUD.format(level="DEBUG"), root)
-    assert told.returncode == 0, told.stderr
-    assert told.stdout == ""
-    own = [line for line in told.stderr.splitlines() if " valkey_bootstrap " in line]
+    verbose = run_python(LOUD.format(level="DEBUG"), root)
+    assert verbose.returncode == 0, verbose.stderr
+    assert verbose.stdout == ""
+    own = [line for line in verbose.stderr.splitlines() if " valkey_bootstrap " in line]
     assert "DEBUG valkey_bootstrap cluster.ready" in own
     assert len([line for line in own if line.startswith("WARNING")]) == 1
-    quiet = python(LOUD.format(level="ERROR"), root)
+    quiet = run_python(LOUD.format(level="ERROR"), root)
     assert (quiet.returncode, quiet.stdout, quiet.stderr) == (0, "", "")
 
 
@@ -315,7 +315,7 @@ print(json.dumps("same"))
 
 
 def test_signal_handlers_are_not_touched(root: str) -> None:
-    done = python(SIGNALS, root)
+    done = run_python(SIGNALS, root)
     assert json.loads(done.stdout or '"failed"') == "same", done.stderr
 
 

@@ -17,10 +17,10 @@ from redis.retry import Retry
 
 import valkey_bootstrap
 from tests.support.asking import ask
-from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by
+from tests.support.clients.libraries import LIBRARIES, round_trip_command, run_client
 from tests.support.commands.real import Command
-from tests.support.commands.rigs import KEYS, MODES, every_mode, opened, port_of
-from tests.support.engine.containers import CLUSTER, kinds, run_inside
+from tests.support.commands.rigs import KEYS, MODES, every_mode, open_rig, port_of
+from tests.support.engine.containers import CLUSTER, cluster_params, run_inside
 from tests.support.needs import VERSIONS, find_server
 from tests.support.waiting import until
 
@@ -47,11 +47,11 @@ def refusal(port: int, password: str | None = None) -> str:
         return str(refused.value)
 
 
-@pytest.fixture(scope="module", params=kinds("login", processes=VERSIONS, modes=MODES))
+@pytest.fixture(scope="module", params=cluster_params("login", processes=VERSIONS, modes=MODES))
 def protected(request, tmp_path_factory, password_file):
     """Four servers with a password."""
     runtime, version, _, mode = request.param
-    with opened(runtime, tmp_path_factory.mktemp("protected") / "state", version, mode) as rig:
+    with open_rig(runtime, tmp_path_factory.mktemp("protected") / "state", version, mode) as rig:
         rig.ok(*FOUR, "--replicas", 1 if mode == "cluster" else 3, "--password-file", password_file)
         yield rig
         rig.ok("delete")
@@ -77,7 +77,7 @@ def test_every_command_uses_the_password(protected, password_file: Path) -> None
     assert kept.read_text() == SECRET
     assert (kept.stat().st_mode & 0o777, kept.parent.stat().st_mode & 0o777) == (0o600, 0o700)
     protected.ok("wait")
-    causes = [each["cause"] for each in protected.json("doctor")["findings"]]
+    causes = [finding["cause"] for finding in protected.json("doctor")["findings"]]
     assert causes == (["few-primaries"] if protected.mode == "cluster" else [])
     assert "nothing was changed" in protected(*FOUR).stderr
     assert "nothing was changed" in protected(*FOUR, "--password-file", password_file).stderr
@@ -92,8 +92,8 @@ def test_external_servers_need_the_password(protected, password_file: Path, tmp_
     # With another state root, the servers count as external.
     other = Command(tmp_path / "other")
     assert "give the password with --password-file" in other.fails(5, "status", where)
-    for verb in ("status", "doctor", "wait"):
-        other.ok(verb, where, "--password-file", password_file)
+    for subcommand in ("status", "doctor", "wait"):
+        other.ok(subcommand, where, "--password-file", password_file)
 
 
 @pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-sentinel")
@@ -109,7 +109,7 @@ def test_another_password_is_refused(protected, tmp_path: Path) -> None:
 
 
 @pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-sentinel")
-def test_a_server_that_ended_is_started_with_the_password(protected) -> None:
+def test_a_server_that_exited_is_started_with_the_password(protected) -> None:
     protected.kill(protected.node(2))
     protected.ok(*FOUR)
     assert protected.json("status")["health"] == "ok"
@@ -135,17 +135,17 @@ def test_a_lost_password_can_be_given_again(protected, password_file: Path) -> N
 @pytest.mark.sampled("process-valkey-9.1")
 @pytest.mark.only("-cluster")
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_clients_log_in(protected, library: str) -> None:
+def test_clients_authenticate(protected, library: str) -> None:
     address = "127.0.0.1", port_of(protected.json("status")["nodes"][0])
-    argv = keys_through(library, address, library, KEYS)
-    assert printed_by(argv, KEYS_PASSWORD=SECRET) == f"{KEYS}\n"
+    argv = round_trip_command(library, address, library, KEYS)
+    assert run_client(argv, KEYS_PASSWORD=SECRET) == f"{KEYS}\n"
 
 
 @pytest.mark.thorough
 @pytest.mark.only("address-valkey-9.1-cluster")
 @pytest.mark.parametrize("library", ["redis-py", "valkey-py", "ioredis"])
-def test_clients_in_containers_log_in(protected, library):
-    argv = keys_through(library, (protected.node(0), protected.ports()[0]), f"{library}-inside", KEYS)
+def test_clients_in_containers_authenticate(protected, library):
+    argv = round_trip_command(library, (protected.node(0), protected.ports()[0]), f"{library}-inside", KEYS)
     printed = run_inside(protected, argv, network=protected.network_name, variables={"KEYS_PASSWORD": SECRET})
     assert printed == f"{KEYS}\n"
 
@@ -153,8 +153,8 @@ def test_clients_in_containers_log_in(protected, library):
 # Users.
 
 
-def acl_file(folder: Path, *users: str) -> Path:
-    path = folder / "users.acl"
+def acl_file(directory: Path, *users: str) -> Path:
+    path = directory / "users.acl"
     path.write_text("user default off\n" + "".join(f"user {name} on >{name}-secret ~* &* +@all\n" for name in users))
     return path
 
@@ -185,8 +185,8 @@ def test_a_user_with_a_name(command: Command, version: str, mode: str) -> None:
     with redis.Redis(port=first, username="app", password=secret) as client:
         assert client.ping()
     if mode == "cluster":
-        argv = keys_through("ioredis", ("127.0.0.1", first), "app", KEYS)
-        assert printed_by(argv, KEYS_PASSWORD=secret, KEYS_USER="app") == f"{KEYS}\n"
+        argv = round_trip_command("ioredis", ("127.0.0.1", first), "app", KEYS)
+        assert run_client(argv, KEYS_PASSWORD=secret, KEYS_USER="app") == f"{KEYS}\n"
     assert command.json("doctor")["findings"] == []
     assert "with --user app, not web" in command.fails(4, *SIX, "--user", "web", "--generate-password")
 
@@ -234,17 +234,17 @@ def test_an_acl_file_that_servers_refuse(
     file.write_text(text)
     own = Command(command.root, {"VALKEY_BOOTSTRAP_PASSWORD": "x", "TMPDIR": str(tmp_path)})
     flags = ("--acl-file", file, "--base-port", "auto", "--server", find_server(version))
-    told = own.fails(5, "--mode", mode, "--nodes", 1, *flags)
-    assert f"it refuses its ACL file: {words}" in told
-    assert "needle" not in told
+    stderr = own.fails(5, "--mode", mode, "--nodes", 1, *flags)
+    assert f"it refuses its ACL file: {words}" in stderr
+    assert "needle" not in stderr
     command.assert_nothing_left()
 
 
 @every_mode
-def test_a_user_that_the_acl_file_switches_off(command: Command, tmp_path: Path, mode: str) -> None:
+def test_a_user_that_the_acl_file_disables(command: Command, tmp_path: Path, mode: str) -> None:
     own = Command(command.root, {"VALKEY_BOOTSTRAP_PASSWORD": "x", "TMPDIR": str(tmp_path)})
-    told = own.fails(5, "--mode", mode, *TWO, "--acl-file", acl_file(tmp_path, "ops"), "--base-port", "auto")
-    assert "refuses the login" in told
+    stderr = own.fails(5, "--mode", mode, *TWO, "--acl-file", acl_file(tmp_path, "ops"), "--base-port", "auto")
+    assert "refuses the login" in stderr
     command.assert_nothing_left()
 
 
@@ -265,7 +265,7 @@ def test_a_user_that_the_acl_file_switches_off(command: Command, tmp_path: Path,
         (("--set", "requirepass=x"), {}, 2, "requirepass is reserved: use --password-file"),
     ],
 )
-def test_what_cannot_be(
+def test_invalid_options(
     command: Command, flags: tuple[str, ...], variables: dict[str, str], code: int, words: str
 ) -> None:
     assert words in Command(command.root, variables).fails(code, *SIX, *flags)
@@ -274,17 +274,17 @@ def test_what_cannot_be(
 
 async def test_as_a_library(tmp_path: Path) -> None:
     cluster = partial(valkey_bootstrap.cluster, nodes=3, replicas=0, runtime="process", state_root=str(tmp_path))
-    async with cluster(login=valkey_bootstrap.Login(generate=True)) as made:
-        assert made.connection_kwargs().keys() == {"host", "port", "password"}
-        client = made.client(decode_responses=True)
+    async with cluster(login=valkey_bootstrap.Login(generate=True)) as handle:
+        assert handle.connection_kwargs().keys() == {"host", "port", "password"}
+        client = handle.client(decode_responses=True)
         assert await client.set("key", "value")
         await client.aclose()
-        assert (await made.status()).healthy
-        again = await valkey_bootstrap.attach(made.name, state_root=str(tmp_path))
-        assert again.connection_kwargs() == made.connection_kwargs()
+        assert (await handle.status()).healthy
+        again = await valkey_bootstrap.attach(handle.name, state_root=str(tmp_path))
+        assert again.connection_kwargs() == handle.connection_kwargs()
         assert (await again.doctor()).healthy
-    async with cluster(login="x y", user="app") as made:
-        assert made.connection_kwargs() | {"host": "", "port": 0} == {
+    async with cluster(login="x y", user="app") as handle:
+        assert handle.connection_kwargs() | {"host": "", "port": 0} == {
             "host": "", "port": 0, "username": "app", "password": "x y"
         }  # fmt: skip
 
@@ -292,15 +292,15 @@ async def test_as_a_library(tmp_path: Path) -> None:
 # Where the password must not appear.
 
 
-class Watch:
+class ProcessMonitor:
     """Records the command lines of new processes, and the environments of servers, while the `with` block runs."""
 
     def __init__(self) -> None:
         self.seen: set[str] = set()
         self._done = threading.Event()
-        self._thread = threading.Thread(target=self._look)
+        self._thread = threading.Thread(target=self._scan)
 
-    def _look(self) -> None:
+    def _scan(self) -> None:
         earlier = set(psutil.process_iter())
         while not self._done.is_set():
             for process in set(psutil.process_iter()) - earlier:
@@ -328,40 +328,40 @@ MARK = "needle-in-the-haystack"
 
 @pytest.mark.sampled("process-sentinel", "docker-cluster")
 @every_mode
-def test_it_is_nowhere_to_be_seen(rig, tmp_path):
-    secret_file, said = tmp_path / "secret", []
+def test_the_password_is_never_exposed(rig, tmp_path):
+    secret_file, outputs = tmp_path / "secret", []
     secret_file.write_text(MARK)
     # One runtime gets the password from a file, and the other from the environment.
-    login = ("--password-file", secret_file) if rig.runtime == "docker" else ()
-    given = {} if login else {"VALKEY_BOOTSTRAP_PASSWORD": MARK}
+    auth_flags = ("--password-file", secret_file) if rig.runtime == "docker" else ()
+    given = {} if auth_flags else {"VALKEY_BOOTSTRAP_PASSWORD": MARK}
     command = Command(rig.command.root, {**rig.command.environment, **given})
 
-    def run(*words):
-        done = command(*words)
-        said.extend((done.stdout, done.stderr))
+    def run(*args):
+        done = command(*args)
+        outputs.extend((done.stdout, done.stderr))
         return done
 
-    with Watch() as watch:
-        run(*TWO, *login, "--dry-run", "-v")
-        run(*TWO, *login, "--dry-run", "-o", "json")
-        assert run(*TWO, *login, "--progress", "json", "-vv").returncode == 0
-        for verb in (("status", "-o", "json"), ("status",), ("doctor", "-o", "json"), ("list", "-o", "json"),
+    with ProcessMonitor() as watch:
+        run(*TWO, *auth_flags, "--dry-run", "-v")
+        run(*TWO, *auth_flags, "--dry-run", "-o", "json")
+        assert run(*TWO, *auth_flags, "--progress", "json", "-vv").returncode == 0
+        for subcommand in (("status", "-o", "json"), ("status",), ("doctor", "-o", "json"), ("list", "-o", "json"),
                      ("wait", "-vv"), (*TWO, "-o", "env"), (*TWO, "-o", "json"), ("logs",)):  # fmt: skip
-            assert run(*verb).returncode == 0, verb
+            assert run(*subcommand).returncode == 0, subcommand
         # Errors with all details.
         port = rig.ports()[0]
         ask(port, "CONFIG", "SET", "requirepass", "other", password=MARK)
         run("doctor", "-vv")
         run(*TWO, "-vv", "--timeout", 3)
         ask(port, "CONFIG", "SET", "requirepass", MARK, password="other")
-    said += map(rig.log, rig.running())
+    outputs += map(rig.log, rig.running())
     if rig.runtime == "docker":
         api = rig.engine.api
-        said += [json.dumps(each.attrs) for each in rig.containers()]
-        said.append(json.dumps(api.inspect_network(rig.network_name)))
-        said.append(json.dumps(api.volumes(filters={"label": f"{CLUSTER}={rig.name}"})))
+        outputs += [json.dumps(container.attrs) for container in rig.containers()]
+        outputs.append(json.dumps(api.inspect_network(rig.network_name)))
+        outputs.append(json.dumps(api.volumes(filters={"label": f"{CLUSTER}={rig.name}"})))
     assert any(re.search(rf"-server \S+:{port}\b", line) for line in watch.seen), "the servers were not watched"
-    assert [text for text in (*said, *watch.seen) if MARK in text] == []
+    assert [text for text in (*outputs, *watch.seen) if MARK in text] == []
     kept = {path for path in command.root.rglob("*") if path.is_file() and MARK.encode() in path.read_bytes()}
     names = {re.sub(r".*secrets", "secrets", str(path.relative_to(command.root))) for path in kept}
     configured = {f"{rig.name}/{rig.node(index)}/valkey.conf" for index in range(2)}

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands.failures import listening, refused
+from tests.support.commands.failures import assert_fails_cleanly, listening
 from tests.support.commands.real import Command
 from tests.support.needs import find_server, require_root
 from tests.support.network.free_ports import free_block
@@ -75,18 +75,18 @@ def script(path: Path, body: str) -> Path:
     ids=str,
 )
 def test_impossible_values(command: Command, args: tuple[str | int, ...], words: list[str]) -> None:
-    told = refused(command, 2, *args)
-    assert [word for word in words if word not in told] == [], told
+    stderr = assert_fails_cleanly(command, 2, *args)
+    assert [word for word in words if word not in stderr] == [], stderr
 
 
-def test_all_problems_are_reported_at_once(command: Command) -> None:
-    told = refused(
+def test_all_problems_are_reported_together(command: Command) -> None:
+    stderr = assert_fails_cleanly(
         command, 2, "--nodes", "many", "--replicas", -1, "--name", "../x", "--zones", "a,a", "--set", "port=1",
         "--set", "maxmemory", "--base-port", "some",
     )  # fmt: skip
-    assert "7 problems" in told
+    assert "7 problems" in stderr
     for flag in ("--nodes: 'many'", "--replicas: -1", "--name: '../x'", "--zones: the", "--set: port", "'maxmemory'"):
-        assert f"{flag}" in told
+        assert f"{flag}" in stderr
 
 
 # Ports.
@@ -97,11 +97,11 @@ def test_all_problems_are_reported_at_once(command: Command) -> None:
 def test_a_taken_port_of_a_strict_block(rig, offset):
     base = free_block(3)
     with listening(base + offset):
-        told = refused(rig, 4, "--nodes", 3, "--base-port", base)
-    assert f"port {base + offset} is held by" in told
-    assert f"(pid {os.getpid()})" in told
-    assert "(port-taken)" in told
-    assert "another --base-port" in told.partition("hint: ")[2]
+        stderr = assert_fails_cleanly(rig, 4, "--nodes", 3, "--base-port", base)
+    assert f"port {base + offset} is held by" in stderr
+    assert f"(pid {os.getpid()})" in stderr
+    assert "(port-taken)" in stderr
+    assert "another --base-port" in stderr.partition("hint: ")[2]
 
 
 @pytest.mark.sampled("process")
@@ -110,10 +110,10 @@ def test_other_ports_are_used_if_a_default_one_is_taken(rig, default_ports):
         # If another process has the port already, that serves as well.
         with suppress(OSError):
             stack.enter_context(listening(6379))
-        told = rig.without("BASE_PORT").stderr("--nodes", 1, "--replicas", 0, "-v")
+        stderr = rig.without("BASE_PORT").stderr("--nodes", 1, "--replicas", 0, "-v")
     (base,) = rig.ports()
     assert base > 6379
-    assert f"note: ports start at {base}: 6379 is held by " in told
+    assert f"note: ports start at {base}: 6379 is held by " in stderr
     rig.ok("delete")
 
 
@@ -133,15 +133,15 @@ def bare(command: Command, tmp_path: Path) -> Command:
 
 
 def test_no_server_anywhere(bare: Command) -> None:
-    told = refused(bare, 3, "--nodes", 3)
-    assert "no server binary" in told
-    assert "pip install" in told
-    assert "--server" in told
+    stderr = assert_fails_cleanly(bare, 3, "--nodes", 3)
+    assert "no server binary" in stderr
+    assert "pip install" in stderr
+    assert "--server" in stderr
 
 
 def test_where_servers_are_looked_for(bare: Command, tmp_path: Path) -> None:
-    def planned(found: Command) -> str:
-        server = found.json("--dry-run", "--survey", "--nodes", 3)["server"]
+    def planned(caller: Command) -> str:
+        server = caller.json("--dry-run", "--survey", "--nodes", 3)["server"]
         return f"{server['flavor']} {server['version']}"
 
     script(tmp_path / "bin" / "redis-server", "echo 'Redis server v=7.0.1 sha=0'")
@@ -155,43 +155,43 @@ def test_where_servers_are_looked_for(bare: Command, tmp_path: Path) -> None:
     assert planned(bare) == "valkey 8.0.9"
 
 
-def test_programs_that_cannot_be_servers(command: Command, tmp_path: Path) -> None:
-    assert "no server binary at `/nope`" in refused(command, 3, "--server", "/nope")
+def test_binaries_that_cannot_be_servers(command: Command, tmp_path: Path) -> None:
+    assert "no server binary at `/nope`" in assert_fails_cleanly(command, 3, "--server", "/nope")
     shell = shutil.which("ls") or ""
-    assert f"`{shell}` is not a Valkey or Redis server" in refused(command, 3, "--server", shell)
+    assert f"`{shell}` is not a Valkey or Redis server" in assert_fails_cleanly(command, 3, "--server", shell)
     text = tmp_path / "text"
     text.write_text("not a program")
-    assert "(no-server)" in refused(command, 3, "--server", text)
+    assert "(no-server)" in assert_fails_cleanly(command, 3, "--server", text)
     text.chmod(0o755)
-    assert "cannot be run" in refused(command, 3, "--server", text)
+    assert "cannot be run" in assert_fails_cleanly(command, 3, "--server", text)
     old = script(tmp_path / "old", "echo 'Redis server v=6.2.6 sha=0'")
-    told = refused(command, 3, "--server", old)
-    assert "redis 6.2.6" in told
-    assert "(server-too-old)" in told
+    stderr = assert_fails_cleanly(command, 3, "--server", old)
+    assert "redis 6.2.6" in stderr
+    assert "(server-too-old)" in stderr
 
 
 def test_a_setting_that_the_server_refuses(rig):
-    told = refused(rig, 5, "--nodes", 2, "--replicas", 0, "--set", "bogus-setting=1")
+    stderr = assert_fails_cleanly(rig, 5, "--nodes", 2, "--replicas", 0, "--set", "bogus-setting=1")
     for words in (f"error: {rig.name}", "(server-bad-setting)", "bogus-setting", "FATAL CONFIG FILE ERROR"):
-        assert words in told
-    assert "--set" in told.partition("hint: ")[2]
+        assert words in stderr
+    assert "--set" in stderr.partition("hint: ")[2]
 
 
-def test_a_server_that_dies_at_once(command: Command, tmp_path: Path) -> None:
+def test_a_server_that_dies_immediately(command: Command, tmp_path: Path) -> None:
     lines = "; ".join(f"echo line {number}" for number in range(40))
     body = f'if [ "$1" = --version ]; then echo "{VERSION_LINE}"; else {lines}; echo last words >&2; exit 1; fi'
-    told = refused(command, 5, "--nodes", 3, *AUTO, "--server", script(tmp_path / "dying", body))
-    assert "stopped unexpectedly" in told
-    assert "last words" in told
-    assert "line 39" in told
-    assert "line 3\n" not in told
+    stderr = assert_fails_cleanly(command, 5, "--nodes", 3, *AUTO, "--server", script(tmp_path / "dying", body))
+    assert "stopped unexpectedly" in stderr
+    assert "last words" in stderr
+    assert "line 39" in stderr
+    assert "line 3\n" not in stderr
 
 
-def test_a_server_that_never_answers(command: Command, tmp_path: Path) -> None:
+def test_a_server_that_never_responds(command: Command, tmp_path: Path) -> None:
     body = f'if [ "$1" = --version ]; then echo "{VERSION_LINE}"; else cd "${{1%/*}}" && exec sleep 60; fi'
     path = script(tmp_path / "valkey-server", body)
-    told = refused(command, 6, "--nodes", 2, "--replicas", 0, *AUTO, "--server", path, "--timeout", 1)
-    assert "2 servers did not answer within 1 s" in told
+    stderr = assert_fails_cleanly(command, 6, "--nodes", 2, "--replicas", 0, *AUTO, "--server", path, "--timeout", 1)
+    assert "2 servers did not answer within 1 s" in stderr
 
 
 # A bus port behind a firewall.
@@ -223,10 +223,10 @@ def test_a_blocked_bus_port(command: Command, target: tuple[str, ...], words: st
     require_root()
     base = free_block(3)
     with blocked(base + 10001, *target):
-        told = refused(command, 6, "--nodes", 3, "--replicas", 0, "--base-port", base, "--timeout", 10)
-    assert f"valkey1: its bus port 127.0.0.1:{base + 10001} {words}" in told
-    assert "(not-converged)" in told
-    assert "firewall" in told.partition("hint: ")[2]
+        stderr = assert_fails_cleanly(command, 6, "--nodes", 3, "--replicas", 0, "--base-port", base, "--timeout", 10)
+    assert f"valkey1: its bus port 127.0.0.1:{base + 10001} {words}" in stderr
+    assert "(not-converged)" in stderr
+    assert "firewall" in stderr.partition("hint: ")[2]
 
 
 # Names and directories.
@@ -236,7 +236,7 @@ def test_a_name_of_a_different_cluster(command: Command) -> None:
     command.ok("--nodes", 3, "--replicas", 0, *AUTO, "--zones", "a,b,c")
     before, servers = command.json("status"), {process.pid for process in command.processes()}
     other = ("--nodes", 4, "--replicas", 1, "--zones", "a,b", "--set", "maxmemory=1gb")
-    told = command.fails(4, *other, "--server", find_server("redis-7.0"))
+    stderr = command.fails(4, *other, "--server", find_server("redis-7.0"))
     for words in (
         "with --nodes 3, not 4",
         "with --replicas 0, not 1",
@@ -244,36 +244,36 @@ def test_a_name_of_a_different_cluster(command: Command) -> None:
         "without --set maxmemory=1gb",
         "redis-server",
     ):
-        assert words in told
-    assert "(spec-differs)" in told
-    assert "start valkey`" in told.partition("hint: ")[2]
+        assert words in stderr
+    assert "(spec-differs)" in stderr
+    assert "start valkey`" in stderr.partition("hint: ")[2]
     assert command.json("status") == before
     assert {process.pid for process in command.processes()} == servers
     command.ok("delete")
     command.assert_nothing_left()
 
 
-def test_a_folder_that_this_tool_did_not_create(command: Command) -> None:
-    folder = command.root / "valkey"
-    folder.mkdir(parents=True)
-    (folder / "diary.txt").write_text("dear diary")
-    told = command.fails(4, "--nodes", 3, *AUTO)
-    assert f"the folder {folder} exists, and valkey-bootstrap did not create it" in told
-    assert "hint: choose another --name" in told
+def test_a_directory_that_this_tool_did_not_create(command: Command) -> None:
+    directory = command.root / "valkey"
+    directory.mkdir(parents=True)
+    (directory / "diary.txt").write_text("dear diary")
+    stderr = command.fails(4, "--nodes", 3, *AUTO)
+    assert f"the folder {directory} exists, and valkey-bootstrap did not create it" in stderr
+    assert "hint: choose another --name" in stderr
     assert "nothing to delete" in command("delete", "--name", "valkey").stderr
     assert [path.name for path in command.root.iterdir()] == ["valkey"]
-    assert [(path.name, path.read_text()) for path in folder.iterdir()] == [("diary.txt", "dear diary")]
+    assert [(path.name, path.read_text()) for path in directory.iterdir()] == [("diary.txt", "dear diary")]
     assert command.processes() == []
 
 
 def test_a_record_that_cannot_be_read(command: Command) -> None:
-    folder = command.root / "valkey"
-    folder.mkdir(parents=True)
-    (folder / "cluster.json").write_text("{}")
-    told = command.fails(4, "--nodes", 3, *AUTO)
-    assert "cannot be read" in told
-    assert f"`mv {folder} {folder}.old`" in told
-    assert (folder / "cluster.json").read_text() == "{}"
+    directory = command.root / "valkey"
+    directory.mkdir(parents=True)
+    (directory / "cluster.json").write_text("{}")
+    stderr = command.fails(4, "--nodes", 3, *AUTO)
+    assert "cannot be read" in stderr
+    assert f"`mv {directory} {directory}.old`" in stderr
+    assert (directory / "cluster.json").read_text() == "{}"
 
 
 # The state directory.
@@ -284,41 +284,41 @@ def test_a_state_root_that_is_a_file(command: Command, tmp_path: Path) -> None:
     file.write_text("text")
     for root in (file, file / "below"):
         for args in (("--nodes", 3, *AUTO), ("delete", "--name", "valkey")):
-            told = command.fails(3, *args, "--state-root", root)
-            assert "cannot store files in" in told
-            assert "hint: choose another folder with --state-root" in told
+            stderr = command.fails(3, *args, "--state-root", root)
+            assert "cannot store files in" in stderr
+            assert "hint: choose another folder with --state-root" in stderr
     assert file.read_text() == "text"
 
 
 @contextmanager
-def mounted(folder: Path, options: str) -> Iterator[Path]:
-    folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(folder)], check=True)
+def mounted(directory: Path, options: str) -> Iterator[Path]:
+    directory.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(directory)], check=True)
     try:
-        yield folder
+        yield directory
     finally:
-        subprocess.run(["umount", str(folder)], check=True)
+        subprocess.run(["umount", str(directory)], check=True)
 
 
 @pytest.mark.root
 def test_a_read_only_state_root(command: Command, tmp_path: Path) -> None:
     require_root()
-    with mounted(tmp_path / "mount", "ro") as folder:
-        for root in (folder, folder / "below"):
-            told = command.fails(3, "--nodes", 3, *AUTO, "--state-root", root)
-            assert "read-only file system" in told
-            assert "--state-root" in told.partition("hint: ")[2]
+    with mounted(tmp_path / "mount", "ro") as directory:
+        for root in (directory, directory / "below"):
+            stderr = command.fails(3, "--nodes", 3, *AUTO, "--state-root", root)
+            assert "read-only file system" in stderr
+            assert "--state-root" in stderr.partition("hint: ")[2]
 
 
 @pytest.mark.root
 def test_a_full_disk(command: Command, tmp_path: Path) -> None:
     require_root()
-    with mounted(tmp_path / "mount", "size=64k") as folder:
-        (folder / "filler").write_bytes(bytes(64 * 1024))
-        told = command.fails(3, "--nodes", 3, *AUTO, "--state-root", folder)
-        assert "no space left on device" in told
-        assert "hint: " in told
-        assert [path.name for path in folder.iterdir()] == ["filler"]
+    with mounted(tmp_path / "mount", "size=64k") as directory:
+        (directory / "filler").write_bytes(bytes(64 * 1024))
+        stderr = command.fails(3, "--nodes", 3, *AUTO, "--state-root", directory)
+        assert "no space left on device" in stderr
+        assert "hint: " in stderr
+        assert [path.name for path in directory.iterdir()] == ["filler"]
     assert command.processes() == []
 
 
@@ -327,21 +327,21 @@ def test_a_full_disk(command: Command, tmp_path: Path) -> None:
 @pytest.mark.parametrize("kilobytes", [8, 24, 48, 72])
 def test_a_disk_that_becomes_full(command: Command, tmp_path: Path, kilobytes: int) -> None:
     require_root()
-    with mounted(tmp_path / "mount", f"size={kilobytes}k") as folder:
-        made = Command(folder, {"TMPDIR": str(tmp_path)})
-        done = made("--nodes", 4, "--replicas", 0, *AUTO)
+    with mounted(tmp_path / "mount", f"size={kilobytes}k") as directory:
+        on_small_disk = Command(directory, {"TMPDIR": str(tmp_path)})
+        done = on_small_disk("--nodes", 4, "--replicas", 0, *AUTO)
         assert done.returncode in (3, 5), done.stderr
         assert done.stdout == ""
         assert "Traceback" not in done.stderr
         assert "no space left on device" in done.stderr.lower() or "the disk is full" in done.stderr, done.stderr
         assert "\nhint: " in done.stderr
-        made.assert_nothing_left()
+        on_small_disk.assert_nothing_left()
 
 
 # Interruptions at a bad moment.
 
 
-def test_ctrl_c_while_servers_do_not_answer(command: Command, tmp_path: Path) -> None:
+def test_ctrl_c_while_servers_do_not_respond(command: Command, tmp_path: Path) -> None:
     body = f'if [ "$1" = --version ]; then echo "{VERSION_LINE}"; else cd "${{1%/*}}" && exec sleep 60; fi'
     path = script(tmp_path / "valkey-server", body)
     with command.start("--nodes", 2, "--replicas", 0, *AUTO, "--server", path, "--progress", "json") as process:
@@ -353,7 +353,7 @@ def test_ctrl_c_while_servers_do_not_answer(command: Command, tmp_path: Path) ->
     command.assert_nothing_left()
 
 
-def test_a_home_folder_that_cannot_be_used(command: Command, tmp_path: Path) -> None:
+def test_a_home_directory_that_cannot_be_used(command: Command, tmp_path: Path) -> None:
     # The home directory is a file, so the default state root below it cannot be created.
     file = tmp_path / "home"
     file.write_text("")

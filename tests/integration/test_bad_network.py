@@ -17,33 +17,33 @@ from anyio.abc import SocketStream
 
 from tests.support.asking import ask
 from tests.support.commands.real import Command
-from tests.support.engine.own_engine import Inside
-from tests.support.external_servers import Servers
+from tests.support.engine.own_engine import NetnsCommand
+from tests.support.external_servers import ExternalServers
 from tests.support.needs import find_server
-from tests.support.network.namespaces import judge_in, own_network, run_in
+from tests.support.network.namespaces import isolated_network, run_in_netns, verify_in_netns
 from tests.support.network.relay import Relay
-from tests.support.soak.judge import ExpectedCluster, ExpectedNode, configured
-from tests.support.soak.scenarios import calm
-from tests.support.soak.soaking import insist
-from tests.support.soak.worlds import Created
+from tests.support.soak.judge import ExpectedCluster, ExpectedNode, read_settings
+from tests.support.soak.scenarios import fault_free_scenario
+from tests.support.soak.soaking import assert_ready
+from tests.support.soak.worlds import ManagedWorld
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.client import connector
-from valkey_bootstrap.reconcile.clients import TRIES, open_clients
+from valkey_bootstrap.reconcile.clients import MAX_ATTEMPTS, open_clients
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.readiness import run_patiently
+from valkey_bootstrap.reconcile.readiness import run_with_retries
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow, pytest.mark.timeout(300)]
 
 LOSS = "iptables -A INPUT -i lo -m statistic --mode random --probability 0.05 -j DROP"
 DELAY = 0.05
-PATIENCE = 150
+TIMEOUT_SECONDS = 150
 """The command's timeout in seconds. On an idle machine, it takes a tenth of this time."""
 SIZES = [("valkey-9.1", 6), ("valkey-8.1", 6), ("redis-7.0", 6), ("valkey-9.1", 12)]
 
 
-def form(command: Command, *words: str | int) -> None:
-    done = command(*words, "--timeout", PATIENCE, timeout=PATIENCE + 50)
+def form(command: Command, *args: str | int) -> None:
+    done = command(*args, "--timeout", TIMEOUT_SECONDS, timeout=TIMEOUT_SECONDS + 50)
     assert done.returncode == 0, done.stderr
     assert "is ready" in done.stderr
 
@@ -53,12 +53,16 @@ def form(command: Command, *words: str | int) -> None:
 @pytest.mark.parametrize(("version", "nodes"), SIZES)
 def test_one_packet_of_twenty_is_lost(version: str, nodes: int, tmp_path: Path) -> None:
     find_server(version)
-    with own_network(LOSS) as pid:
-        world = Created(calm("create", version, nodes, 1), tmp_path, Inside(tmp_path / "state", pid=pid))
+    with isolated_network(LOSS) as pid:
+        world = ManagedWorld(
+            fault_free_scenario("create", version, nodes, 1), tmp_path, NetnsCommand(tmp_path / "state", pid=pid)
+        )
         try:
             form(world.command, *world.words)
-            insist(world.expected_cluster(), world.logs(), partial(judge_in, pid))
-            (lost,) = re.findall(r"(?m)^ *(\d+) .*statistic", run_in(pid, "iptables", "-L", "INPUT", "-v", "-n", "-x"))
+            assert_ready(world.expected_cluster(), world.logs(), partial(verify_in_netns, pid))
+            (lost,) = re.findall(
+                r"(?m)^ *(\d+) .*statistic", run_in_netns(pid, "iptables", "-L", "INPUT", "-v", "-n", "-x")
+            )
             assert int(lost) > 0
             world.clear()
         finally:
@@ -67,7 +71,7 @@ def test_one_packet_of_twenty_is_lost(version: str, nodes: int, tmp_path: Path) 
 
 @pytest.mark.thorough
 def test_everything_takes_fifty_milliseconds_each_way(command: Command, server: str, tmp_path: Path) -> None:
-    servers = Servers(tmp_path / "servers")
+    servers = ExternalServers(tmp_path / "servers")
     with Relay(DELAY) as relay:
         doors: dict[int, int] = {}
 
@@ -80,20 +84,20 @@ def test_everything_takes_fifty_milliseconds_each_way(command: Command, server: 
         try:
             started = [servers.start(binary=server, announce=announce) for _ in range(6)]
             nodes = tuple(
-                ExpectedNode(each.address, each.port, doors[each.port], configured(each.port)) for each in started
+                ExpectedNode(each.address, each.port, doors[each.port], read_settings(each.port)) for each in started
             )
             given = [f"127.0.0.1:{doors[each.port]}" for each in started]
             form(command, "form", *given, "--replicas", 1)
-            insist(ExpectedCluster(nodes, (1, 1, 1)), [each.log for each in started])
+            assert_ready(ExpectedCluster(nodes, (1, 1, 1)), [each.log for each in started])
             # Clients are sent to the relayed ports, too.
             sent = {tuple(node[:2]) for entry in ask(started[0].port, "CLUSTER", "SLOTS") for node in entry[2:]}
-            assert sent == {("127.0.0.1", door) for door in (doors[each.port] for each in started)}
+            assert sent == {("127.0.0.1", relayed) for relayed in (doors[each.port] for each in started)}
         finally:
             servers.close()
 
 
 @dataclass
-class Door:
+class RelayedPort:
     """A port that is relayed to a server, and how many connections it has had."""
 
     port: int
@@ -101,60 +105,60 @@ class Door:
 
 
 @asynccontextmanager
-async def silent_door(server: int, silent: int) -> AsyncIterator[Door]:
+async def stalling_relay(server: int, ignored: int) -> AsyncIterator[RelayedPort]:
     """Relay a new port to a server's port. The first connections get no reply."""
 
     async def serve(client: SocketStream) -> None:
-        door.opened += 1
+        relayed.opened += 1
         async with (
             client,
             await anyio.connect_tcp("127.0.0.1", server) as upstream,
             anyio.create_task_group() as both,
         ):
-            if door.opened > silent:
-                both.start_soon(hand_on, upstream, client)
-            await hand_on(client, upstream)
+            if relayed.opened > ignored:
+                both.start_soon(forward, upstream, client)
+            await forward(client, upstream)
             both.cancel_scope.cancel()
 
     async with (
         await anyio.create_tcp_listener(local_host="127.0.0.1") as listener,
         anyio.create_task_group() as serving,
     ):
-        door = Door(listener.extra(anyio.abc.SocketAttribute.local_port))
+        relayed = RelayedPort(listener.extra(anyio.abc.SocketAttribute.local_port))
         serving.start_soon(listener.serve, serve)
-        yield door
+        yield relayed
         serving.cancel_scope.cancel()
 
 
 @pytest.mark.sampled("True")
-@pytest.mark.parametrize(("silent", "written"), [(TRIES - 1, True), (TRIES, False)])
-async def test_a_proof_write_without_an_answer_is_tried_again(tmp_path: Path, silent: int, written: bool) -> None:
-    servers = Servers(tmp_path)
+@pytest.mark.parametrize(("silent", "written"), [(MAX_ATTEMPTS - 1, True), (MAX_ATTEMPTS, False)])
+async def test_a_verification_write_without_a_reply_is_tried_again(tmp_path: Path, silent: int, written: bool) -> None:
+    servers = ExternalServers(tmp_path)
     try:
-        async with silent_door(servers.start(cluster=False).port, silent) as door:
-            one = run_patiently([("SET", "key", "1")], Address("127.0.0.1", door.port), connector(timeout=1.5))
+        async with stalling_relay(servers.start(cluster=False).port, silent) as relayed:
+            one = run_with_retries([("SET", "key", "1")], Address("127.0.0.1", relayed.port), connector(timeout=1.5))
             if written:
                 assert await one == ["OK"]
             else:
                 with pytest.raises(Unreachable, match="does not answer in time"):
                     await one
-        assert door.opened == TRIES
+        assert relayed.opened == MAX_ATTEMPTS
     finally:
         servers.close()
 
 
 @pytest.mark.sampled("True")
-@pytest.mark.parametrize(("silent", "there"), [(0, True), (TRIES - 1, True), (TRIES, False)])
-async def test_nodes_that_did_not_answer_are_asked_again(tmp_path: Path, silent: int, there: bool) -> None:
-    servers = Servers(tmp_path)
+@pytest.mark.parametrize(("silent", "there"), [(0, True), (MAX_ATTEMPTS - 1, True), (MAX_ATTEMPTS, False)])
+async def test_nodes_that_did_not_respond_are_queried_again(tmp_path: Path, silent: int, there: bool) -> None:
+    servers = ExternalServers(tmp_path)
     try:
         late, prompt = servers.start(), servers.start()
-        async with silent_door(late.port, silent) as door, silent_door(prompt.port, 0) as other:
-            addresses = {"late": Address("127.0.0.1", door.port), "prompt": Address("127.0.0.1", other.port)}
+        async with stalling_relay(late.port, silent) as relayed, stalling_relay(prompt.port, 0) as other:
+            addresses = {"late": Address("127.0.0.1", relayed.port), "prompt": Address("127.0.0.1", other.port)}
             async with open_clients(connector(timeout=1.5), addresses) as clients:
-                views = await clients.poll_patiently()
+                views = await clients.poll_with_retries()
         assert list(views) == ["late", "prompt"]
-        assert (door.opened, other.opened) == (min(silent + 1, TRIES), 1)
+        assert (relayed.opened, other.opened) == (min(silent + 1, MAX_ATTEMPTS), 1)
         assert isinstance(views["prompt"], NodeView)
         if there:
             assert isinstance(views["late"], NodeView)
@@ -164,12 +168,12 @@ async def test_nodes_that_did_not_answer_are_asked_again(tmp_path: Path, silent:
         servers.close()
 
 
-async def hand_on(source: SocketStream, sink: SocketStream) -> None:
+async def forward(source: SocketStream, sink: SocketStream) -> None:
     async for piece in source:
         await sink.send(piece)
 
 
-async def test_no_connection_in_time_is_not_called_a_late_answer() -> None:
+async def test_a_connect_timeout_is_not_reported_as_a_late_reply() -> None:
     with socket.socket() as full:
         # The kernel drops further connection requests when the queue of a server is full, as a firewall does.
         full.bind(("127.0.0.1", 0))

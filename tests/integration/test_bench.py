@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from scripts._bench.cancel import CALLS, WAYS, Moment
-from scripts._bench.churn import Lived, collisions, draw, most_at_once
+from scripts._bench.cancel import CALLS, CANCEL_METHODS, CancelPoint
+from scripts._bench.churn import ChurnResult, find_collisions, generate_jobs, peak_concurrency
 from scripts._bench.cold import Kind
-from scripts._bench.failures import Failure
-from scripts._bench.machine import ROOM, await_room, connections_of
-from scripts._bench.witness import CLOCKS, Shape, read_view
+from scripts._bench.failures import BenchmarkError
+from scripts._bench.machine import MAX_CONNTRACK_USAGE, max_connections, wait_for_conntrack
+from scripts._bench.witness import CLOCKS, ExpectedLayout, read_view
 from tests.support.bench import bench
 from tests.support.needs import find_server
 from valkey_bootstrap import ClusterSpec
@@ -93,31 +93,31 @@ def test_measures_imports() -> None:
 
 
 def test_the_same_seed_gives_the_same_moments_and_clusters() -> None:
-    moments = [Moment.draw(1, number) for number in range(100)]
-    assert moments == [Moment.draw(1, number) for number in range(100)]
-    assert {(each.call, each.way) for each in moments} == set(product(CALLS, WAYS))
+    moments = [CancelPoint.draw(1, number) for number in range(100)]
+    assert moments == [CancelPoint.draw(1, number) for number in range(100)]
+    assert {(each.call, each.way) for each in moments} == set(product(CALLS, CANCEL_METHODS))
     specs: list[tuple[Kind, ClusterSpec]] = [("process", ClusterSpec()), ("docker", ClusterSpec())]
-    lives, again = (draw(1, 20, specs, "root") for _ in range(2))
+    lives, again = (generate_jobs(1, 20, specs, "root") for _ in range(2))
     assert [(each.spec.nodes, each.hold) for each in lives] == [(each.spec.nodes, each.hold) for each in again]
     assert sum(each.kind == "docker" for each in lives) == 10
     assert {each.spec.nodes for each in lives} == set(range(1, 7))
     assert {each.spec.replicas for each in lives} == {0, 1}
 
 
-def test_ports_that_two_clusters_had_at_once_are_a_collision() -> None:
-    one = Lived("process", "a", ports=(1, 2), began=0, created=1, ended=5)
-    other = Lived("process", "b", ports=(2, 3), began=2, created=1, ended=6)
-    later = Lived("process", "c", ports=(2, 3), began=6, created=1, ended=9)
-    assert collisions([one, other, later]) == ["a and b: both had ports [2]"]
-    assert most_at_once([one, other, later]) == 2
+def test_ports_that_two_clusters_held_simultaneously_are_a_collision() -> None:
+    one = ChurnResult("process", "a", ports=(1, 2), began=0, created=1, ended=5)
+    other = ChurnResult("process", "b", ports=(2, 3), began=2, created=1, ended=6)
+    later = ChurnResult("process", "c", ports=(2, 3), began=6, created=1, ended=9)
+    assert find_collisions([one, other, later]) == ["a and b: both had ports [2]"]
+    assert peak_concurrency([one, other, later]) == 2
 
 
 def test_a_view_counts_when_it_is_complete() -> None:
-    shape = Shape.of(6)
-    view = read_view(VIEW.encode(), shape)
+    topology = ExpectedLayout.of(6)
+    view = read_view(VIEW.encode(), topology)
     assert view is not None
     assert not view.replica
-    moved = read_view(VIEW.replace("myself,master", "master").replace("slave b", "myself,slave b").encode(), shape)
+    moved = read_view(VIEW.replace("myself,master", "master").replace("slave b", "myself,slave b").encode(), topology)
     assert moved is not None
     assert moved.replica
     assert moved.lines == view.lines
@@ -139,15 +139,15 @@ def test_a_view_counts_when_it_is_complete() -> None:
 )
 def test_a_view_with_a_flaw_does_not_count(old: str, new: str) -> None:
     assert old in VIEW
-    assert read_view(VIEW.replace(old, new).encode(), Shape.of(6)) is None
+    assert read_view(VIEW.replace(old, new).encode(), ExpectedLayout.of(6)) is None
 
 
-def test_a_connection_table_without_room_is_refused(tmp_path: Path) -> None:
+def test_a_connection_table_without_capacity_is_refused(tmp_path: Path) -> None:
     (tmp_path / "nf_conntrack_count").write_text("0\n")
-    (tmp_path / "nf_conntrack_max").write_text(f"{connections_of(200) / ROOM:.0f}\n")
-    said: list[str] = []
-    with pytest.raises(Failure, match="200 nodes need more than"):
-        await_room(200, said.append, tmp_path)
-    await_room(100, said.append, tmp_path)
-    await_room(200, said.append, tmp_path / "none")
-    assert said == []
+    (tmp_path / "nf_conntrack_max").write_text(f"{max_connections(200) / MAX_CONNTRACK_USAGE:.0f}\n")
+    messages: list[str] = []
+    with pytest.raises(BenchmarkError, match="200 nodes need more than"):
+        wait_for_conntrack(200, messages.append, tmp_path)
+    wait_for_conntrack(100, messages.append, tmp_path)
+    wait_for_conntrack(200, messages.append, tmp_path / "none")
+    assert messages == []

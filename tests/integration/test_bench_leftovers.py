@@ -17,7 +17,7 @@ SEED = 3673
 
 
 @pytest.mark.thorough
-def test_clusters_made_and_deleted_side_by_side(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_clusters_made_and_deleted_concurrently(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     find_server("valkey-9.1")  # the default of `scripts/bench`
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     printed = bench("churn", "--clusters", "6", "--processes", "2", "--seed", str(SEED), "--runtime", "process")
@@ -28,7 +28,7 @@ def test_clusters_made_and_deleted_side_by_side(monkeypatch: pytest.MonkeyPatch,
 
 @pytest.mark.thorough
 @pytest.mark.docker
-def test_containers_and_processes_side_by_side(engine: docker.DockerClient) -> None:
+def test_containers_and_processes_concurrently(engine: docker.DockerClient) -> None:
     find_server("valkey-9.1")
     image = image_of("valkey-9.1")
     printed = bench("churn", "--clusters", "6", "--processes", "2", "--seed", str(SEED), "--image", image)

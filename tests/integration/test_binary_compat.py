@@ -7,26 +7,26 @@ from pathlib import Path
 import pytest
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import every_mode, opened
+from tests.support.commands.rigs import every_mode, open_rig
 from tests.support.engine.containers import image_of
-from tests.support.external_servers import Servers
+from tests.support.external_servers import ExternalServers
 from tests.support.needs import find_server
 
 pytestmark = pytest.mark.servers
 
 
-class Program:
+class ServerBinary:
     """A path at which a package manager installs servers."""
 
-    def __init__(self, folder):
-        self.path = Path(folder, "valkey-server")
+    def __init__(self, directory):
+        self.path = Path(directory, "valkey-server")
 
     def install(self, version):
         self.path.unlink(missing_ok=True)
         self.path.symlink_to(find_server(version))
         return self.path
 
-    def play(self, name, version, before_start=""):
+    def install_wrapper(self, name, version, before_start=""):
         """Install a script that calls itself `name`, and runs a real server after some lines of shell."""
         self.path.unlink(missing_ok=True)
         lines = ("#!/bin/sh", f'[ "$1" != --version ] || exec echo "{name} sha=0:0 build=1"', before_start)
@@ -37,7 +37,7 @@ class Program:
 
 @pytest.fixture
 def program(tmp_path):
-    return Program(tmp_path)
+    return ServerBinary(tmp_path)
 
 
 def running_servers(rig):
@@ -52,20 +52,20 @@ def starting_commands(rig):
     return commands
 
 
-def start_with_newer_binary(rig, program):
+def start_with_newer_binary(rig, binary):
     """Only clusters can be upgraded, so the other modes get the newer binary at the old path."""
     if rig.mode == "cluster":
         rig.ok("upgrade", "--server", find_server("valkey-9.1"))
     else:
-        program.install("valkey-9.1")
+        binary.install("valkey-9.1")
         rig.ok("start")
 
 
-def forget_program(rig, recorded):
+def record_stale_binary(rig, recorded):
     """Leave a one-node cluster as earlier versions did: another binary ran it, but the record names the first."""
-    (rig.folder / "valkey0" / "program.json").unlink()
+    (rig.directory / "valkey0" / "program.json").unlink()
     plan = json.loads(rig.command.ok("--dry-run", "--survey", "--name", "x", "--server", recorded, "--output", "json"))
-    record = rig.folder / "cluster.json"
+    record = rig.directory / "cluster.json"
     name = f"{plan['server']['flavor']} {plan['server']['version']}"
     record.write_text(re.sub(r'"valkey 9\.1\.\d+"', f'"{name}"', record.read_text()))
 
@@ -73,7 +73,7 @@ def forget_program(rig, recorded):
 @pytest.mark.sampled("cluster-yes", "sentinel-no")
 @pytest.mark.parametrize("appendonly", ["yes", "no"])
 @every_mode
-def test_an_older_program_is_refused_and_another_one_can_be_named(processes, program, appendonly):
+def test_an_older_binary_is_refused_and_another_one_can_be_named(processes, program, appendonly):
     rig = processes
     rig.ok("--nodes", 2, "--replicas", 1, "--server", program.install("valkey-9.1"), f"--set=appendonly={appendonly}")
     rig.fill()
@@ -84,9 +84,9 @@ def test_an_older_program_is_refused_and_another_one_can_be_named(processes, pro
     assert rig.running() == servers
 
     rig.ok("stop")
-    told = rig.error(4, "older-server", "start")
-    assert ("damaged" in told, rig.running()) == (False, {})
-    assert (" upgrade " in told) == (rig.mode == "cluster")
+    stderr = rig.error(4, "older-server", "start")
+    assert ("damaged" in stderr, rig.running()) == (False, {})
+    assert (" upgrade " in stderr) == (rig.mode == "cluster")
     assert "put valkey 9.1" in rig("doctor").stdout
     start_with_newer_binary(rig, program)
     assert rig.kept()
@@ -94,24 +94,24 @@ def test_an_older_program_is_refused_and_another_one_can_be_named(processes, pro
 
 @pytest.mark.sampled("cluster", "standalone")
 @every_mode
-def test_files_are_not_called_damaged_if_their_writer_was_not_noted(processes, program):
+def test_files_are_not_reported_as_corrupt_if_their_writer_was_not_recorded(processes, program):
     rig = processes
     rig.ok("--nodes", 1, "--server", program.install("valkey-9.1"))
     rig.fill()
     rig.ok("stop")
-    forget_program(rig, program.install("redis-7.0"))
+    record_stale_binary(rig, program.install("redis-7.0"))
     assert "--lose-data" not in rig.error(4, "older-server", "start")
     start_with_newer_binary(rig, program)
     assert rig.kept()
 
 
-def test_a_newer_program_is_announced_and_nodes_of_both_can_be_reshaped(processes, program):
+def test_a_newer_binary_is_announced_and_nodes_of_both_can_be_reshaped(processes, program):
     rig = processes
     rig.ok("--nodes", 2, "--server", program.install("valkey-8.1"))
     rig.fill()
     program.install("valkey-9.1")
-    told = rig.stderr("restart", "--node", 0)
-    assert (told.count("takes the place of valkey 8.1"), told.count("cannot be undone")) == (1, 1)
+    stderr = rig.stderr("restart", "--node", 0)
+    assert (stderr.count("takes the place of valkey 8.1"), stderr.count("cannot be undone")) == (1, 1)
     assert running_servers(rig) == ["valkey 8.1", "valkey 9.1"]
     assert re.fullmatch(r"valkey 9\.1\.\d+, valkey 8\.1\.\d+", rig.listed()["server"])
     assert re.search(r"^valkey 8\.1\.\d+: valkey1$", rig.ok("status"), re.MULTILINE)
@@ -142,12 +142,12 @@ def test_nodes_that_lack_a_setting_restart_and_grow_beside_newer_ones(processes,
 
 @pytest.mark.sampled("standalone")
 @every_mode
-def test_a_program_that_does_not_start_is_not_noted_as_the_writer(processes, program):
+def test_a_binary_that_does_not_start_is_not_recorded_as_the_writer(processes, program):
     rig = processes
     rig.ok("--nodes", 1, "--server", program.install("valkey-8.1"))
     rig.fill()
     rig.ok("stop")
-    program.play("Valkey server v=9.1.0", "valkey-9.1", 'grep -q "/valkey0" "$1" && exit 1')
+    program.install_wrapper("Valkey server v=9.1.0", "valkey-9.1", 'grep -q "/valkey0" "$1" && exit 1')
     assert rig("start").returncode != 0
     program.install("valkey-8.1")
     assert "warning" not in rig.stderr("start")
@@ -156,11 +156,11 @@ def test_a_program_that_does_not_start_is_not_noted_as_the_writer(processes, pro
 
 @pytest.mark.sampled("cluster")
 @every_mode
-def test_running_servers_count_if_their_program_was_not_noted(processes, program):
+def test_running_servers_count_if_their_binary_was_not_recorded(processes, program):
     rig = processes
     rig.ok("--nodes", 1, "--server", program.install("valkey-9.1"))
     rig.fill()
-    forget_program(rig, program.install("valkey-8.1"))
+    record_stale_binary(rig, program.install("valkey-8.1"))
     servers = rig.running()
     for words in starting_commands(rig):
         rig.error(4, "older-server", *words)
@@ -181,16 +181,16 @@ def test_zones_in_the_nodes_file_do_not_crash_an_older_server(rig):
 @pytest.mark.sampled("1-no")
 @pytest.mark.parametrize("appendonly", ["yes", "no"])
 @pytest.mark.parametrize("replicas", [0, 1])
-def test_a_first_node_that_fails_after_its_start_is_put_back(processes, program, replicas, appendonly):
+def test_a_first_node_that_fails_after_its_start_is_rolled_back(processes, program, replicas, appendonly):
     rig = processes
     nodes = ("--nodes", 2, "--replicas", replicas)
     rig.ok(*nodes, "--server", find_server("valkey-8.1"), "--set", f"appendonly={appendonly}")
     rig.fill()
     # It runs and saves, but sends clients to host names that no node has.
     lost = """! grep -q '^cluster-enabled' "$1" || set -- "$1" --cluster-preferred-endpoint-type hostname"""
-    program.play("Valkey server v=9.1.0", "valkey-9.1", lost)
-    told = rig.fails(6, "upgrade", "--server", program.path, "--timeout", 6)
-    assert ("runs as before" in told, "damaged" in told) == (True, False), told
+    program.install_wrapper("Valkey server v=9.1.0", "valkey-9.1", lost)
+    stderr = rig.fails(6, "upgrade", "--server", program.path, "--timeout", 6)
+    assert ("runs as before" in stderr, "damaged" in stderr) == (True, False), stderr
     rig.assert_well()
     assert (running_servers(rig), rig.kept()) == (["valkey 8.1"] * 2, True)
 
@@ -199,18 +199,18 @@ def test_a_redis_that_demands_the_setting_for_its_bus_gets_it(processes, program
     setting = "cluster-bus-port-protected-mode"
     demands = f"""! grep -q '^cluster-enabled' "$1" || grep -q '^{setting} "no"' "$1" || exit 1
     sed -i '/^{setting}/d' "$1\""""
-    processes.ok("--nodes", 2, "--server", program.play("Redis server v=8.12.0", "redis-7.0", demands))
+    processes.ok("--nodes", 2, "--server", program.install_wrapper("Redis server v=8.12.0", "redis-7.0", demands))
     assert processes.json("set")["by_hand"] == {}
 
 
-def test_a_server_that_is_newer_than_the_tables_is_asked(processes, program, tmp_path):
+def test_a_server_that_is_newer_than_the_tables_is_queried(processes, program, tmp_path):
     rig = processes
     rig.ok("--nodes", 1, "--server", find_server("valkey-8.1"), "--zones", "a")
     rig.fill()
     # It lacks two settings that the table expects, and writes the old format.
-    future = program.play("Valkey server v=12.0.0", "valkey-8.1")
-    told = rig.stderr("upgrade", "--server", future)
-    assert "it is not known whether this can be undone" in told
+    future = program.install_wrapper("Valkey server v=12.0.0", "valkey-8.1")
+    stderr = rig.stderr("upgrade", "--server", future)
+    assert "it is not known whether this can be undone" in stderr
     rig.ok("save", tmp_path / "backup")
     ask(rig.ports()[0], "FLUSHALL")
     rig.ok("load", tmp_path / "backup")
@@ -238,7 +238,7 @@ def test_new_containers_get_the_image_of_the_others_until_an_upgrade(containers)
 
 @pytest.mark.thorough
 def test_valkey_8_and_redis_8_never_meet(command, tmp_path):
-    servers = Servers(tmp_path / "servers")
+    servers = ExternalServers(tmp_path / "servers")
     try:
         valkey, redis = (servers.start(binary=find_server(each)).address for each in ("valkey-8.1", "redis-8.8"))
         assert "(incompatible-servers)" in command.fails(4, "form", valkey, redis)
@@ -249,8 +249,8 @@ def test_valkey_8_and_redis_8_never_meet(command, tmp_path):
 
 
 @pytest.mark.thorough
-def test_a_replica_gets_no_primary_whose_copy_it_cannot_read(tmp_path, program):
-    with opened("process", tmp_path / "state") as rig:
+def test_a_replica_gets_no_primary_whose_rdb_it_cannot_read(tmp_path, program):
+    with open_rig("process", tmp_path / "state") as rig:
         rig.ok("--nodes", 3, "--replicas", 2, "--server", program.install("valkey-8.1"))
         program.install("valkey-9.0")
         assert "its new primary" in rig.error(4, "older-server", "scale", "--nodes", 4, "--replicas", 1)

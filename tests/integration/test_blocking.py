@@ -25,7 +25,7 @@ def root(command: Command) -> str:
     return str(command.root)
 
 
-def test_a_cluster_for_a_block(command: Command, root: str) -> None:
+def test_a_cluster_as_a_context_manager(command: Command, root: str) -> None:
     seen: list[Event] = []
     with blocking.cluster(nodes=3, replicas=0, runtime="process", state_root=root, observer=seen.append) as cluster:
         assert isinstance(cluster, valkey_bootstrap.blocking.Cluster)
@@ -47,7 +47,7 @@ def test_a_cluster_for_a_block(command: Command, root: str) -> None:
     command.assert_nothing_left()
 
 
-def test_an_error_in_the_block_is_its_own(command: Command, root: str) -> None:
+def test_an_error_in_the_block_propagates(command: Command, root: str) -> None:
     with (
         pytest.raises(ZeroDivisionError),
         blocking.cluster(nodes=1, replicas=0, runtime="process", state_root=root) as cluster,
@@ -56,31 +56,31 @@ def test_an_error_in_the_block_is_its_own(command: Command, root: str) -> None:
     command.assert_nothing_left()
 
 
-def test_a_cluster_that_lasts(command: Command, root: str) -> None:
-    made = blocking.create(name="lasts", nodes=2, replicas=0, runtime="process", base_port="auto", state_root=root)
+def test_a_persistent_cluster(command: Command, root: str) -> None:
+    created = blocking.create(name="lasts", nodes=2, replicas=0, runtime="process", base_port="auto", state_root=root)
     assert [record.name for record in blocking.clusters(state_root=root, runtime="process")] == ["lasts"]
-    found = blocking.attach("lasts", state_root=root, runtime="process")
-    assert found.endpoints() == made.endpoints()
-    formed = blocking.form(*map(str, made.endpoints()))
-    assert [node.id for node in formed.status().nodes] == [node.id for node in made.status().nodes]
-    found.stop()
-    assert not made.status().healthy
+    attached = blocking.attach("lasts", state_root=root, runtime="process")
+    assert attached.endpoints() == created.endpoints()
+    formed = blocking.form(*map(str, created.endpoints()))
+    assert [node.id for node in formed.status().nodes] == [node.id for node in created.status().nodes]
+    attached.stop()
+    assert not created.status().healthy
     with pytest.raises(valkey_bootstrap.NotConverged):
-        made.wait(timeout=0.2)
+        created.wait(timeout=0.2)
     assert blocking.create(name="lasts", nodes=2, replicas=0, runtime="process", state_root=root).status().healthy
     assert blocking.delete("lasts", state_root=root, runtime="process")
     assert not blocking.delete("lasts", state_root=root, runtime="process")
     command.assert_nothing_left()
 
 
-def test_several_threads_at_once(command: Command, root: str) -> None:
-    def one(_: int) -> str:
+def test_several_threads_concurrently(command: Command, root: str) -> None:
+    def use_cluster(_: int) -> str:
         with blocking.cluster(nodes=2, replicas=1, runtime="process", state_root=root) as cluster:
             assert cluster.status().healthy
             return cluster.name
 
     with ThreadPoolExecutor(3) as threads:
-        assert len(set(threads.map(one, range(3)))) == 3
+        assert len(set(threads.map(use_cluster, range(3)))) == 3
     command.assert_nothing_left()
 
 
@@ -102,7 +102,7 @@ def test_in_a_thread_of_trio(command: Command, root: str) -> None:
 
 
 @pytest.mark.parametrize("moment", ["node.started", "cluster.ready"])
-def test_an_interrupted_program_deletes_its_cluster_first(command: Command, tmp_path: Path, moment: str) -> None:
+def test_an_interrupted_application_deletes_its_cluster_first(command: Command, tmp_path: Path, moment: str) -> None:
     program = tmp_path / "program.py"
     program.write_text(
         textwrap.dedent(

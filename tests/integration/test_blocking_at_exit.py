@@ -105,7 +105,7 @@ def test_one_ctrl_c_ends_unittest(rig):
 
 @pytest.mark.sampled("process-threads-refused", "process-fork")
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_the_cluster_lasts_until_the_exit(rig, ending):
+def test_the_cluster_lives_until_python_exits(rig, ending):
     done = run_python(rig, ENDINGS[ending])
     assert (done.returncode, done.stdout, done.stderr) == (0, "True\n", "")
     rig.assert_nothing_left()
@@ -124,12 +124,12 @@ def test_a_second_ctrl_c_does_not_abandon_the_deletion(rig):
     snippet = """
         from valkey_bootstrap.operations.lifecycle import delete
 
-        async def interrupted(*args, original=delete.delete_claimed):
+        async def interrupted(*args, original=delete.delete_locked):
             ctrl_c()
             return await original(*args)
 
         enter()
-        delete.delete_claimed = interrupted
+        delete.delete_locked = interrupted
         ctrl_c()
     """
     assert run_python(rig, snippet).stderr.count("KeyboardInterrupt") == 2

@@ -12,7 +12,7 @@ import valkey_bootstrap
 from tests.support.asking import ask
 from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
-from tests.support.commands.rigs import opened, port_of, replicas
+from tests.support.commands.rigs import open_rig, port_of, replicas
 from tests.support.needs import find_server
 from tests.support.waiting import until
 
@@ -31,7 +31,7 @@ def status(command):
     return command.json("status")["nodes"]
 
 
-def follower(nodes: list[dict[str, Any]], primary: str) -> dict[str, Any]:
+def find_replica(nodes: list[dict[str, Any]], primary: str) -> dict[str, Any]:
     return next(node for node in nodes if node["primary"] == primary)
 
 
@@ -39,12 +39,12 @@ def follower(nodes: list[dict[str, Any]], primary: str) -> dict[str, Any]:
 
 
 @pytest.mark.sampled("valkey-9.1")
-def test_every_node_answers(made: Command) -> None:
+def test_every_node_responds(made: Command) -> None:
     assert made.ok("call", "PING").splitlines() == [f"{node['name']}  {node['role']}  PONG" for node in status(made)]
-    told = json.loads(made.ok("call", "-o", "json", "--replicas", "--", "CONFIG", "GET", "port"))
-    assert told["command"] == ["CONFIG", "GET", "port"]
+    document = json.loads(made.ok("call", "-o", "json", "--replicas", "--", "CONFIG", "GET", "port"))
+    assert document["command"] == ["CONFIG", "GET", "port"]
     replicas = [node for node in status(made) if node["role"] == "replica"]
-    assert told["nodes"] == [
+    assert document["nodes"] == [
         {"name": node["name"], "role": "replica", "reply": ["port", str(port_of(node))], "error": None}
         for node in replicas
     ]
@@ -52,22 +52,22 @@ def test_every_node_answers(made: Command) -> None:
 
 
 @pytest.mark.sampled("valkey-9.1")
-def test_some_nodes_answer(made: Command) -> None:
+def test_some_nodes_respond(made: Command) -> None:
     nodes = status(made)
-    told = json.loads(
+    document = json.loads(
         made.ok("call", "-o", "json", "--node", "1", "--node", nodes[3]["id"][:12], "--node", "valkey1", "ECHO", "x")
     )
-    assert [node["name"] for node in told["nodes"]] == ["valkey1", "valkey3"]
+    assert [node["name"] for node in document["nodes"]] == ["valkey1", "valkey3"]
     by_address = json.loads(made.ok("call", "-o", "json", "-c", f"127.0.0.1:{port_of(nodes[2])}", "CLUSTER", "MYID"))
     assert {each["reply"] for each in by_address["nodes"]} == {node["id"] for node in nodes}
 
 
-def test_replies_of_several_lines_stand_below_their_node(made: Command) -> None:
+def test_multiline_replies_are_printed_below_their_node(made: Command) -> None:
     lines = made.ok("call", "--node", "0", "CONFIG", "GET", "maxmemory-policy").splitlines()
     assert lines == ["valkey0  primary", "    1) maxmemory-policy", "    2) noeviction"]
 
 
-def test_a_refusal_is_an_answer_and_an_exit_code(made: Command) -> None:
+def test_a_refusal_is_a_reply_and_an_exit_code(made: Command) -> None:
     done = made("call", "--replicas", "--", "SET", "key", "value")
     assert done.returncode == 5
     assert len([line for line in done.stdout.splitlines() if "error: MOVED" in line]) == 4
@@ -87,10 +87,10 @@ def test_a_slow_command_has_more_time_than_a_connection(made: Command) -> None:
 
 
 @pytest.mark.sampled("valkey-9.1")
-def test_the_replica_that_is_named_leads(made: Command) -> None:
+def test_the_named_replica_is_promoted(made: Command) -> None:
     before = status(made)
     ask(port_of(before[0]), "SET", "b", "value")
-    successor = follower(before, "valkey0")
+    successor = find_replica(before, "valkey0")
     done = made("failover", successor["name"])
     assert done.returncode == 0, done.stderr
     assert f"Promoted {successor['name']}" in done.stderr
@@ -105,11 +105,13 @@ def test_the_replica_that_is_named_leads(made: Command) -> None:
 
 
 @pytest.mark.sampled("valkey-9.1")
-def test_of_a_primary_its_best_replica_leads(made: Command) -> None:
-    found = made.json("failover", "valkey1")["nodes"]
-    assert found[1]["role"] == "replica"
+def test_naming_a_primary_promotes_its_best_replica(made: Command) -> None:
+    nodes_after = made.json("failover", "valkey1")["nodes"]
+    assert nodes_after[1]["role"] == "replica"
     assert (
-        made.json("failover", "-c", f"127.0.0.1:{port_of(found[1])}", f"127.0.0.1:{port_of(found[1])}")["health"]
+        made.json("failover", "-c", f"127.0.0.1:{port_of(nodes_after[1])}", f"127.0.0.1:{port_of(nodes_after[1])}")[
+            "health"
+        ]
         == "ok"
     )
     assert status(made)[1]["role"] == "primary"
@@ -120,9 +122,9 @@ def test_it_is_refused_where_nodes_do_not_agree(made: Command) -> None:
     frozen = made.server("valkey6")
     frozen.suspend()
     try:
-        told = made.fails(4, "failover", "valkey3")
-        assert "(not-healthy)" in told
-        assert "doctor" in told
+        stderr = made.fails(4, "failover", "valkey3")
+        assert "(not-healthy)" in stderr
+        assert "doctor" in stderr
         done = made("call", "--node", "6", "--node", "0", "PING")
         assert done.returncode == 5
         assert "PONG" in done.stdout
@@ -135,9 +137,9 @@ def test_it_is_refused_where_nodes_do_not_agree(made: Command) -> None:
 @pytest.mark.sampled("4-valkey-9.1")
 @pytest.mark.parametrize("version", ["valkey-9.1", "redis-7.0"])
 @pytest.mark.parametrize("nodes", [4, 6])
-def test_a_replica_takes_over_from_a_dead_primary(tmp_path, version, nodes):
+def test_a_replica_replaces_a_dead_primary(tmp_path, version, nodes):
     """With six nodes the other primaries elect the replica. With four there is no majority."""
-    with opened("process", tmp_path / "state", version) as rig:
+    with open_rig("process", tmp_path / "state", version) as rig:
         # Otherwise the replica is promoted automatically after the node timeout.
         waiting = ("--set", "cluster-replica-no-failover=yes", "--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}")
         rig.ok("--nodes", nodes, "--replicas", 1, *waiting)
@@ -153,7 +155,7 @@ def test_a_replica_takes_over_from_a_dead_primary(tmp_path, version, nodes):
 
 
 @pytest.mark.sampled("valkey-9.1")
-async def test_the_same_from_a_program(made: Command) -> None:
+async def test_the_same_through_the_api(made: Command) -> None:
     cluster = await valkey_bootstrap.attach("valkey", state_root=str(made.root), runtime="process")
     assert {answer.reply[0] for answer in await cluster.call("ROLE", which="replicas")} == {"slave"}
     assert [answer.node for answer in await cluster.call("PING", which=[2, "valkey0"])] == ["valkey2", "valkey0"]

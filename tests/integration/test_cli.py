@@ -15,15 +15,15 @@ import pytest
 from tests.support.asking import setting
 from tests.support.commands.real import Command
 from tests.support.paths import GOLDEN, PROJECT
-from tests.support.waiting import await_end
+from tests.support.waiting import wait_for_exit
 
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("cli")]
 
 SPEC = ("--nodes", 4, "--replicas", 1)
 CREATE = (*SPEC, "--base-port", "auto")
 NODE_KEYS = {"name", "index", "host", "zone", "addresses"}
-SHAPE_KEYS = {"role", "slots", "primary"}
-VERBS = (
+TOPOLOGY_KEYS = {"role", "slots", "primary"}
+SUBCOMMANDS = (
     "create", "form", "run", "serve", "stop", "start", "restart", "status", "list", "wait", "doctor", "logs", "call",
     "failover", "announce", "export", "delete", "scale", "add-node", "remove-node", "rebalance", "reshard",
     "set", "upgrade", "save", "load", "kill", "freeze", "cut", "partition", "fill-memory", "hold-slot", "heal",
@@ -50,9 +50,9 @@ def with_environment(command: Command, **environment: str) -> Command:
     return Command(command.root, environment)
 
 
-def shell(script: str, command: Command, *folders: str, stdin: str = "") -> str:
+def shell(script: str, command: Command, *directories: str, stdin: str = "") -> str:
     """Run a line in sh, with this Python's scripts and `directories` on the PATH."""
-    path = os.pathsep.join([*folders, str(Path(sys.executable).parent), os.environ["PATH"]])
+    path = os.pathsep.join([*directories, str(Path(sys.executable).parent), os.environ["PATH"]])
     done = subprocess.run(
         ["sh", "-c", script], capture_output=True, text=True, timeout=60, check=False, input=stdin,
         env={**command.env(), "PATH": path},
@@ -90,8 +90,8 @@ def test_the_replica_to_read_from_has_the_key(command: Command, valkey_cli: str)
     # With five nodes, the first replica belongs to the other primary, and would reply MOVED.
     text = command.ok("--nodes", 5, "--replicas", 1, "--base-port", "auto")
     line = next(line for line in text.splitlines() if line.startswith("replica "))
-    said = shell(line.removeprefix("replica "), command, str(Path(valkey_cli).parent))
-    assert said.split() == ["OK"], "no key, and no redirection"
+    output = shell(line.removeprefix("replica "), command, str(Path(valkey_cli).parent))
+    assert output.split() == ["OK"], "no key, and no redirection"
 
 
 def test_quiet_prints_the_addresses_only(cluster: Command) -> None:
@@ -104,19 +104,19 @@ def test_quiet_prints_the_addresses_only(cluster: Command) -> None:
 
 def test_environment_lines_can_be_evaluated(cluster: Command) -> None:
     text = cluster.ok(*SPEC, "--output", "env")
-    first, *_ = found = list(map(address, nodes(cluster)))
+    first, *_ = addresses = list(map(address, nodes(cluster)))
     names = ("VALKEY_CLUSTER_NAME", "VALKEY_CLUSTER_NODES", "VALKEY_HOST", "VALKEY_PORT", "VALKEY_URL")
     echo = "; ".join(f'echo "${name}"' for name in names)
     assert shell(f'eval "$(cat)"; {echo}', cluster, stdin=text).split() == [
-        "valkey", ",".join(found), "127.0.0.1", first.rpartition(":")[2], f"redis://{first}",
+        "valkey", ",".join(addresses), "127.0.0.1", first.rpartition(":")[2], f"redis://{first}",
     ]  # fmt: skip
 
 
 # JSON.
 
 
-def assert_nodes(found: list[dict[str, Any]], *extra: set[str]) -> None:
-    for index, node in enumerate(found):
+def assert_nodes(entries: list[dict[str, Any]], *extra: set[str]) -> None:
+    for index, node in enumerate(entries):
         assert set(node) >= set().union(NODE_KEYS, *extra)
         assert node["index"] == index
         assert node["name"] == f"valkey{index}"
@@ -124,13 +124,13 @@ def assert_nodes(found: list[dict[str, Any]], *extra: set[str]) -> None:
 
 
 def test_the_json_of_create_and_status(cluster: Command) -> None:
-    made, status = cluster.json(*SPEC), cluster.json("status")
-    for document in (made, status):
+    creation, status = cluster.json(*SPEC), cluster.json("status")
+    for document in (creation, status):
         assert {"format_version": 1, "name": "valkey", "runtime": "process", "health": "ok"}.items() <= document.items()
-        assert_nodes(document["nodes"], SHAPE_KEYS, {"id", "health"})
+        assert_nodes(document["nodes"], TOPOLOGY_KEYS, {"id", "health"})
         assert {node["health"] for node in document["nodes"]} == {"ok"}
         assert {len(node["id"]) for node in document["nodes"]} == {40}
-    assert made["nodes"] == status["nodes"]
+    assert creation["nodes"] == status["nodes"]
     assert [node["slots"] for node in status["nodes"]] == [[[0, 8191]], [[8192, 16383]], [], []]
     assert [node["primary"] for node in status["nodes"]] == [None, None, "valkey1", "valkey0"]
     assert [node["role"] for node in status["nodes"]] == ["primary", "primary", "replica", "replica"]
@@ -147,7 +147,7 @@ def test_the_json_of_list(cluster: Command) -> None:
 def test_the_json_of_a_plan(command: Command) -> None:
     document = command.json("--dry-run", "--nodes", 4, "--replicas", 1)
     assert {"format_version": 1, "name": "valkey", "runtime": "process"}.items() <= document.items()
-    assert_nodes(document["nodes"], SHAPE_KEYS)
+    assert_nodes(document["nodes"], TOPOLOGY_KEYS)
     assert [node["primary"] for node in document["nodes"]] == [None, None, "valkey1", "valkey0"]
 
 
@@ -186,8 +186,8 @@ def test_json_progress_ends_with_an_error(
 
 
 def test_json_progress_of_the_environment_holds_for_errors(command: Command) -> None:
-    told = with_environment(command, VALKEY_BOOTSTRAP_PROGRESS="json").fails(2, "--nodes", 0)
-    assert json.loads(told)["code"] == "invalid-spec"
+    stderr = with_environment(command, VALKEY_BOOTSTRAP_PROGRESS="json").fails(2, "--nodes", 0)
+    assert json.loads(stderr)["code"] == "invalid-spec"
 
 
 # Status.
@@ -198,7 +198,7 @@ def test_status_of_a_dead_node(command: Command) -> None:
     assert command("status", "--exit-code").returncode == 0
     victim = command.server("valkey2")
     victim.kill()
-    await_end([victim])
+    wait_for_exit([victim])
     done = command("status", "--exit-code")
     assert done.returncode == 7, done.stderr
     row = next(line for line in done.stdout.splitlines() if line.startswith("valkey2 "))
@@ -215,35 +215,35 @@ def test_status_of_a_dead_node(command: Command) -> None:
 
 
 def test_wait_by_name_and_by_address(cluster: Command) -> None:
-    found = nodes(cluster)
+    members = nodes(cluster)
     assert cluster.ok("wait", "--name", "valkey", "--nodes", 4) == 'Cluster "valkey" is healthy: 4 nodes\n'
-    assert "is healthy: 4 nodes" in cluster.ok("wait", address(found[3]), "--nodes", 4)
-    by_address = cluster.json("wait", address(found[3]))
-    assert {node["id"] for node in by_address["nodes"]} == {node["id"] for node in found}
+    assert "is healthy: 4 nodes" in cluster.ok("wait", address(members[3]), "--nodes", 4)
+    by_address = cluster.json("wait", address(members[3]))
+    assert {node["id"] for node in by_address["nodes"]} == {node["id"] for node in members}
     assert (by_address["name"], by_address["runtime"]) == ("valkey", "process")
 
 
 def test_status_by_address(cluster: Command, tmp_path: Path) -> None:
-    found = nodes(cluster)
+    members = nodes(cluster)
     # With another state root, the cluster counts as external.
     for asking, runtime in ((cluster, "process"), (Command(tmp_path / "other"), "none")):
-        by_address = asking.json("status", address(found[2]), "--exit-code")
-        assert {node["id"] for node in by_address["nodes"]} == {node["id"] for node in found}
+        by_address = asking.json("status", address(members[2]), "--exit-code")
+        assert {node["id"] for node in by_address["nodes"]} == {node["id"] for node in members}
         assert (by_address["health"], by_address["runtime"]) == ("ok", runtime)
-    told = cluster.fails(2, "status", "--name", "valkey", address(found[2]))
-    assert "one cluster is expected, and 2 are named" in told
+    stderr = cluster.fails(2, "status", "--name", "valkey", address(members[2]))
+    assert "one cluster is expected, and 2 are named" in stderr
 
 
 @pytest.mark.parametrize("verb", ["status", "wait", "doctor"])
 def test_a_name_may_be_given_without_its_flag(cluster: Command, verb: str) -> None:
     assert cluster.json(verb, "valkey")["name"] == "valkey"
-    told = cluster.fails(2, verb, "another")
-    assert "(no-such-cluster)" in told
-    assert "existing clusters: valkey" in told
+    stderr = cluster.fails(2, verb, "another")
+    assert "(no-such-cluster)" in stderr
+    assert "existing clusters: valkey" in stderr
     assert "(usage)" in cluster.fails(2, verb, "another", "--name", "valkey")
 
 
-def test_clusters_that_do_not_exist_are_told_by_name(cluster: Command) -> None:
+def test_clusters_that_do_not_exist_are_reported_by_name(cluster: Command) -> None:
     done = cluster("delete", "one", "two")
     assert done.returncode == 0
     assert [line for line in done.stderr.splitlines() if "nothing to delete" in line] == [
@@ -254,16 +254,16 @@ def test_clusters_that_do_not_exist_are_told_by_name(cluster: Command) -> None:
     assert cluster.json("status")["health"] == "ok"
 
 
-def test_wait_gives_up(cluster: Command) -> None:
-    told = cluster.fails(6, "wait", address(nodes(cluster)[0]), "--nodes", 5, "--timeout", 3)
-    assert "4 of 5 nodes found" in told
-    assert "hint:" in told
+def test_wait_times_out(cluster: Command) -> None:
+    stderr = cluster.fails(6, "wait", address(nodes(cluster)[0]), "--nodes", 5, "--timeout", 3)
+    assert "4 of 5 nodes found" in stderr
+    assert "hint:" in stderr
 
 
 # Where values come from.
 
 
-def test_flags_go_before_environment_before_file(command: Command, tmp_path: Path) -> None:
+def test_flags_override_environment_which_overrides_file(command: Command, tmp_path: Path) -> None:
     file = tmp_path / "cluster.toml"
     file.write_text(
         'nodes = 3\nreplicas = 2\nname = "filed"\nzones = ["x", "y"]\n\n[settings]\nmaxclients = 1000\nhz = 20\n'
@@ -280,7 +280,7 @@ def test_flags_go_before_environment_before_file(command: Command, tmp_path: Pat
     assert named.json("--dry-run")["name"] == "filed"
 
 
-def test_settings_of_flags_go_before_those_of_the_file(command: Command, tmp_path: Path) -> None:
+def test_settings_of_flags_override_those_of_the_file(command: Command, tmp_path: Path) -> None:
     file = tmp_path / "cluster.toml"
     file.write_text("nodes = 1\nreplicas = 0\n\n[settings]\nmaxclients = 100\nhz = 20\nappendonly = false\n")
     (node,) = command.json("--config", file, "--set", "hz=30", "--base-port", "auto")["nodes"]
@@ -315,14 +315,14 @@ def test_nothing_at_all_prints_the_help(command: Command) -> None:
     done = command()
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout == command.ok("--help")
-    assert all(f"\n  {verb} " in done.stdout for verb in VERBS)
+    assert all(f"\n  {subcommand} " in done.stdout for subcommand in SUBCOMMANDS)
     # Each example is on its own line.
     examples = [line for line in done.stdout.splitlines() if line.strip().startswith("valkey-bootstrap ")]
     assert len(examples) == 5
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_every_verb_has_help(command: Command, verb: str) -> None:
+@pytest.mark.parametrize("verb", SUBCOMMANDS)
+def test_every_command_has_help(command: Command, verb: str) -> None:
     assert f"Usage: valkey-bootstrap {verb} " in command.ok(verb, "--help")
 
 
@@ -331,9 +331,9 @@ def test_bare_flags_mean_create(command: Command) -> None:
 
 
 @pytest.mark.parametrize("args", [("--node", 3), ("--replica", 1), ("--bogus",), ("status", "--nam", "x"), ("makes",)])
-def test_unknown_and_abbreviated_words(command: Command, args: tuple[str, ...]) -> None:
-    told = command.fails(2, *args)
-    assert "--help`" in told
+def test_unknown_and_abbreviated_arguments(command: Command, args: tuple[str, ...]) -> None:
+    stderr = command.fails(2, *args)
+    assert "--help`" in stderr
     command.assert_nothing_left()
 
 
@@ -479,7 +479,7 @@ def test_a_dry_run_touches_nothing(command: Command) -> None:
     assert guarded(command, "--nodes", 5, "--replicas", 1).returncode == 99
 
 
-def test_a_survey_looks_and_changes_nothing(cluster: Command) -> None:
+def test_a_survey_changes_nothing(cluster: Command) -> None:
     before = nodes(cluster)
     text = cluster.ok(*SPEC, "--dry-run", "--survey")
     assert [address(node) for node in before] == [line.split()[2] for line in text.splitlines() if "    valkey" in line]

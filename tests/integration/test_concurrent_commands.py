@@ -17,7 +17,7 @@ import pytest
 
 from tests.support.asking import ask
 from tests.support.commands.real import Command
-from tests.support.engine.containers import PROJECT, Containers, make, remove
+from tests.support.engine.containers import PROJECT, ContainerRig, make_container_rig, remove_container_rig
 from tests.support.needs import require_root
 
 pytestmark = pytest.mark.servers
@@ -32,7 +32,7 @@ def rival(rig, home):
         return rig
     home.mkdir()
     environment = {**rig.command.environment, "HOME": str(home), "XDG_STATE_HOME": str(home / "state")}
-    return Containers(Command(home / "root", environment), rig.name, rig.engine)
+    return ContainerRig(Command(home / "root", environment), rig.name, rig.engine)
 
 
 def test_of_two_creators_of_one_name_one_wins(rig, tmp_path):
@@ -40,17 +40,17 @@ def test_of_two_creators_of_one_name_one_wins(rig, tmp_path):
     with rig.start(*ONE, "--progress", "json") as one, other.start(*ONE, "--progress", "json") as two:
         ready, _, _ = select.select([one.stderr, two.stderr], [], [], 30)
         winner, loser = (one, two) if ready[0] is one.stderr else (two, one)
-        told = winner.stderr.readline()
-        if json.loads(told)["event"] == "error":  # the loser was the first to print a line
+        loser_stderr = winner.stderr.readline()
+        if json.loads(loser_stderr)["event"] == "error":  # the loser was the first to print a line
             winner, loser = loser, winner
         else:
             # The winner is suspended, so that it cannot exit before the other one has tried.
             winner.send_signal(signal.SIGSTOP)
-            told = loser.communicate(timeout=60)[1]
+            loser_stderr = loser.communicate(timeout=60)[1]
             winner.send_signal(signal.SIGCONT)
-        said = winner.communicate(timeout=60)[1]
-        assert (winner.returncode, loser.wait(60)) == (0, 4), (said, told)
-    error = json.loads(told)
+        winner_stderr = winner.communicate(timeout=60)[1]
+        assert (winner.returncode, loser.wait(60)) == (0, 4), (winner_stderr, loser_stderr)
+    error = json.loads(loser_stderr)
     assert (error["code"], error["message"]) == ("busy", f'another command is working on the cluster "{rig.name}"')
     assert len(rig.assert_well()) == 1
     rig.ok("delete")
@@ -84,7 +84,7 @@ with valkey_bootstrap.blocking.cluster(**json.loads(sys.argv[1])):
 
 
 @pytest.mark.sampled("process")
-def test_the_cluster_of_a_program_that_died_is_an_orphan(rig):
+def test_the_cluster_of_an_application_that_died_is_an_orphan(rig):
     argv = [sys.executable, "-c", OWNER, json.dumps(rig.spec(nodes=1, replicas=0))]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, env=rig.command.env(), cwd=PROJECT) as owner:
         try:
@@ -110,7 +110,7 @@ sys.stdout.write(done.stdout)
 
 
 @pytest.mark.root
-def test_servers_that_nobody_collects_have_ended(command: Command) -> None:
+def test_zombie_servers_count_as_exited(command: Command) -> None:
     require_root()
     done = subprocess.run(
         ["unshare", "--pid", "--fork", "--mount-proc", sys.executable, "-c", FIRST_PROCESS],
@@ -121,14 +121,14 @@ def test_servers_that_nobody_collects_have_ended(command: Command) -> None:
     command.assert_nothing_left()
 
 
-def test_two_clusters_at_once_take_different_ports(command: Command, default_ports: None) -> None:
+def test_two_concurrent_clusters_take_different_ports(command: Command, default_ports: None) -> None:
     three = ("--nodes", 3, "--replicas", 0)
     both = [
         command.start(*three, "--name", name)
         for name in ("left", "right")
     ]  # fmt: skip
-    said = [process.communicate(timeout=60)[1] for process in both]
-    assert [process.returncode for process in both] == [0, 0], said
+    stderrs = [process.communicate(timeout=60)[1] for process in both]
+    assert [process.returncode for process in both] == [0, 0], stderrs
     taken = {name: {node["addresses"]["host"] for node in command.json("status", "--name", name)["nodes"]}
              for name in ("left", "right")}  # fmt: skip
     assert [len(addresses) for addresses in taken.values()] == [3, 3]
@@ -147,26 +147,26 @@ def test_two_clusters_at_once_take_different_ports(command: Command, default_por
 @pytest.fixture(scope="module")
 def side_by_side(
     engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[tuple[Containers, ...]]:
+) -> Iterator[tuple[ContainerRig, ...]]:
     """Two clusters that were created at the same moment."""
-    both = tuple(make(engine, tmp_path_factory.mktemp("side") / "state") for _ in range(2))
+    both = tuple(make_container_rig(engine, tmp_path_factory.mktemp("side") / "state") for _ in range(2))
     try:
         with ExitStack() as stack:
             creators = [stack.enter_context(each.start(*TWO)) for each in both]
-            said = [each.communicate(timeout=90)[1] for each in creators]
-        assert [each.returncode for each in creators] == [0, 0], said
+            stderrs = [each.communicate(timeout=90)[1] for each in creators]
+        assert [each.returncode for each in creators] == [0, 0], stderrs
         yield both
     finally:
         for each in both:
-            remove(each)
+            remove_container_rig(each)
 
 
-def side_by_side_in_containers(test):
+def concurrent_container_test(test):
     return pytest.mark.docker(pytest.mark.xdist_group("containers-side-by-side")(test))
 
 
-@side_by_side_in_containers
-def test_clusters_side_by_side_do_not_meet(side_by_side: tuple[Containers, ...]) -> None:
+@concurrent_container_test
+def test_concurrent_clusters_do_not_meet(side_by_side: tuple[ContainerRig, ...]) -> None:
     ports: set[int] = set()
     subnets = []
     for each in side_by_side:
@@ -182,8 +182,8 @@ def test_clusters_side_by_side_do_not_meet(side_by_side: tuple[Containers, ...])
     assert not any(one.overlaps(other) for at, one in enumerate(subnets) for other in subnets[at + 1 :])
 
 
-@side_by_side_in_containers
-def test_the_list_has_them_all(side_by_side: tuple[Containers, ...]) -> None:
+@concurrent_container_test
+def test_the_list_has_them_all(side_by_side: tuple[ContainerRig, ...]) -> None:
     first = side_by_side[0]
     records = {each["name"]: each for each in first.json("list")["clusters"]}
     for each in side_by_side:
@@ -199,8 +199,8 @@ def test_the_list_has_them_all(side_by_side: tuple[Containers, ...]) -> None:
     assert processes.ok("list", "--quiet") == ""
 
 
-@side_by_side_in_containers
-def test_status_by_name(side_by_side: tuple[Containers, ...]) -> None:
+@concurrent_container_test
+def test_status_by_name(side_by_side: tuple[ContainerRig, ...]) -> None:
     asking = Command(side_by_side[0].command.root, {"VALKEY_BOOTSTRAP_RUNTIME": "auto"})
     for each in side_by_side:
         status = asking.json("status", "--name", each.name)
@@ -211,10 +211,10 @@ def test_status_by_name(side_by_side: tuple[Containers, ...]) -> None:
 
 # In CI, contract/test_runtime.py shows that other clusters are not touched.
 @pytest.mark.thorough
-@side_by_side_in_containers
-def test_one_is_deleted_and_the_others_stay(side_by_side: tuple[Containers, ...], tmp_path: Path) -> None:
+@concurrent_container_test
+def test_one_is_deleted_and_the_others_stay(side_by_side: tuple[ContainerRig, ...], tmp_path: Path) -> None:
     # A third one, since the two are shared.
-    third = make(side_by_side[0].engine, tmp_path / "state")
+    third = make_container_rig(side_by_side[0].engine, tmp_path / "state")
     try:
         third.ok(*ONE)
         asking = Command(tmp_path / "state", {"VALKEY_BOOTSTRAP_RUNTIME": "auto"})
@@ -222,6 +222,6 @@ def test_one_is_deleted_and_the_others_stay(side_by_side: tuple[Containers, ...]
         third.assert_nothing_left()
         assert asking.json("delete", "--name", third.name)["deleted"] == []
     finally:
-        remove(third)
+        remove_container_rig(third)
     for each in side_by_side:
         assert each("status", "--exit-code").returncode == 0

@@ -7,7 +7,7 @@ import pytest
 import redis
 
 from tests.support.asking import ask, setting
-from tests.support.commands.rigs import every_mode, opened, primary_ports
+from tests.support.commands.rigs import every_mode, open_rig, primary_ports
 from valkey_bootstrap import blocking
 
 pytestmark = pytest.mark.servers
@@ -28,8 +28,8 @@ def key_count(rig):
     return sum(ask(port, "DBSIZE") for port in primary_ports(rig.nodes()))
 
 
-def evicted(told):
-    return int(re.search(r"evicted (\d+) keys", told)[1])
+def evicted(stderr):
+    return int(re.search(r"evicted (\d+) keys", stderr)[1])
 
 
 @pytest.mark.sampled("cluster")
@@ -40,11 +40,11 @@ def test_a_cache_may_become_smaller_but_not_empty(processes):
     fill_megabytes(rig, 3000)
     assert "set valkey maxmemory=100mb`" in rig.error(4, "data-loss", "set", "maxmemory=100")
     assert key_count(rig) == 3000
-    told = rig.stderr("set", "maxmemory=10mb")
+    stderr = rig.stderr("set", "maxmemory=10mb")
     left = key_count(rig)
     # The next commands of any client may make a full cache evict more keys.
     assert left > 0
-    assert evicted(told) == pytest.approx(3000 - left, abs=100)
+    assert evicted(stderr) == pytest.approx(3000 - left, abs=100)
 
     rig.ok("stop")
     # An empty server needs more than this. Cluster mode adds its tables of slots.
@@ -58,19 +58,19 @@ def test_a_cache_may_become_smaller_but_not_empty(processes):
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
 def test_keys_that_will_not_fit_move_only_with_the_flag(tmp_path, version):
-    with opened("process", tmp_path / "state", version) as rig:
+    with open_rig("process", tmp_path / "state", version) as rig:
         rig.ok("--nodes", 2, "--set", "maxmemory=10mb", *CACHE)
         fill_megabytes(rig, 2400)
         assert "for 2400 keys, and may use 10.0 MB" in rig.error(4, "no-room", "scale", "--nodes", 1)
         assert (key_count(rig), rig.json("status")["unfinished"]) == (2400, None)
-        told = rig.stderr("scale", "--nodes", 1, "--allow-eviction")
-        assert evicted(told) == pytest.approx(2400 - key_count(rig), abs=100)
+        stderr = rig.stderr("scale", "--nodes", 1, "--allow-eviction")
+        assert evicted(stderr) == pytest.approx(2400 - key_count(rig), abs=100)
 
 
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
 def test_a_move_that_runs_out_of_memory_can_be_finished(tmp_path, version):
-    with opened("process", tmp_path / "state", version) as rig:
+    with open_rig("process", tmp_path / "state", version) as rig:
         rig.ok("--nodes", 2, "--set", "maxmemory=10mb")
         fill_megabytes(rig, 2400)
         assert "set valkey maxmemory=SIZE" in rig.fails(5, "scale", "--nodes", 1, "--allow-eviction")
@@ -85,9 +85,9 @@ def test_a_full_cache_that_gets_more_slots_keeps_a_part_of_all_keys(processes):
     rig.ok("--nodes", 4, "--replicas", 1, "--set", "maxmemory=12mb", "--set", "repl-backlog-size=1mb", *CACHE)
     fill_megabytes(rig, 5000)
     before = key_count(rig)
-    told = rig.stderr("scale", "--nodes", 2, "--allow-eviction")
+    stderr = rig.stderr("scale", "--nodes", 2, "--allow-eviction")
     assert key_count(rig) == pytest.approx(before / 2, rel=0.3)
-    assert evicted(told) == pytest.approx(before - key_count(rig), abs=100)
+    assert evicted(stderr) == pytest.approx(before - key_count(rig), abs=100)
 
 
 def test_the_backlog_counts_for_the_keys_that_will_arrive(processes):
@@ -99,7 +99,7 @@ def test_the_backlog_counts_for_the_keys_that_will_arrive(processes):
 
 @pytest.mark.sampled("cluster", "sentinel")
 @every_mode
-def test_the_fewest_clients_that_are_allowed_let_this_tool_in(processes):
+def test_the_lowest_allowed_maxclients_lets_this_tool_connect(processes):
     rig = processes
     fewest = {"cluster": 5, "standalone": 3, "sentinel": 9}[rig.mode]
     rig.error(2, "invalid-spec", "--nodes", 2, "--replicas", 1, "--set", f"maxclients={fewest - 1}")
@@ -113,10 +113,10 @@ def test_the_fewest_clients_that_are_allowed_let_this_tool_in(processes):
 
 @pytest.mark.sampled("sentinel")
 @every_mode
-def test_a_setting_that_refuses_new_connections_is_taken_back(processes):
+def test_a_setting_that_refuses_new_connections_is_reverted(processes):
     processes.ok("--nodes", 1, "--tls")
-    told = processes.error(2, "bad-setting", "set", "tls-protocols=TLSv1.1")
-    assert "would lock this tool out" in told
+    stderr = processes.error(2, "bad-setting", "set", "tls-protocols=TLSv1.1")
+    assert "would lock this tool out" in stderr
     assert processes.json("status")["health"] == "ok"
 
 
@@ -174,7 +174,7 @@ def test_stopped_servers_neither_lose_nor_mix_databases(rig, replicas, appendonl
 
 @pytest.mark.thorough
 @every_mode
-def test_fewer_databases_need_an_answer_from_every_running_server(processes):
+def test_fewer_databases_need_a_reply_from_every_running_server(processes):
     databases = processes.databases_setting
     processes.ok("--nodes", 2, "--replicas", 1, "--set", f"{databases}=16")
     processes.ok("freeze", processes.node(1))
@@ -187,7 +187,7 @@ def test_fewer_databases_leave_no_snapshot_on_plain_servers_that_save_nothing(pr
     """A node of a cluster may have the snapshot of a full sync, so it has to write a new one."""
     processes.ok("--nodes", 1, "--set", "appendonly=no", "--set", "save=")
     processes.ok("set", "databases=2")
-    assert list(processes.folder.rglob("*.rdb")) == []
+    assert list(processes.directory.rglob("*.rdb")) == []
 
 
 @pytest.mark.sampled("cluster", "sentinel")
@@ -206,7 +206,7 @@ def test_keys_that_were_on_disk_outlive_a_crash_without_appendonly(processes):
 
 @pytest.mark.sampled("standalone")
 @every_mode
-def test_a_server_saves_at_its_stop_whatever_was_set_by_hand(processes):
+def test_a_server_saves_at_its_stop_whatever_was_set_manually(processes):
     rig = processes
     rig.ok("--nodes", 1, "--set", "appendonly=no")
     rig.fill()
@@ -230,7 +230,7 @@ def test_values_mean_what_they_mean_to_the_server(processes):
         "appendonly=NO",
         'save=""',
     )
-    rig.ok("--nodes", 1, *(f"--set={each}" for each in spellings))
+    rig.ok("--nodes", 1, *(f"--set={spelling}" for spelling in spellings))
     assert rig.json("set", "client-output-buffer-limit=pubsub 128mb 64mb 90")["by_hand"] == {}
     (port,) = rig.ports()
     limits = setting(port, "client-output-buffer-limit")

@@ -16,9 +16,9 @@ from typing import IO
 import docker
 import pytest
 
-from tests.support.commands.failures import PATIENT, refused
-from tests.support.engine.containers import Containers, make, remove
-from tests.support.engine.registries import Registry, forget, make_image, push_new, registry
+from tests.support.commands.failures import LONG_TIMEOUT, assert_fails_cleanly
+from tests.support.engine.containers import ContainerRig, make_container_rig, remove_container_rig
+from tests.support.engine.registries import Registry, make_image, push_unique_image, registry, remove_image
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.events import Event, Reporter
 from valkey_bootstrap.runtimes.engine import images
@@ -40,35 +40,35 @@ SOME = ("--nodes", 1, "--replicas", 0)
         ("never", "is missing, and --pull never forbids downloading it", "leave out --pull never"),
     ],
 )
-def test_an_image_that_does_not_exist(containers: Containers, pull: str, words: str, advice: str) -> None:
+def test_an_image_that_does_not_exist(containers: ContainerRig, pull: str, words: str, advice: str) -> None:
     # Nothing listens there, whatever registries this machine reaches.
     image = "127.0.0.1:1/nothing/valkey:9.1"
-    told = refused(containers, 3, *SOME, "--image", image, "--pull", pull, *PATIENT)
-    assert image in told
-    assert words in told
-    assert "(no-image)" in told
-    assert advice in told.partition("hint: ")[2]
+    stderr = assert_fails_cleanly(containers, 3, *SOME, "--image", image, "--pull", pull, *LONG_TIMEOUT)
+    assert image in stderr
+    assert words in stderr
+    assert "(no-image)" in stderr
+    assert advice in stderr.partition("hint: ")[2]
 
 
 @pytest.mark.parametrize("image", ["Valkey/Valkey", "valkey:", "valkey@sha256:12", "a//b", "valkey:9.1:9.1"])
-def test_names_that_no_image_can_have(containers: Containers, image: str) -> None:
-    told = refused(containers, 2, *SOME, "--image", image, "--pull", "missing")
-    assert f"{image} is not the name of an image" in told
-    assert "valkey/valkey:9.1" in told.partition("hint: ")[2]
+def test_invalid_image_names(containers: ContainerRig, image: str) -> None:
+    stderr = assert_fails_cleanly(containers, 2, *SOME, "--image", image, "--pull", "missing")
+    assert f"{image} is not the name of an image" in stderr
+    assert "valkey/valkey:9.1" in stderr.partition("hint: ")[2]
 
 
 # Images without a server that works.
 
 
 @contextmanager
-def an_image(containers: Containers, archive: bytes, *changes: str) -> Iterator[str]:
+def temporary_image(containers: ContainerRig, archive: bytes, *changes: str) -> Iterator[str]:
     """An image that is removed at the end of the block."""
     image = f"{containers.name}-image:1"
     make_image(containers.engine, image, archive, *changes)
     try:
         yield image
     finally:
-        forget(containers.engine, image)
+        remove_image(containers.engine, image)
 
 
 def archive_of(name: str, content: bytes) -> bytes:
@@ -84,33 +84,33 @@ def archive_of(name: str, content: bytes) -> bytes:
 @pytest.mark.parametrize(
     "claimed", [(), ("ENV VALKEY_VERSION=9.1.0",), ("ENV REDIS_VERSION=7.2.1",)], ids=["asked", "valkey", "redis"]
 )
-def test_an_image_without_a_server(containers: Containers, claimed: tuple[str, ...]) -> None:
+def test_an_image_without_a_server(containers: ContainerRig, claimed: tuple[str, ...]) -> None:
     # The version that an image declares is trusted until its server has to start.
-    with an_image(containers, archive_of("file", b"text"), *claimed) as image:
-        told = refused(containers, 3, *SOME, "--image", image)
-    assert f"the image {image} has neither valkey-server nor redis-server on its PATH (no-server-in-image)" in told
-    assert "--image valkey/valkey:9.1" in told.partition("hint: ")[2]
+    with temporary_image(containers, archive_of("file", b"text"), *claimed) as image:
+        stderr = assert_fails_cleanly(containers, 3, *SOME, "--image", image)
+    assert f"the image {image} has neither valkey-server nor redis-server on its PATH (no-server-in-image)" in stderr
+    assert "--image valkey/valkey:9.1" in stderr.partition("hint: ")[2]
 
 
-def test_an_image_whose_server_does_not_run(containers: Containers) -> None:
-    with an_image(containers, archive_of("bin/valkey-server", b"no program")) as image:
-        told = refused(containers, 3, *SOME, "--image", image)
-    assert f"the server of the image {image} does not tell its version: " in told
-    assert "exec format error" in told
-    assert "(no-server-in-image)" in told
+def test_an_image_whose_server_does_not_run(containers: ContainerRig) -> None:
+    with temporary_image(containers, archive_of("bin/valkey-server", b"no program")) as image:
+        stderr = assert_fails_cleanly(containers, 3, *SOME, "--image", image)
+    assert f"the server of the image {image} does not tell its version: " in stderr
+    assert "exec format error" in stderr
+    assert "(no-server-in-image)" in stderr
 
 
 @pytest.mark.parametrize(
     ("claim", "server"), [("VALKEY_VERSION=6.2.0", "valkey 6.2.0"), ("REDIS_VERSION=6.2.7", "redis 6.2.7")]
 )
-def test_an_image_whose_server_is_too_old(containers: Containers, claim: str, server: str) -> None:
-    with an_image(containers, archive_of("file", b"text"), f"ENV {claim}") as image:
-        told = refused(containers, 3, *SOME, "--image", image)
-    assert f"the server of {image} is {server}, but 7.0 or newer is needed (server-too-old)" in told
-    assert "--image valkey/valkey:9.1" in told.partition("hint: ")[2]
+def test_an_image_whose_server_is_too_old(containers: ContainerRig, claim: str, server: str) -> None:
+    with temporary_image(containers, archive_of("file", b"text"), f"ENV {claim}") as image:
+        stderr = assert_fails_cleanly(containers, 3, *SOME, "--image", image)
+    assert f"the server of {image} is {server}, but 7.0 or newer is needed (server-too-old)" in stderr
+    assert "--image valkey/valkey:9.1" in stderr.partition("hint: ")[2]
 
 
-def test_a_server_is_asked_if_its_image_has_no_version_number(containers: Containers) -> None:
+def test_a_server_is_queried_if_its_image_has_no_version_number(containers: ContainerRig) -> None:
     # Images of the unstable branch have this string instead of a number, so the server is queried for its version.
     source = containers.engine.images.get(containers.command.environment["VALKEY_BOOTSTRAP_IMAGE"])
     container = containers.engine.containers.create(source)
@@ -121,7 +121,7 @@ def test_a_server_is_asked_if_its_image_has_no_version_number(containers: Contai
     try:
         server = containers.json(*SOME, "--dry-run", "--survey", "--image", f"{containers.name}-image:1")["server"]
     finally:
-        forget(containers.engine, f"{containers.name}-image:1")
+        remove_image(containers.engine, f"{containers.name}-image:1")
     assert (server["flavor"], server["version"][:4]) == ("valkey", "9.1.")
 
 
@@ -131,28 +131,28 @@ def test_a_server_is_asked_if_its_image_has_no_version_number(containers: Contai
 @pytest.fixture(scope="module")
 def own_registry(engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
     """A registry with one image, which shares no layer with any other."""
-    with registry(tmp_path_factory.mktemp("registry")) as found:
-        push_new(engine, found.image())
-        yield found
+    with registry(tmp_path_factory.mktemp("registry")) as local_registry:
+        push_unique_image(engine, local_registry.image())
+        yield local_registry
 
 
 @pytest.fixture
-def pulled(engine: docker.DockerClient, own_registry: Registry, tmp_path: Path) -> Iterator[Containers]:
+def pulled(engine: docker.DockerClient, own_registry: Registry, tmp_path: Path) -> Iterator[ContainerRig]:
     """A command for containers of the registry's image, which the engine does not have yet."""
-    made = make(
+    rig = make_container_rig(
         engine, tmp_path / "state", VALKEY_BOOTSTRAP_IMAGE=own_registry.image(), VALKEY_BOOTSTRAP_PULL="missing"
     )
-    forget(engine, own_registry.image())
-    yield made
-    remove(made)
-    forget(engine, own_registry.image())
+    remove_image(engine, own_registry.image())
+    yield rig
+    remove_container_rig(rig)
+    remove_image(engine, own_registry.image())
 
 
 def pull_events(stderr: str) -> list[dict[str, object]]:
     return [event for event in map(json.loads, stderr.splitlines()) if event.get("phase") == "pull"]
 
 
-def test_the_progress_of_a_pull_is_reported(pulled: Containers, own_registry: Registry) -> None:
+def test_the_progress_of_a_pull_is_reported(pulled: ContainerRig, own_registry: Registry) -> None:
     done = pulled(*SOME, "--progress", "json")
     assert done.returncode == 0, done.stderr
     events = pull_events(done.stderr)
@@ -165,22 +165,22 @@ def test_the_progress_of_a_pull_is_reported(pulled: Containers, own_registry: Re
     assert progress
     assert (progress[-1]["done"], progress[-1]["total"]) == (1, 1)
     assert str(progress[-1]["reason"]).endswith(" MB")
-    assert {str(each.attrs["Config"]["Image"]) for each in pulled.containers()} == {own_registry.image()}
+    assert {str(container.attrs["Config"]["Image"]) for container in pulled.containers()} == {own_registry.image()}
 
     # An image that is present is pulled again only on request.
     assert pull_events(pulled(*SOME, "--progress", "json").stderr) == []
-    told = pulled(*SOME, "--pull", "always").stderr
-    assert f"Pulled {own_registry.image()}" in told
+    stderr = pulled(*SOME, "--pull", "always").stderr
+    assert f"Pulled {own_registry.image()}" in stderr
     pulled.ok("delete")
     pulled.assert_nothing_left()
 
 
 @pytest.mark.thorough
-def test_a_name_that_the_registry_does_not_have(pulled: Containers, own_registry: Registry) -> None:
+def test_a_name_that_the_registry_does_not_have(pulled: ContainerRig, own_registry: Registry) -> None:
     for image in (own_registry.image("other"), own_registry.image(tag="0.1")):
-        told = refused(pulled, 3, *SOME, "--image", image)
-        assert f"{image} could not be pulled: manifest for {image} not found" in told
-        assert "check the name and the connection to the registry" in told.partition("hint: ")[2]
+        stderr = assert_fails_cleanly(pulled, 3, *SOME, "--image", image)
+        assert f"{image} could not be pulled: manifest for {image} not found" in stderr
+        assert "check the name and the connection to the registry" in stderr.partition("hint: ")[2]
 
 
 def read_until_quiet(stream: IO[str]) -> None:
@@ -192,8 +192,8 @@ def read_until_quiet(stream: IO[str]) -> None:
 @pytest.mark.sampled("2-amid a layer", "15-before")
 @pytest.mark.parametrize("after", [0, 2_000_000], ids=["before the first word", "amid a layer"])
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
-def test_a_pull_that_stalls_is_interrupted_at_once(
-    pulled: Containers, own_registry: Registry, after: int, signum: signal.Signals
+def test_a_pull_that_stalls_is_interrupted_immediately(
+    pulled: ContainerRig, own_registry: Registry, after: int, signum: signal.Signals
 ) -> None:
     with (
         own_registry.stalling(after) as (slow, stalled),
@@ -213,15 +213,15 @@ def test_a_pull_that_stalls_is_interrupted_at_once(
     assert pulled.engine.images.list(slow.image()) == []
 
 
-async def test_a_pull_that_stalls_is_given_up(
+async def test_a_pull_that_stalls_is_aborted(
     engine: docker.DockerClient, own_registry: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(images, "SILENT_SECONDS", 0.5)
-    told: list[Event] = []
+    monkeypatch.setattr(images, "PULL_STALL_SECONDS", 0.5)
+    events: list[Event] = []
     with own_registry.stalling(2_000_000) as (slow, _):
         runtime = EngineRuntime(image=slow.image(), pull="always")
         with pytest.raises(RuntimeUnavailable, match=r"could not be pulled: no data arrived for 0\.5 s") as caught:
-            await runtime.fetch(None, Reporter("x", told.append))
+            await runtime.fetch(None, Reporter("x", events.append))
     assert caught.value.code == "no-image"
     assert f"`docker pull {slow.image()}`" in caught.value.hint
-    assert told[0].name == "phase.started"
+    assert events[0].name == "phase.started"

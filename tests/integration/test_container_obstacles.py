@@ -18,9 +18,9 @@ import pytest
 from docker.errors import APIError
 from docker.models.containers import Container
 
-from tests.support.commands.failures import PATIENT, at_moment, listening, refused
+from tests.support.commands.failures import LONG_TIMEOUT, assert_fails_cleanly, listening, run_with_trigger
 from tests.support.commands.real import Command
-from tests.support.engine.containers import Containers, image_of, mapped_name
+from tests.support.engine.containers import ContainerRig, image_of, mapped_name
 from tests.support.needs import require_root
 from tests.support.network.free_ports import free_block
 from valkey_bootstrap import blocking
@@ -29,11 +29,11 @@ pytestmark = [pytest.mark.servers, pytest.mark.docker]
 
 NOBODY = 65534
 SOME = ("--nodes", 2, "--replicas", 0)
-SILENCE = 5
+ENGINE_TIMEOUT = 5
 """Seconds that the command waits for an engine's first response."""
 
 
-def asking(command: Command, host: str, **environment: str) -> Command:
+def with_engine(command: Command, host: str, **environment: str) -> Command:
     """The command with an engine at this address."""
     return replace(command, environment={**command.environment, "DOCKER_HOST": host, **environment})
 
@@ -44,9 +44,9 @@ def asking(command: Command, host: str, **environment: str) -> Command:
 @pytest.mark.parametrize("host", ["unix:///nonexistent", "tcp://127.0.0.1:1"])
 def test_no_engine(command: Command, host: str) -> None:
     for args in (("create",), ("list",), ("status", "--name", "x"), ("delete", "--name", "x"), ("logs", "--name", "x")):
-        told = refused(asking(command, host), 3, *args, "--runtime", "docker")
-        assert f"error: no Docker Engine answers at {host} (no-engine)" in told
-        hint = told.partition("hint: ")[2]
+        stderr = assert_fails_cleanly(with_engine(command, host), 3, *args, "--runtime", "docker")
+        assert f"error: no Docker Engine answers at {host} (no-engine)" in stderr
+        hint = stderr.partition("hint: ")[2]
         assert "start Docker" in hint
         assert "DOCKER_HOST" in hint
         assert "--runtime process" in hint
@@ -61,15 +61,15 @@ def test_no_engine(command: Command, host: str) -> None:
         ("ssh://no-such-machine.invalid", "install paramiko"),
     ],
 )
-def test_addresses_that_no_engine_can_have(command: Command, host: str, words: str) -> None:
+def test_invalid_engine_addresses(command: Command, host: str, words: str) -> None:
     for runtime in ("docker", "auto"):
-        told = refused(asking(command, host), 3, "--runtime", runtime)
-        assert f"the Docker Engine at {host} cannot be used: {words}" in told
-        assert "DOCKER_HOST" in told.partition("hint: ")[2]
+        stderr = assert_fails_cleanly(with_engine(command, host), 3, "--runtime", runtime)
+        assert f"the Docker Engine at {host} cannot be used: {words}" in stderr
+        assert "DOCKER_HOST" in stderr.partition("hint: ")[2]
 
 
 def test_auto_without_an_engine_takes_processes_and_says_so(command: Command) -> None:
-    lonely = asking(command, "unix:///nonexistent", VALKEY_BOOTSTRAP_RUNTIME="auto")
+    lonely = with_engine(command, "unix:///nonexistent", VALKEY_BOOTSTRAP_RUNTIME="auto")
     done = lonely(*SOME, "--base-port", "auto", "-v")
     assert done.returncode == 0, done.stderr
     assert "note: servers run as local processes: no Docker Engine answers at unix:///nonexistent" in done.stderr
@@ -80,8 +80,8 @@ def test_auto_without_an_engine_takes_processes_and_says_so(command: Command) ->
 
 @pytest.mark.parametrize("asked", [("--image", "y"), ("--announce-host", "x.local"), ("--memory", "64m")], ids=str)
 def test_auto_without_an_engine_does_not_drop_what_needs_one(command: Command, asked: tuple[str, ...]) -> None:
-    told = refused(asking(command, "unix:///nonexistent"), 3, "--runtime", "auto", *asked)
-    assert "(no-engine)" in told
+    stderr = assert_fails_cleanly(with_engine(command, "unix:///nonexistent"), 3, "--runtime", "auto", *asked)
+    assert "(no-engine)" in stderr
 
 
 # An engine that refuses this user.
@@ -104,18 +104,18 @@ def nobody(tmp_path: Path, engine: docker.DockerClient) -> Iterator[Command]:
     home = tmp_path / "home"
     home.mkdir()
     os.chown(home, NOBODY, NOBODY)
-    made = AsNobody(home / "state", {"HOME": str(home), "VALKEY_BOOTSTRAP_RUNTIME": "auto"})
-    yield made
-    for process in made.processes():
+    unprivileged = AsNobody(home / "state", {"HOME": str(home), "VALKEY_BOOTSTRAP_RUNTIME": "auto"})
+    yield unprivileged
+    for process in unprivileged.processes():
         process.kill()
 
 
 @pytest.mark.root
-def test_an_engine_without_permission_is_not_passed_over(nobody: Command) -> None:
+def test_an_engine_without_permission_is_not_skipped(nobody: Command) -> None:
     for args in (("create",), ("--runtime", "docker"), ("--announce-host", "x.local"), ("--dry-run", "--survey")):
-        told = refused(nobody, 3, *args)
-        assert "(engine-permission)" in told
-        assert "`sudo usermod -aG docker $USER`" in told.partition("hint: ")[2]
+        stderr = assert_fails_cleanly(nobody, 3, *args)
+        assert "(engine-permission)" in stderr
+        assert "`sudo usermod -aG docker $USER`" in stderr.partition("hint: ")[2]
 
 
 @pytest.mark.thorough
@@ -126,7 +126,7 @@ def test_without_permission_processes_are_managed(nobody: Command) -> None:
     assert (done.returncode, "valkey " in done.stdout) == (0, True), done.stderr
     assert "warning: no permission to use the Docker Engine at " in done.stderr
     assert "some clusters are not listed" in done.stderr
-    assert [each["name"] for each in nobody.json("list")["clusters"]] == ["valkey"]
+    assert [entry["name"] for entry in nobody.json("list")["clusters"]] == ["valkey"]
     # A local cluster is found by its name. Any other name may belong to a cluster in the engine.
     nobody.ok("status", "--name", "valkey", "--exit-code")
     for args in (("status", "--name", "x"), ("wait", "--name", "x"), ("delete", "--name", "x"), ("delete", "--all")):
@@ -138,35 +138,35 @@ def test_without_permission_processes_are_managed(nobody: Command) -> None:
     nobody.assert_nothing_left()
 
 
-def test_an_engine_that_never_answers_is_given_up_soon(command: Command, tmp_path: Path) -> None:
+def test_an_engine_that_never_responds_times_out_quickly(command: Command, tmp_path: Path) -> None:
     path = f"/tmp/vb-silent-{os.getpid()}-{os.environ.get('PYTEST_XDIST_WORKER', 'gw')}"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         # Connections stay in the backlog: they are neither accepted nor refused.
         listener.listen(16)
         try:
-            silent = asking(command, f"unix://{path}")
+            unresponsive = with_engine(command, f"unix://{path}")
             with ExitStack() as stack:
                 asked = [
                     stack.enter_context(
-                        silent.start(*args)
+                        unresponsive.start(*args)
                     )
                     for args in (["--runtime", "docker"], ["--runtime", "auto"], ["list", "--runtime", "auto"])
                 ]  # fmt: skip
-                said = [process.communicate(timeout=60) for process in asked]
+                outputs = [process.communicate(timeout=60) for process in asked]
         finally:
             Path(path).unlink()
-    words = f"the Docker Engine at unix://{path} did not answer within {SILENCE} s"
-    for process, (stdout, stderr) in zip(asked[:2], said[:2], strict=True):
+    words = f"the Docker Engine at unix://{path} did not answer within {ENGINE_TIMEOUT} s"
+    for process, (stdout, stderr) in zip(asked[:2], outputs[:2], strict=True):
         assert (process.returncode, stdout) == (3, "")
         assert stderr.startswith(f"error: {words} (engine-silent)\n\nhint: ")
     assert asked[2].returncode == 0
-    assert f"warning: {words}: some clusters are not listed" in said[2][1]
+    assert f"warning: {words}: some clusters are not listed" in outputs[2][1]
     command.assert_nothing_left()
 
 
 @contextmanager
-def answering(answer: bytes) -> Iterator[str]:
+def canned_server(response: bytes) -> Iterator[str]:
     """Run a server that sends every client the same response."""
 
     def serve() -> None:
@@ -175,7 +175,7 @@ def answering(answer: bytes) -> Iterator[str]:
                 connection, _ = server.accept()
                 with connection:
                     connection.recv(4096)
-                    connection.sendall(answer)
+                    connection.sendall(response)
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         thread = threading.Thread(target=serve)
@@ -200,27 +200,27 @@ def answering(answer: bytes) -> Iterator[str]:
     ids=["nothing", "another protocol", "another web server", "a page", "no version", "half an answer"],
 )
 def test_something_else_in_the_place_of_an_engine(command: Command, answer: bytes) -> None:
-    with answering(answer) as host:
-        told = refused(asking(command, host), 3, "--runtime", "docker")
-    assert f"error: the Docker Engine at {host} " in told
-    assert "(engine-gone)" in told
+    with canned_server(answer) as host:
+        stderr = assert_fails_cleanly(with_engine(command, host), 3, "--runtime", "docker")
+    assert f"error: the Docker Engine at {host} " in stderr
+    assert "(engine-gone)" in stderr
 
 
 # Objects with names or addresses of the cluster that do not belong to it.
 
 
-def stranger(containers: Containers, name: str, **options: Any) -> Container:
+def foreign_container(containers: ContainerRig, name: str, **options: Any) -> Container:
     """A container that does not belong to the cluster."""
-    made: Container = containers.engine.containers.create(image_of("valkey-9.1"), name=name, **options)
-    return made
+    container: Container = containers.engine.containers.create(image_of("valkey-9.1"), name=name, **options)
+    return container
 
 
-def test_a_network_of_that_name_that_belongs_to_others(containers: Containers) -> None:
+def test_a_network_of_that_name_that_belongs_to_others(containers: ContainerRig) -> None:
     network = containers.engine.networks.create(containers.network_name, labels={"mine": "yes"})
     try:
-        told = containers.fails(4, *SOME)
-        assert f"error: the network {network.name} exists and does not belong to this cluster (network-taken)" in told
-        hint = told.partition("hint: ")[2]
+        stderr = containers.fails(4, *SOME)
+        assert f"error: the network {network.name} exists and does not belong to this cluster (network-taken)" in stderr
+        hint = stderr.partition("hint: ")[2]
         assert "choose another --name" in hint
         assert f"`docker network rm {network.name}`" in hint
         assert containers.json("delete")["deleted"] == []
@@ -231,12 +231,14 @@ def test_a_network_of_that_name_that_belongs_to_others(containers: Containers) -
         network.remove()
 
 
-def test_a_container_of_that_name_that_belongs_to_others(containers: Containers) -> None:
-    other = stranger(containers, f"{containers.name}1")
+def test_a_container_of_that_name_that_belongs_to_others(containers: ContainerRig) -> None:
+    other = foreign_container(containers, f"{containers.name}1")
     try:
-        told = containers.fails(4, *SOME)
-        assert f"error: the container {other.name} exists and does not belong to this cluster (container-taken)" in told
-        assert f"`docker rm {other.name}`" in told.partition("hint: ")[2]
+        stderr = containers.fails(4, *SOME)
+        assert (
+            f"error: the container {other.name} exists and does not belong to this cluster (container-taken)" in stderr
+        )
+        assert f"`docker rm {other.name}`" in stderr.partition("hint: ")[2]
         assert containers.json("delete")["deleted"] == []
         other.reload()
         assert other.status == "created"
@@ -245,14 +247,14 @@ def test_a_container_of_that_name_that_belongs_to_others(containers: Containers)
         other.remove()
 
 
-def test_volumes_of_that_name_that_belong_to_others(containers: Containers) -> None:
+def test_volumes_of_that_name_that_belong_to_others(containers: ContainerRig) -> None:
     names = [f"{containers.name}{index}-data" for index in (0, 1)]
     volumes = [containers.engine.volumes.create(name) for name in names]
     try:
-        told = containers.fails(4, *SOME)
+        stderr = containers.fails(4, *SOME)
         exist = f"the volumes {names[0]}, {names[1]} exist and do not belong to this cluster"
-        assert f"error: {exist} (volume-taken)" in told
-        assert f"`docker volume rm {names[0]} {names[1]}`" in told.partition("hint: ")[2]
+        assert f"error: {exist} (volume-taken)" in stderr
+        assert f"`docker volume rm {names[0]} {names[1]}`" in stderr.partition("hint: ")[2]
         containers.assert_nothing_left()
         # A cluster without volumes does not need these names.
         containers.ok(*SOME, "--ephemeral")
@@ -268,18 +270,18 @@ def test_a_guest_on_our_network_is_named_and_spared(containers):
     containers.ok(*one)
     address = containers.container(0).attrs["NetworkSettings"]["Networks"][network]["IPAddress"]
     containers.container(0).remove(force=True)
-    guest = stranger(containers, f"{containers.name}-guest")
+    guest = foreign_container(containers, f"{containers.name}-guest")
     try:
         containers.engine.networks.get(network).connect(guest, ipv4_address=address)
         guest.start()
-        told = containers.error(4, "address-taken", *one)
-        assert f"another container has the address {address} of {containers.node(0)}" in told
-        assert f"`docker network inspect {network}`" in told.partition("hint: ")[2]
+        stderr = containers.error(4, "address-taken", *one)
+        assert f"another container has the address {address} of {containers.node(0)}" in stderr
+        assert f"`docker network inspect {network}`" in stderr.partition("hint: ")[2]
         assert f"{containers.node(0)}-data" in containers.left(), "the failed command has not removed the cluster"
 
-        told = containers.error(5, "left-behind", "delete")
-        assert f"network {network} (in use by the container {guest.name})" in told
-        assert "try again: " in told.partition("hint: ")[2]
+        stderr = containers.error(5, "left-behind", "delete")
+        assert f"network {network} (in use by the container {guest.name})" in stderr
+        assert "try again: " in stderr.partition("hint: ")[2]
         guest.reload()
         assert (guest.status, containers.left()) == ("running", [network])
     finally:
@@ -293,13 +295,13 @@ def test_a_guest_on_our_network_is_named_and_spared(containers):
 # Ports of this machine.
 
 
-def test_a_strict_port_that_a_container_holds(containers: Containers) -> None:
+def test_a_strict_port_that_a_container_holds(containers: ContainerRig) -> None:
     base = free_block(2)
-    other = stranger(containers, f"{containers.name}-other", ports={"6379/tcp": ("127.0.0.1", base + 1)})
+    other = foreign_container(containers, f"{containers.name}-other", ports={"6379/tcp": ("127.0.0.1", base + 1)})
     try:
         other.start()
-        told = refused(containers, 4, *SOME, "--base-port", base)
-        assert f"port {base + 1} is held by the container {other.name}" in told
+        stderr = assert_fails_cleanly(containers, 4, *SOME, "--base-port", base)
+        assert f"port {base + 1} is held by the container {other.name}" in stderr
         other.reload()
         assert other.status == "running"
     finally:
@@ -307,26 +309,26 @@ def test_a_strict_port_that_a_container_holds(containers: Containers) -> None:
 
 
 @pytest.mark.thorough
-def test_a_strict_port_that_another_cluster_holds(containers: Containers) -> None:
+def test_a_strict_port_that_another_cluster_holds(containers: ContainerRig) -> None:
     base = free_block(3) + 1
     containers.ok(*SOME, "--base-port", base)
     try:
         second = replace(containers, name=f"{containers.name}y")
         for port in (base - 1, base + 1):
-            told = refused(second, 4, "--name", second.name, *SOME, "--base-port", port)
-            assert f'held by the cluster "{containers.name}" (port-taken)' in told
+            stderr = assert_fails_cleanly(second, 4, "--name", second.name, *SOME, "--base-port", port)
+            assert f'held by the cluster "{containers.name}" (port-taken)' in stderr
     finally:
         containers.ok("delete")
 
 
 @pytest.mark.thorough
-def test_a_port_taken_after_the_survey_leads_to_another_block(containers, default_ports):
+def test_a_port_taken_after_the_survey_selects_another_block(containers, default_ports):
     by_default = containers.without("BASE_PORT")
     planned = by_default.json(*SOME, "--dry-run", "--survey")["nodes"]
     taken = int(planned[1]["addresses"]["host"].rpartition(":")[2])
     with ExitStack() as stack:
         take = partial(stack.enter_context, listening(taken))
-        outcome = at_moment(by_default, {"event": "phase.started", "phase": "network"}, take, *SOME)
+        outcome = run_with_trigger(by_default, {"event": "phase.started", "phase": "network"}, take, *SOME)
     assert outcome.code == 0, outcome.events
     assert f"port {taken} of {by_default.name}1 was taken by" in outcome.messages
     assert f"(pid {os.getpid()}): taking another one" in outcome.messages
@@ -339,12 +341,12 @@ def test_a_port_taken_after_the_survey_leads_to_another_block(containers, defaul
 
 
 @pytest.mark.thorough
-def test_a_strict_port_taken_after_the_survey_is_an_error(containers: Containers) -> None:
+def test_a_strict_port_taken_after_the_survey_is_an_error(containers: ContainerRig) -> None:
     base = free_block(2)
     with ExitStack() as stack:
         take = partial(stack.enter_context, listening(base + 1))
         moment = {"event": "phase.started", "phase": "network"}
-        outcome = at_moment(containers, moment, take, *SOME, "--base-port", base)
+        outcome = run_with_trigger(containers, moment, take, *SOME, "--base-port", base)
     assert outcome.code == 4
     assert outcome.error["code"] == "port-taken"
     for fact in (f"port {base + 1} ", containers.node(1), f"(pid {os.getpid()})"):
@@ -354,18 +356,18 @@ def test_a_strict_port_taken_after_the_survey_is_an_error(containers: Containers
 
 @pytest.mark.thorough
 @pytest.mark.slow
-def test_a_port_of_a_stopped_cluster_taken_meanwhile(containers: Containers) -> None:
+def test_a_port_of_a_stopped_cluster_taken_meanwhile(containers: ContainerRig) -> None:
     containers.ok(*SOME)
-    for each in containers.containers():
-        each.kill()
+    for container in containers.containers():
+        container.kill()
     port = containers.ports()[1]
-    before = {each.id for each in containers.containers()}
+    before = {container.id for container in containers.containers()}
     with listening(port):
-        told = containers.error(4, "port-taken", *SOME)
+        stderr = containers.error(4, "port-taken", *SOME)
     for fact in (f"port {port} ", containers.node(1), f"(pid {os.getpid()})"):
-        assert fact in told
+        assert fact in stderr
     # The cluster keeps its containers.
-    assert {each.id for each in containers.containers()} == before
+    assert {container.id for container in containers.containers()} == before
     containers.ok(*SOME)
     assert containers.ports()[1] == port
     containers.ok("delete")
@@ -375,20 +377,22 @@ def test_a_port_of_a_stopped_cluster_taken_meanwhile(containers: Containers) -> 
 # Names to announce.
 
 
-def test_a_name_that_leads_nowhere(containers: Containers) -> None:
-    told = refused(containers, 2, *SOME, "--announce-host", "no-such-name.invalid")
-    assert "(announce-host-unknown)" in told
-    assert "`127.0.0.1 no-such-name.invalid`" in told.partition("hint: ")[2]
-    assert "/etc/hosts" in told.partition("hint: ")[2]
+def test_a_name_that_does_not_resolve(containers: ContainerRig) -> None:
+    stderr = assert_fails_cleanly(containers, 2, *SOME, "--announce-host", "no-such-name.invalid")
+    assert "(announce-host-unknown)" in stderr
+    assert "`127.0.0.1 no-such-name.invalid`" in stderr.partition("hint: ")[2]
+    assert "/etc/hosts" in stderr.partition("hint: ")[2]
 
 
 @pytest.mark.root
-def test_a_name_that_leads_elsewhere(containers: Containers) -> None:
+def test_a_name_that_resolves_elsewhere(containers: ContainerRig) -> None:
     require_root()
     with mapped_name(f"{containers.name}.local", "203.0.113.7") as name:
-        told = refused(containers, 2, *SOME, "--announce-host", name)
-    assert f"{name} resolves to 203.0.113.7, which is not an address of this machine (announce-host-elsewhere)" in told
-    assert "/etc/hosts" in told.partition("hint: ")[2]
+        stderr = assert_fails_cleanly(containers, 2, *SOME, "--announce-host", name)
+    assert (
+        f"{name} resolves to 203.0.113.7, which is not an address of this machine (announce-host-elsewhere)" in stderr
+    )
+    assert "/etc/hosts" in stderr.partition("hint: ")[2]
 
 
 @pytest.mark.parametrize(
@@ -406,24 +410,24 @@ def test_a_name_that_leads_elsewhere(containers: Containers) -> None:
     ],
     ids=str,
 )
-def test_impossible_announcements(containers: Containers, args: tuple[str, ...], words: str) -> None:
-    assert words in refused(containers, 2, *SOME, *args)
+def test_impossible_announcements(containers: ContainerRig, args: tuple[str, ...], words: str) -> None:
+    assert words in assert_fails_cleanly(containers, 2, *SOME, *args)
 
 
 # Limits.
 
 
 @pytest.mark.parametrize("limit", ["1k", "15m", "0", "-64m", "much"])
-def test_an_impossible_memory_limit(containers: Containers, limit: str) -> None:
-    told = refused(containers, 2, *SOME, "--memory", limit)
-    assert f"--memory: '{limit}' is not a valid memory limit" in told
-    assert "16m or more" in told.partition("hint: ")[2]
+def test_an_impossible_memory_limit(containers: ContainerRig, limit: str) -> None:
+    stderr = assert_fails_cleanly(containers, 2, *SOME, "--memory", limit)
+    assert f"--memory: '{limit}' is not a valid memory limit" in stderr
+    assert "16m or more" in stderr.partition("hint: ")[2]
 
 
 @pytest.mark.thorough
-def test_the_smallest_memory_limit(containers: Containers) -> None:
+def test_the_smallest_memory_limit(containers: ContainerRig) -> None:
     containers.ok("--nodes", 2, "--replicas", 1, "--memory", "16m")
-    assert {each.attrs["HostConfig"]["Memory"] for each in containers.containers()} == {16 * 1024**2}
+    assert {container.attrs["HostConfig"]["Memory"] for container in containers.containers()} == {16 * 1024**2}
     containers.ok("status", "--exit-code")
     containers.ok("delete")
     containers.assert_nothing_left()
@@ -441,14 +445,14 @@ def test_the_smallest_memory_limit(containers: Containers) -> None:
     ],
     ids=["kill at start", "remove before meeting"],
 )
-def test_a_container_lost_midway(containers: Containers, moment: dict[str, str], lose: str) -> None:
+def test_a_container_lost_midway(containers: ContainerRig, moment: dict[str, str], lose: str) -> None:
     def act() -> None:
         victim = containers.container(1)
         victim.kill() if lose == "kill" else victim.remove(force=True)
 
     if moment["event"] == "node.answered":
         moment = {**moment, "node": f"{containers.name}1"}
-    outcome = at_moment(containers, moment, act, *SOME, *PATIENT)
+    outcome = run_with_trigger(containers, moment, act, *SOME, *LONG_TIMEOUT)
     assert outcome.code == 5
     error = outcome.error
     assert f"{containers.name}1" in error["message"]
@@ -465,7 +469,7 @@ def test_a_container_lost_midway(containers: Containers, moment: dict[str, str],
 
 
 @pytest.mark.thorough
-def test_deleting_while_somebody_else_removes_the_containers(containers: Containers) -> None:
+def test_deleting_while_another_client_removes_the_containers(containers: ContainerRig) -> None:
     containers.ok(*SOME)
     there = containers.containers()
     together = threading.Barrier(len(there) + 1)

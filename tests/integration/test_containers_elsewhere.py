@@ -13,10 +13,19 @@ import docker
 import pytest
 from docker.models.networks import Network
 
-from tests.support.clients.libraries import keys_through, printed_by
+from tests.support.clients.libraries import round_trip_command, run_client
 from tests.support.commands.real import Command
-from tests.support.engine.containers import CLIENT, MOUNTS, Containers, image_of, make, mapped_name, remove, run_inside
-from tests.support.engine.own_engine import PORT, OwnEngine, own_engine, plugged
+from tests.support.engine.containers import (
+    CLIENT,
+    MOUNTS,
+    ContainerRig,
+    image_of,
+    make_container_rig,
+    mapped_name,
+    remove_container_rig,
+    run_inside,
+)
+from tests.support.engine.own_engine import PORT, IsolatedEngine, attach_to_network, isolated_engine
 from tests.support.needs import require_root
 
 pytestmark = [
@@ -62,33 +71,33 @@ def job(*options: str) -> list[str]:
 def assert_healthy(command: Command) -> None:
     """Check that `status` and the doctor find nothing wrong from where the command runs, except too few primaries."""
     command.ok("status", "--exit-code")
-    found = json.loads(command.ok("doctor", "-o", "json"))
-    assert [finding["cause"] for finding in found["findings"]] == ["few-primaries"]
+    report = json.loads(command.ok("doctor", "-o", "json"))
+    assert [finding["cause"] for finding in report["findings"]] == ["few-primaries"]
 
 
 # The engine runs outside the command's container, which has its socket.
 
 
 @pytest.fixture(scope="module")
-def around(engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Containers]:
-    made = make(engine, tmp_path_factory.mktemp("around") / "state")
-    network = engine.networks.create(f"{made.name}-job", labels={CLIENT: made.name})
+def around(engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ContainerRig]:
+    rig = make_container_rig(engine, tmp_path_factory.mktemp("around") / "state")
+    network = engine.networks.create(f"{rig.name}-job", labels={CLIENT: rig.name})
     where = ("--volume=/var/run/docker.sock:/var/run/docker.sock", f"--network={network.name}")
-    inside = Containers(Job(made.command.root, made.command.environment, where), made.name, engine)
+    inside = ContainerRig(Job(rig.command.root, rig.command.environment, where), rig.name, engine)
     try:
         yield inside
     finally:
-        remove(made)
+        remove_container_rig(rig)
 
 
-def test_an_engine_outside_the_container_of_the_command(around: Containers) -> None:
-    made = around(*TWO, "--progress", "plain", "-v")
-    assert made.returncode == 0, made.stderr
-    assert "(gateway: this command runs in a container)" in made.stderr
+def test_an_engine_outside_the_container_of_the_command(around: ContainerRig) -> None:
+    creation = around(*TWO, "--progress", "plain", "-v")
+    assert creation.returncode == 0, creation.stderr
+    assert "(gateway: this command runs in a container)" in creation.stderr
     assert_healthy(around.command)
     host, port = around.nodes()[0]["addresses"]["host"].split(":")
-    assert printed_by(keys_through("redis-py", (host, int(port)), "here", KEYS)) == f"{KEYS}\n"
-    argv = keys_through("ioredis", (host, int(port)), "inside", KEYS)
+    assert run_client(round_trip_command("redis-py", (host, int(port)), "here", KEYS)) == f"{KEYS}\n"
+    argv = round_trip_command("ioredis", (host, int(port)), "inside", KEYS)
     assert run_inside(around, argv, network=f"{around.name}-job") == f"{KEYS}\n"
     around.ok("delete")
     around.assert_nothing_left()
@@ -98,7 +107,7 @@ def test_an_engine_outside_the_container_of_the_command(around: Containers) -> N
 
 
 @dataclass(frozen=True, slots=True)
-class Beside:
+class SiblingEngine:
     """An engine on a network.
 
     Args:
@@ -108,50 +117,50 @@ class Beside:
         outer: names the objects at the machine's engine.
     """
 
-    own: OwnEngine
+    own: IsolatedEngine
     network: Network
     address: str
-    outer: Containers
+    outer: ContainerRig
 
     def environment(self, host: str) -> Mapping[str, str]:
         return {**self.outer.command.environment, "DOCKER_HOST": f"tcp://{host}:{PORT}"}
 
-    def of(self, command: Command) -> Containers:
-        return Containers(command, self.outer.name, self.own.client)
+    def of(self, command: Command) -> ContainerRig:
+        return ContainerRig(command, self.outer.name, self.own.client)
 
     def keys(self, library: str, address: tuple[str, int], hosts: dict[str, str]) -> str:
         """What a job with a client prints."""
-        argv = keys_through(library, address, f"inside-{library}", KEYS)
+        argv = round_trip_command(library, address, f"inside-{library}", KEYS)
         return run_inside(self.outer, argv, network=self.network.name, hosts=hosts)
 
 
 @pytest.fixture(scope="module")
-def beside(engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Beside]:
+def beside(engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SiblingEngine]:
     require_root()
-    outer = make(engine, tmp_path_factory.mktemp("beside") / "state")
+    outer = make_container_rig(engine, tmp_path_factory.mktemp("beside") / "state")
     network = engine.networks.create(f"{outer.name}-job", labels={CLIENT: outer.name})
     try:
-        with own_engine(engine) as own, plugged(own, network) as address:
-            yield Beside(own, network, address, outer)
+        with isolated_engine(engine) as own, attach_to_network(own, network) as address:
+            yield SiblingEngine(own, network, address, outer)
     finally:
-        remove(outer)
+        remove_container_rig(outer)
 
 
-def first_address(containers: Containers) -> tuple[str, int]:
+def first_address(containers: ContainerRig) -> tuple[str, int]:
     host, port = containers.nodes()[0]["addresses"]["host"].rsplit(":", 1)
     return host, int(port)
 
 
 @pytest.mark.sampled("True")
 @pytest.mark.parametrize("by_name", [True, False])
-def test_an_engine_in_another_container(beside: Beside, by_name: bool) -> None:
+def test_an_engine_in_another_container(beside: SiblingEngine, by_name: bool) -> None:
     host = NAME if by_name else beside.address
     where = (f"--network={beside.network.name}", *([f"--add-host={NAME}:{beside.address}"] if by_name else []))
     inside = beside.of(Job(beside.outer.command.root, beside.environment(host), where))
-    made = inside(*TWO, "--progress", "plain", "-v")
-    assert made.returncode == 0, made.stderr
-    assert "(host-name: Docker runs in a container of its own)" in made.stderr
-    assert f"reachable by all clients that can connect to {beside.address}" in made.stderr
+    creation = inside(*TWO, "--progress", "plain", "-v")
+    assert creation.returncode == 0, creation.stderr
+    assert "(host-name: Docker runs in a container of its own)" in creation.stderr
+    assert f"reachable by all clients that can connect to {beside.address}" in creation.stderr
     assert_healthy(inside.command)
     address = first_address(inside)
     assert address[0] == host
@@ -165,7 +174,7 @@ def test_an_engine_in_another_container(beside: Beside, by_name: bool) -> None:
 
 @pytest.mark.sampled("False")
 @pytest.mark.parametrize("by_name", [True, False])
-def test_an_engine_on_another_machine(beside: Beside, tmp_path: Path, by_name: bool) -> None:
+def test_an_engine_on_another_machine(beside: SiblingEngine, tmp_path: Path, by_name: bool) -> None:
     beside.own.set_hostname("builder")
     away = beside.of(Command(tmp_path / "state", beside.environment(beside.address)))
     refused = away.fails(2, *TWO)
@@ -173,10 +182,10 @@ def test_an_engine_on_another_machine(beside: Beside, tmp_path: Path, by_name: b
     assert f"--announce-host {beside.address}" in refused
     with mapped_name(f"{beside.outer.name}.lan", beside.address) as name:
         host = name if by_name else beside.address
-        made = away(*TWO, "--announce-host", host, "--insecure", "--progress", "plain")
-        assert made.returncode == 0, made.stderr
-        assert f"the ports are open to the network of {beside.address} without a password" in made.stderr
+        creation = away(*TWO, "--announce-host", host, "--insecure", "--progress", "plain")
+        assert creation.returncode == 0, creation.stderr
+        assert f"the ports are open to the network of {beside.address} without a password" in creation.stderr
         assert_healthy(away.command)
-        assert printed_by(keys_through("redis-py", first_address(away), "here", KEYS)) == f"{KEYS}\n"
+        assert run_client(round_trip_command("redis-py", first_address(away), "here", KEYS)) == f"{KEYS}\n"
         away.ok("delete")
         away.assert_nothing_left()

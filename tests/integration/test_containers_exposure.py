@@ -21,8 +21,14 @@ import docker
 import psutil
 import pytest
 
-from tests.support.clients.libraries import keys_through, printed_by
-from tests.support.engine.containers import Containers, announced_by, make, mapped_name, remove
+from tests.support.clients.libraries import round_trip_command, run_client
+from tests.support.engine.containers import (
+    ContainerRig,
+    announce_setup,
+    make_container_rig,
+    mapped_name,
+    remove_container_rig,
+)
 from tests.support.needs import require_root
 from tests.support.network.free_ports import free_block
 
@@ -48,7 +54,7 @@ WAYS = [
 NEIGHBOUR_NOTE = "other machines on your network may reach the cluster's ports"
 VETH = f"vbn{os.getpid()}a"
 """This machine's end of the veth pair to the neighbour."""
-DIAL = """
+PROBE_SCRIPT = """
 import json, socket, sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -70,13 +76,13 @@ with ThreadPoolExecutor(32) as pool:
 
 
 @dataclass(frozen=True, slots=True)
-class Exposed:
+class ExposedCluster:
     """A cluster of two nodes, and what listened on this machine before and after it was made."""
 
-    containers: Containers
+    containers: ContainerRig
     strategy: str
     publish: bool
-    told: str
+    stderr: str
     ports: list[int]
     gateway: str
     addresses: list[str]
@@ -102,36 +108,36 @@ def host_gateway(engine: docker.DockerClient) -> str:
 
 
 @pytest.fixture(
-    scope="module", params=WAYS, ids=lambda way: way[0] if way[1] else f"{way[0]}-no-publish"
+    scope="module", params=WAYS, ids=lambda route: route[0] if route[1] else f"{route[0]}-no-publish"
 )  # fmt: skip
 def exposed(
     request: pytest.FixtureRequest, engine: docker.DockerClient, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Exposed]:
+) -> Iterator[ExposedCluster]:
     require_root()
     strategy, publish = request.param
-    containers = make(engine, tmp_path_factory.mktemp("exposed") / "state")
+    containers = make_container_rig(engine, tmp_path_factory.mktemp("exposed") / "state")
     try:
         # Bus ports that are not published are free on this machine. No other cluster gets these from `auto`: they are
         # above 32768, among the ports of outgoing connections.
         base = str(free_block(2, 23000))
         before = listeners()
-        flags = [*announced_by(strategy, request).flags, *([] if publish else ["--no-publish"]), "--base-port", base]
+        flags = [*announce_setup(strategy, request).flags, *([] if publish else ["--no-publish"]), "--base-port", base]
         done = containers("--nodes", 2, "--replicas", 0, *flags, "-v")
         assert done.returncode == 0, done.stderr
         after = listeners()
         network = engine.api.inspect_network(containers.network_name)
         inside = [each["IPv4Address"].partition("/")[0] for each in network["Containers"].values()]
         gateway = network["IPAM"]["Config"][0]["Gateway"]
-        yield Exposed(
+        yield ExposedCluster(
             containers, strategy, publish, done.stderr, containers.ports(), gateway, sorted(inside), before, after
         )
         containers.ok("delete")
         containers.assert_nothing_left()
     finally:
-        remove(containers)
+        remove_container_rig(containers)
 
 
-def listening_expected(exposed: Exposed) -> set[tuple[str, int]]:
+def listening_expected(exposed: ExposedCluster) -> set[tuple[str, int]]:
     """Return the allowed listeners: data ports on loopback, and data and bus ports where containers reach them."""
     data, bus = exposed.ports, exposed.bus
     local = {("127.0.0.1", port) for port in data}
@@ -149,7 +155,7 @@ def listening_expected(exposed: Exposed) -> set[tuple[str, int]]:
 
 
 @one_for_each_row
-def test_what_listens_on_this_machine(exposed: Exposed) -> None:
+def test_what_listens_on_this_machine(exposed: ExposedCluster) -> None:
     block = {*exposed.ports, *exposed.bus}
     expected = listening_expected(exposed)
     if exposed.publish or exposed.strategy != "fixed-address":
@@ -165,9 +171,9 @@ def test_what_listens_on_this_machine(exposed: Exposed) -> None:
     assert sorted(bindings) == sorted(expected)
     own = {
         address.address.partition("%")[0]
-        for name, found in psutil.net_if_addrs().items()
+        for name, addresses in psutil.net_if_addrs().items()
         if not name.startswith(("lo", "docker", "br-"))
-        for address in found
+        for address in addresses
     }
     assert {host for host, _ in bindings}.isdisjoint({*own, "0.0.0.0", "::", "*", ""})
 
@@ -201,20 +207,20 @@ def neighbour() -> Iterator[str]:
         subprocess.run(["ip", "netns", "delete", name], check=False, capture_output=True, timeout=60)
 
 
-def dial_from(namespace: str, targets: list[tuple[str, int]]) -> dict[tuple[str, int], str]:
-    words = ["ip", "netns", "exec", namespace, sys.executable, "-c", DIAL, json.dumps(targets)]
+def probe_from(namespace: str, targets: list[tuple[str, int]]) -> dict[tuple[str, int], str]:
+    words = ["ip", "netns", "exec", namespace, sys.executable, "-c", PROBE_SCRIPT, json.dumps(targets)]
     done = subprocess.run(words, check=True, capture_output=True, text=True, timeout=60)
     return dict(zip(targets, json.loads(done.stdout), strict=True))
 
 
-def targets_of(exposed: Exposed) -> dict[str, list[tuple[str, int]]]:
+def targets_of(exposed: ExposedCluster) -> dict[str, list[tuple[str, int]]]:
     """Return all routes that a neighbour could try."""
     data, bus = exposed.ports, exposed.bus
     own = [
         address.address
-        for name, found in psutil.net_if_addrs().items()
+        for name, addresses in psutil.net_if_addrs().items()
         if name.startswith(("eth", "en", "vbn"))
-        for address in found
+        for address in addresses
         if address.family.name == "AF_INET"
     ]
     inside = host_gateway(exposed.containers.engine)
@@ -231,14 +237,14 @@ def targets_of(exposed: Exposed) -> dict[str, list[tuple[str, int]]]:
     }
 
 
-def reached(exposed: Exposed, *, closed: str = "") -> dict[str, str]:
+def reached(exposed: ExposedCluster, *, closed: str = "") -> dict[str, str]:
     """Return each route's outcome for a neighbour, equal for all its ports. A firewall protects network `closed`."""
     targets = targets_of(exposed)
     with neighbour() as namespace, dropped(closed) if closed else nullcontext():
-        found = dial_from(namespace, [each for way in targets.values() for each in way])
-    outcomes = {way: {found[each] for each in ports} for way, ports in targets.items()}
-    assert {way: len(each) for way, each in outcomes.items()} == dict.fromkeys(outcomes, 1), outcomes
-    return {way: each.pop() for way, each in outcomes.items()}
+        results = probe_from(namespace, [each for route in targets.values() for each in route])
+    outcomes = {route: {results[each] for each in ports} for route, ports in targets.items()}
+    assert {route: len(each) for route, each in outcomes.items()} == dict.fromkeys(outcomes, 1), outcomes
+    return {route: each.pop() for route, each in outcomes.items()}
 
 
 @contextmanager
@@ -255,7 +261,7 @@ def dropped(network: str) -> Iterator[None]:
         subprocess.run(["iptables", "-w", "10", "-D", *rule], check=True, timeout=60)
 
 
-def expected_of_a_neighbour(exposed: Exposed) -> set[str]:
+def expected_of_a_neighbour(exposed: ExposedCluster) -> set[str]:
     """Return the routes that are open with engines before 28.
 
     Published ports are open at the containers' own addresses. Ports published on 127.0.0.1 are open at that address,
@@ -271,52 +277,52 @@ def expected_of_a_neighbour(exposed: Exposed) -> set[str]:
             return local
 
 
-def before_28(exposed: Exposed) -> None:
+def before_28(exposed: ExposedCluster) -> None:
     version: Any = exposed.containers.engine.version()["Version"]
     if int(version.partition(".")[0]) >= 28:
         pytest.skip(f"measured with engines before 28, and this is {version}")
 
 
 @one_for_each_row
-def test_what_a_neighbour_reaches(exposed: Exposed) -> None:
+def test_what_a_neighbour_reaches(exposed: ExposedCluster) -> None:
     before_28(exposed)
-    found = reached(exposed)
-    print(f"{exposed.strategy}, publish {exposed.publish}: {found}")  # noqa: T201
-    assert {way for way, outcome in found.items() if outcome == "open"} == expected_of_a_neighbour(exposed)
+    outcomes = reached(exposed)
+    print(f"{exposed.strategy}, publish {exposed.publish}: {outcomes}")  # noqa: T201
+    assert {route for route, outcome in outcomes.items() if outcome == "open"} == expected_of_a_neighbour(exposed)
     # Nothing listens at this machine's own addresses in local networks.
-    assert found["own addresses"] == "refused"
+    assert outcomes["own addresses"] == "refused"
     if not exposed.publish and exposed.strategy == "fixed-address":
-        assert (found["container data"], found["container bus"]) == ("silent", "silent")
+        assert (outcomes["container data"], outcomes["container bus"]) == ("silent", "silent")
 
 
 @one_for_each_row
-def test_a_firewall_rule_keeps_a_neighbour_out(exposed: Exposed) -> None:
+def test_a_firewall_rule_keeps_a_neighbour_out(exposed: ExposedCluster) -> None:
     # Whatever its original destination, a forwarded packet has the container's address by then.
     network = exposed.containers.engine.api.inspect_network(exposed.containers.network_name)
-    found = reached(exposed, closed=network["IPAM"]["Config"][0]["Subnet"])
-    assert "open" not in found.values(), found
+    outcomes = reached(exposed, closed=network["IPAM"]["Config"][0]["Subnet"])
+    assert "open" not in outcomes.values(), outcomes
 
 
 @one_for_each_row
-def test_the_plan_says_whether_neighbours_can_connect(exposed: Exposed) -> None:
+def test_the_plan_says_whether_neighbours_can_connect(exposed: ExposedCluster) -> None:
     before_28(exposed)
     # The plan has this note exactly if a neighbour can connect.
-    assert (NEIGHBOUR_NOTE in exposed.told) == bool(expected_of_a_neighbour(exposed))
+    assert (NEIGHBOUR_NOTE in exposed.stderr) == bool(expected_of_a_neighbour(exposed))
     if exposed.strategy == "fixed-address" and exposed.publish:
-        assert "or use --no-publish" in exposed.told
+        assert "or use --no-publish" in exposed.stderr
     else:
-        assert "or use --no-publish" not in exposed.told
+        assert "or use --no-publish" not in exposed.stderr
 
 
 def own_address() -> str:
     """Return this machine's address on the network of its default route."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect(("198.51.100.1", 9))  # nothing is sent
-        found: str = probe.getsockname()[0]
-    return found
+        address: str = probe.getsockname()[0]
+    return address
 
 
-def test_a_name_of_the_local_network_opens_the_ports_there_and_says_so(containers: Containers) -> None:
+def test_a_name_of_the_local_network_opens_the_ports_there_and_says_so(containers: ContainerRig) -> None:
     require_root()
     address = own_address()
     with mapped_name(f"vb-open-{os.getpid()}.local", address) as name:
@@ -331,13 +337,13 @@ def test_a_name_of_the_local_network_opens_the_ports_there_and_says_so(container
     opened = {(address, port) for port in ports}
     assert {each for each in listeners() if each[1] in block} == {(inside, port) for port in block} | opened
     with neighbour() as namespace:
-        found = dial_from(namespace, [(address, port) for port in sorted(block)])
-    assert {each for each, outcome in found.items() if outcome == "open"} == opened
+        outcomes = probe_from(namespace, [(address, port) for port in sorted(block)])
+    assert {each for each, outcome in outcomes.items() if outcome == "open"} == opened
     containers.ok("delete")
     containers.assert_nothing_left()
 
 
-def test_an_address_of_the_local_network_is_opened_with_a_password(containers: Containers) -> None:
+def test_an_address_of_the_local_network_is_opened_with_a_password(containers: ContainerRig) -> None:
     address = own_address()
     asked = ("--nodes", 2, "--replicas", 0, "--expose", address)
     assert "without a password (password-demanded)" in containers.fails(2, *asked)
@@ -354,11 +360,11 @@ def test_an_address_of_the_local_network_is_opened_with_a_password(containers: C
     assert {each for each in listeners() if each[1] in block} == {(address, port) for port in ports}
     password = Path(document["login"]["password_file"]).read_text()
     with neighbour() as namespace:
-        argv = keys_through("redis-py", (address, ports[0]), "neighbour", 100)
+        argv = round_trip_command("redis-py", (address, ports[0]), "neighbour", 100)
         words = ["env", f"KEYS_PASSWORD={password}", "ip", "netns", "exec", namespace, *argv]
-        assert printed_by(words) == "100\n"
-        found = dial_from(namespace, [(address, port) for port in sorted(block)])
-    assert {each for each, outcome in found.items() if outcome == "open"} == {(address, port) for port in ports}
+        assert run_client(words) == "100\n"
+        outcomes = probe_from(namespace, [(address, port) for port in sorted(block)])
+    assert {each for each, outcome in outcomes.items() if outcome == "open"} == {(address, port) for port in ports}
     assert containers.ok("doctor").count("error") == 0
     containers.ok("delete")
     containers.assert_nothing_left()

@@ -4,16 +4,16 @@ from functools import partial
 
 import pytest
 
-from tests.support.commands.rigs import opened, roles
+from tests.support.commands.rigs import open_rig, roles
 from tests.support.engine.containers import docker_cli, image_of
-from valkey_bootstrap.runtimes.engine.labels import GENERATION, RECORD, renewal_name
+from valkey_bootstrap.runtimes.engine.labels import GENERATION, RECORD, record_volume_name
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker, pytest.mark.xdist_group("records")]
 
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
-    with opened("docker", tmp_path_factory.mktemp("records") / "state") as containers:
+    with open_rig("docker", tmp_path_factory.mktemp("records") / "state") as containers:
         containers.ok("--nodes", 2, "--replicas", 0)
         yield containers
         containers.ok("delete")
@@ -34,7 +34,7 @@ def stored(containers):
     (volume,) = containers.records()
     labels = containers.engine.api.inspect_volume(volume)["Labels"]
     number = int(labels[GENERATION]) + 1
-    return {**labels, GENERATION: str(number)}, renewal_name(containers.name, number)
+    return {**labels, GENERATION: str(number)}, record_volume_name(containers.name, number)
 
 
 @pytest.mark.sampled("pruned")
@@ -71,7 +71,7 @@ def test_records_that_a_killed_command_left_are_removed_by_the_next_one(grown):
 
 
 @pytest.mark.thorough
-def test_objects_of_others_are_neither_recorded_nor_a_record(grown):
+def test_foreign_objects_are_neither_recorded_nor_a_record(grown):
     api, node, records = grown.engine.api, grown.node(3), grown.records()
     labels, volume = stored(grown)
     for make, remove, name, code in (

@@ -14,8 +14,8 @@ import pytest
 import redis
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import opened
-from tests.support.engine.containers import Containers, docker_cli, image_of
+from tests.support.commands.rigs import open_rig
+from tests.support.engine.containers import ContainerRig, docker_cli, image_of
 from tests.support.needs import require_root
 from tests.support.waiting import until
 
@@ -30,20 +30,20 @@ TOGETHER = pytest.mark.xdist_group("containers-safety")
 
 @pytest.fixture(scope="module")
 def containers_of_two(tmp_path_factory):
-    with opened("docker", tmp_path_factory.mktemp("safety") / "state") as made:
-        made.ok(*TWO, *SETTING, "--memory", "64m")
-        yield made
-        made.ok("delete")
-        made.assert_nothing_left()
+    with open_rig("docker", tmp_path_factory.mktemp("safety") / "state") as new_rig:
+        new_rig.ok(*TWO, *SETTING, "--memory", "64m")
+        yield new_rig
+        new_rig.ok("delete")
+        new_rig.assert_nothing_left()
 
 
-def inspected(containers: Containers) -> list[dict[str, Any]]:
-    found = [each.attrs for each in containers.containers()]
-    assert len(found) == 2
-    return found
+def inspected(containers: ContainerRig) -> list[dict[str, Any]]:
+    attrs = [container.attrs for container in containers.containers()]
+    assert len(attrs) == 2
+    return attrs
 
 
-def config_file(containers: Containers, index: int) -> tuple[tarfile.TarInfo, str]:
+def config_file(containers: ContainerRig, index: int) -> tuple[tarfile.TarInfo, str]:
     """The configuration file of a node, read from its container."""
     chunks, _ = containers.container(index).get_archive("/data/server/valkey.conf")
     with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as archive:
@@ -54,9 +54,9 @@ def config_file(containers: Containers, index: int) -> tuple[tarfile.TarInfo, st
 
 
 @TOGETHER
-def test_a_container_has_no_power(containers_of_two: Containers) -> None:
-    for each in inspected(containers_of_two):
-        config, host = each["Config"], each["HostConfig"]
+def test_a_container_has_no_privileges(containers_of_two: ContainerRig) -> None:
+    for attrs in inspected(containers_of_two):
+        config, host = attrs["Config"], attrs["HostConfig"]
         assert config["User"] == "999:999"
         assert host["CapDrop"] == ["ALL"]
         assert host["ReadonlyRootfs"] is True
@@ -71,15 +71,15 @@ def test_a_container_has_no_power(containers_of_two: Containers) -> None:
         )
         assert not host["Binds"]
         assert not host["Devices"]
-        assert list(each["NetworkSettings"]["Networks"]) == [containers_of_two.network_name]
+        assert list(attrs["NetworkSettings"]["Networks"]) == [containers_of_two.network_name]
 
 
 @TOGETHER
 @pytest.mark.root
-def test_the_server_process_has_no_privileges(containers_of_two: Containers) -> None:
+def test_the_server_process_has_no_privileges(containers_of_two: ContainerRig) -> None:
     require_root()
-    for each in inspected(containers_of_two):
-        status = Path(f"/proc/{each['State']['Pid']}/status").read_text()
+    for attrs in inspected(containers_of_two):
+        status = Path(f"/proc/{attrs['State']['Pid']}/status").read_text()
         lines = dict(line.split(":", 1) for line in status.splitlines())
         assert lines["Uid"].split() == ["999"] * 4
         assert lines["Gid"].split() == ["999"] * 4
@@ -88,10 +88,10 @@ def test_the_server_process_has_no_privileges(containers_of_two: Containers) -> 
 
 
 @TOGETHER
-def test_a_container_that_ends_is_not_restarted(containers_of_two: Containers) -> None:
-    for each in inspected(containers_of_two):
-        assert each["HostConfig"]["RestartPolicy"]["Name"] == "no"
-        assert each["HostConfig"]["AutoRemove"] is False
+def test_a_container_that_exits_is_not_restarted(containers_of_two: ContainerRig) -> None:
+    for attrs in inspected(containers_of_two):
+        assert attrs["HostConfig"]["RestartPolicy"]["Name"] == "no"
+        assert attrs["HostConfig"]["AutoRemove"] is False
     ask(containers_of_two.ports()[1], "CONFIG", "SET", "save", "")
     containers_of_two.container(1).kill()
     until(lambda: containers_of_two.container(1).status == "exited")
@@ -102,13 +102,13 @@ def test_a_container_that_ends_is_not_restarted(containers_of_two: Containers) -
 
 
 @TOGETHER
-def test_its_log_cannot_fill_the_disk(containers_of_two: Containers) -> None:
-    for each in inspected(containers_of_two):
-        assert each["HostConfig"]["LogConfig"] == {"Type": "json-file", "Config": {"max-file": "2", "max-size": "10m"}}
+def test_its_log_cannot_fill_the_disk(containers_of_two: ContainerRig) -> None:
+    for attrs in inspected(containers_of_two):
+        assert attrs["HostConfig"]["LogConfig"] == {"Type": "json-file", "Config": {"max-file": "2", "max-size": "10m"}}
 
 
 @TOGETHER
-def test_its_labels_are_ours_alone(containers_of_two: Containers) -> None:
+def test_its_labels_are_ours_alone(containers_of_two: ContainerRig) -> None:
     name, api = containers_of_two.name, containers_of_two.engine.api
     image = api.inspect_image(image_of("valkey-9.1"))["Config"]["Labels"] or {}  # type: ignore[no-untyped-call]
     networks = api.networks(filters={"label": f"{OURS}cluster={name}"})
@@ -124,7 +124,7 @@ def test_its_labels_are_ours_alone(containers_of_two: Containers) -> None:
 
 
 @TOGETHER
-def test_the_configuration_is_a_file_that_only_the_server_reads(containers_of_two: Containers) -> None:
+def test_the_configuration_is_a_file_that_only_the_server_reads(containers_of_two: ContainerRig) -> None:
     image = containers_of_two.engine.images.get(image_of("valkey-9.1")).attrs["Config"]
     for index, each in enumerate(inspected(containers_of_two)):
         entry, text = config_file(containers_of_two, index)
@@ -136,27 +136,27 @@ def test_the_configuration_is_a_file_that_only_the_server_reads(containers_of_tw
 
 
 @TOGETHER
-def test_the_folder_of_the_data_is_the_servers(containers_of_two: Containers) -> None:
-    chunks, found = containers_of_two.container(0).get_archive("/data/server")
+def test_the_server_owns_its_data_directory(containers_of_two: ContainerRig) -> None:
+    chunks, stat = containers_of_two.container(0).get_archive("/data/server")
     with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as archive:
         members = {entry.name: entry for entry in archive.getmembers()}
-    assert found is not None
-    assert found["name"] == "server"
+    assert stat is not None
+    assert stat["name"] == "server"
     assert (oct(members["server"].mode & 0o7777), members["server"].uid) == ("0o700", 999)
     assert {entry.uid for entry in members.values()} == {999}
     assert {"server/nodes.conf", "server/appendonlydir", "server/valkey.conf"} <= members.keys()
 
 
 @TOGETHER
-def test_memory_is_limited_on_request_and_the_data_are_in_a_volume(containers_of_two: Containers) -> None:
-    for each in inspected(containers_of_two):
-        assert (each["HostConfig"]["Memory"], each["HostConfig"]["MemorySwap"]) == (64 * 2**20, 64 * 2**20)
-        assert each["State"]["OOMKilled"] is False
-        (mount,) = each["Mounts"]
-        assert (mount["Type"], mount["Name"], mount["Destination"]) == ("volume", f"{each['Name'][1:]}-data", "/data")
+def test_memory_is_limited_on_request_and_the_data_are_in_a_volume(containers_of_two: ContainerRig) -> None:
+    for attrs in inspected(containers_of_two):
+        assert (attrs["HostConfig"]["Memory"], attrs["HostConfig"]["MemorySwap"]) == (64 * 2**20, 64 * 2**20)
+        assert attrs["State"]["OOMKilled"] is False
+        (mount,) = attrs["Mounts"]
+        assert (mount["Type"], mount["Name"], mount["Destination"]) == ("volume", f"{attrs['Name'][1:]}-data", "/data")
 
 
-def test_a_limit_is_enforced(containers: Containers) -> None:
+def test_a_limit_is_enforced(containers: ContainerRig) -> None:
     containers.ok("--nodes", 1, "--replicas", 0, "--memory", "32m", "--ephemeral")
     port = containers.ports()[0]
 
@@ -190,26 +190,26 @@ def image_with_volume(engine: docker.DockerClient) -> Iterator[str]:
     engine.images.remove(tag, force=True)
 
 
-def volumes_of(containers: Containers) -> list[str]:
+def volumes_of(containers: ContainerRig) -> list[str]:
     """The volumes of the nodes' containers, also those that the engine has named."""
-    mounts = [mount for each in containers.containers() for mount in each.attrs["Mounts"]]
+    mounts = [mount for container in containers.containers() for mount in container.attrs["Mounts"]]
     return [mount["Name"] for mount in mounts if mount["Type"] == "volume"]
 
 
-def existing(containers: Containers) -> set[str]:
+def existing(containers: ContainerRig) -> set[str]:
     return {each["Name"] for each in containers.engine.api.volumes()["Volumes"] or ()}
 
 
-def test_ephemeral_makes_no_volume_and_memory_is_not_limited_unasked(containers: Containers) -> None:
+def test_ephemeral_makes_no_volume_and_memory_is_not_limited_by_default(containers: ContainerRig) -> None:
     containers.ok(*ONE, "--ephemeral")
-    found = containers.container(0).attrs
-    assert (found["HostConfig"]["Memory"], found["HostConfig"]["MemorySwap"]) == (0, 0)
-    assert found["Mounts"] == []
+    attrs = containers.container(0).attrs
+    assert (attrs["HostConfig"]["Memory"], attrs["HostConfig"]["MemorySwap"]) == (0, 0)
+    assert attrs["Mounts"] == []
     entry, _ = config_file(containers, 0)
     assert (oct(entry.mode & 0o7777), entry.uid) == ("0o400", 999)
     # The data survive a stop, also if the network is removed meanwhile. They are removed with the container.
     assert ask(containers.ports()[0], "SET", "key", "there") is True
-    docker_cli("stop", *(str(each.name) for each in containers.containers()))
+    docker_cli("stop", *(str(container.name) for container in containers.containers()))
     docker_cli("network", "rm", containers.network_name)
     containers.ok(*ONE, "--ephemeral")
     assert ask(containers.ports()[0], "GET", "key") == "there"
@@ -220,33 +220,33 @@ def test_ephemeral_makes_no_volume_and_memory_is_not_limited_unasked(containers:
 @pytest.mark.sampled("True")
 @TOGETHER
 @pytest.mark.parametrize("ephemeral", [True, False])
-def test_volumes_that_an_image_declares_go_with_the_cluster(
-    containers: Containers, image_with_volume: str, ephemeral: bool
+def test_volumes_that_an_image_declares_are_removed_with_the_cluster(
+    containers: ContainerRig, image_with_volume: str, ephemeral: bool
 ) -> None:
     containers.ok("--nodes", 1, "--replicas", 0, "--image", image_with_volume, *(["--ephemeral"] if ephemeral else []))
-    made = volumes_of(containers)
+    volumes = volumes_of(containers)
     if ephemeral:  # named by the engine
-        assert [len(each) for each in made] == [64]
+        assert [len(each) for each in volumes] == [64]
     else:
-        assert made == [f"{containers.name}0-data"]
-    assert set(made) <= existing(containers)
+        assert volumes == [f"{containers.name}0-data"]
+    assert set(volumes) <= existing(containers)
     assert containers.json("status")["health"] == "ok"
     containers.ok("delete")
-    assert set(made) & existing(containers) == set()
+    assert set(volumes) & existing(containers) == set()
     containers.assert_nothing_left()
 
 
 @pytest.mark.thorough
 @TOGETHER
-def test_volumes_that_an_image_declares_go_with_a_failed_creation(
-    containers: Containers, image_with_volume: str
+def test_volumes_that_an_image_declares_are_removed_with_a_failed_creation(
+    containers: ContainerRig, image_with_volume: str
 ) -> None:
     before = existing(containers)
     flags = (*TWO, "--image", image_with_volume, "--ephemeral", "--set", "no-such-setting=1")
     containers.fails(5, *flags, "--retain")
-    made = volumes_of(containers)
-    assert len(made) > 0
-    assert set(made).isdisjoint(before)
+    volumes = volumes_of(containers)
+    assert len(volumes) > 0
+    assert set(volumes).isdisjoint(before)
     containers.ok("delete")
-    assert set(made) & existing(containers) == set()
+    assert set(volumes) & existing(containers) == set()
     containers.assert_nothing_left()

@@ -12,7 +12,7 @@ import redis
 
 from tests.support.asking import ask
 from tests.support.commands.rigs import every_mode
-from tests.support.waiting import await_end, until
+from tests.support.waiting import until, wait_for_exit
 
 pytestmark = [pytest.mark.servers, pytest.mark.thorough]
 
@@ -56,7 +56,7 @@ def test_confirmed_writes_that_are_lost(processes, appendfsync, await_moment, re
         await_moment(port)
         for server in servers:
             os.kill(server.pid, signal.SIGKILL)
-        await_end(servers)
+        wait_for_exit(servers)
         writer.join()
         rig.ok("start")
         lost.append(max(0, confirmed[-1] - int(ask(port, "GET", f"count{turn}") or 0)))

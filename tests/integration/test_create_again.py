@@ -7,8 +7,15 @@ from contextlib import suppress
 import pytest
 
 from tests.support.asking import ask, nodes_known_to, setting
-from tests.support.commands.rigs import KEYS, fields, opened, port_of
-from tests.support.engine.containers import STRATEGIES, announced_by, docker_cli, image_of, kinds, slots_listed
+from tests.support.commands.rigs import KEYS, fields, open_rig, port_of
+from tests.support.engine.containers import (
+    STRATEGIES,
+    announce_setup,
+    cluster_params,
+    docker_cli,
+    image_of,
+    slots_listed,
+)
 from tests.support.network.free_ports import free_block
 from tests.support.waiting import until
 
@@ -27,19 +34,19 @@ SETTINGS = {
 }
 
 
-@pytest.fixture(scope="module", params=kinds("resumed", strategies=STRATEGIES))
+@pytest.fixture(scope="module", params=cluster_params("resumed", strategies=STRATEGIES))
 def shared(request, tmp_path_factory):
     """A cluster with keys that every test leaves healthy. Its strategy and its image need not be given again."""
     runtime, version, strategy = request.param
-    with opened(runtime, tmp_path_factory.mktemp("resumed") / "state", version) as rig:
-        rig.ok(*CREATE, *announced_by(strategy, request).flags)
+    with open_rig(runtime, tmp_path_factory.mktemp("resumed") / "state", version) as rig:
+        rig.ok(*CREATE, *announce_setup(strategy, request).flags)
         rig.fill()
         yield rig
         rig.ok("delete")
         rig.assert_nothing_left()
 
 
-def again(rig, *flags):
+def create_again(rig, *flags):
     """Repeat the creation, check that the cluster is healthy and has its keys, and return the events."""
     events = rig.events(*(flags or CREATE))
     assert (events[-1]["event"], events[-1]["created"]) == ("cluster.ready", False)
@@ -68,7 +75,7 @@ def assert_settings(rig):
 def test_the_same_command_again_changes_nothing(shared):
     before = shared.running(), shared.nodes()
     assert f'Cluster "{shared.name}" is healthy, nothing was changed' in shared.stderr(*CREATE)
-    assert not CHANGES & {event["event"] for event in again(shared)}
+    assert not CHANGES & {event["event"] for event in create_again(shared)}
     assert (shared.running(), shared.nodes()) == before
 
 
@@ -78,7 +85,7 @@ def test_a_stopped_cluster_is_started_with_its_data(shared):
     shared.kill(signum=signal.SIGTERM)
     assert (shared.listed()["runtime"], shared.listed()["running"]) == (shared.runtime, 0)
     assert shared("status", "--exit-code").returncode == 7
-    assert started(again(shared)) == list(before[0])
+    assert started(create_again(shared)) == list(before[0])
     assert identity(shared) == before
 
 
@@ -89,7 +96,7 @@ def test_a_killed_node_is_restarted(shared, role):
     victim = next(node["name"] for node in shared.nodes() if node["role"] == role)
     del others[victim]
     shared.kill(victim)
-    assert started(again(shared)) == [victim]
+    assert started(create_again(shared)) == [victim]
     assert identity(shared) == before
     assert others.items() < shared.running().items()
 
@@ -99,7 +106,7 @@ def test_a_wiped_node_comes_back_under_a_new_id(shared):
     before = shared.ids()
     wiped = next(node for node in reversed(shared.nodes()) if node["role"] == "replica")
     shared.wipe(wiped["name"])
-    assert started(again(shared)) == [wiped["name"]]
+    assert started(create_again(shared)) == [wiped["name"]]
     nodes = shared.assert_well()
     assert [name for name, node in nodes.items() if node["id"] != before[name]] == [wiped["name"]]
     assert nodes[wiped["name"]]["primary"] == wiped["primary"]
@@ -113,7 +120,7 @@ def test_roles_moved_by_a_failover_are_accepted(shared):
     shared.ok("wait", "--nodes", 4)
     moved = shared.by_name()
     assert (moved[replica["name"]]["role"], moved[replica["primary"]]["primary"]) == ("primary", replica["name"])
-    assert not CHANGES & {event["event"] for event in again(shared)}
+    assert not CHANGES & {event["event"] for event in create_again(shared)}
     assert shared.by_name() == moved
 
 
@@ -122,7 +129,7 @@ def test_settings_of_an_interrupted_formation_are_restored(shared):
     low = "cluster-node-timeout 500 cluster-ping-interval 100 repl-diskless-sync-delay 0 repl-diskless-load on-empty-db"
     for port in shared.ports():
         ask(port, "CONFIG", "SET", *low.split())
-    events = again(shared)
+    events = create_again(shared)
     assert fields(events, "settings.restored", "nodes") == [4]
     assert "steps.ran" not in {event["event"] for event in events}
     assert_settings(shared)
@@ -134,7 +141,7 @@ def test_settings_of_an_interrupted_formation_are_restored(shared):
 @pytest.mark.sampled("fixed-address")
 @pytest.mark.only("docker")
 @pytest.mark.slow
-def test_containers_that_are_stopped_and_started_by_hand_heal_by_themselves(shared):
+def test_containers_that_are_stopped_and_started_manually_heal_by_themselves(shared):
     before = identity(shared)
     shared.kill(signum=signal.SIGTERM)
     # The order differs from that of the creation. Addresses that the engine assigns would change.
@@ -146,28 +153,30 @@ def test_containers_that_are_stopped_and_started_by_hand_heal_by_themselves(shar
 
 @pytest.mark.thorough
 @pytest.mark.only("docker")
-def test_a_removed_container_is_made_again_on_its_volume(shared):
-    before, containers = identity(shared), {each.id for each in shared.containers()}
+def test_a_removed_container_is_recreated_on_its_volume(shared):
+    before, containers = identity(shared), {container.id for container in shared.containers()}
     removed, killed = (next(n["name"] for n in shared.nodes() if n["role"] == role) for role in ("primary", "replica"))
     docker_cli("rm", "-f", removed)
     shared.kill(killed)
-    assert started(again(shared)) == sorted((removed, killed))
+    assert started(create_again(shared)) == sorted((removed, killed))
     assert identity(shared) == before
-    assert len(containers & {each.id for each in shared.containers()}) == 3, "a container that is there is used"
+    assert len(containers & {container.id for container in shared.containers()}) == 3, (
+        "a container that is there is used"
+    )
 
 
 @pytest.mark.sampled("fixed-address-valkey-9.1-volumes")
 @pytest.mark.only("docker")
 @pytest.mark.slow
 @pytest.mark.parametrize("left", ["containers", "volumes"])
-def test_a_cluster_that_was_pruned_is_made_again(shared, left):
+def test_a_cluster_that_was_pruned_is_recreated(shared, left):
     before = identity(shared)
     shared.kill(signum=signal.SIGTERM)
     if left == "volumes":  # as after `docker system prune`
         docker_cli("rm", *before[0])
     docker_cli("network", "rm", shared.network_name)
     assert shared.listed()["running"] == 0
-    assert started(again(shared)) == list(before[0])
+    assert started(create_again(shared)) == list(before[0])
     assert identity(shared) == before
 
 
@@ -192,8 +201,8 @@ ANNOUNCEMENTS = {
 def test_a_specification_that_differs_is_refused_with_all_differences(shared):
     image_of("valkey-8.1")
     before = shared.running()
-    told = shared.error(4, "spec-differs", *" ".join(DIFFERENCES).split())
-    assert [words for words in DIFFERENCES.values() if words not in told] == []
+    stderr = shared.error(4, "spec-differs", *" ".join(DIFFERENCES).split())
+    assert [words for words in DIFFERENCES.values() if words not in stderr] == []
     for flags, words in ANNOUNCEMENTS.items():
         assert words in shared.error(4, "spec-differs", *CREATE, *flags.split())
     assert shared.running() == before
@@ -221,15 +230,15 @@ def test_a_server_that_lost_its_nodes_conf_keeps_its_keys(processes):
     processes.fill()
     keys = processes.ask("valkey0", "DBSIZE")
     processes.kill(signum=signal.SIGTERM)
-    (processes.folder / "valkey0" / "nodes.conf").unlink()
+    (processes.directory / "valkey0" / "nodes.conf").unlink()
     processes("create", "--timeout", 5)
     assert processes.ask("valkey0", "DBSIZE") == keys > 0
 
 
-def takes(who, port):
+def try_bind(sock, port):
     """Whether a socket could be bound to a port."""
     with suppress(OSError):
-        who.bind(("127.0.0.1", port))
+        sock.bind(("127.0.0.1", port))
         return True
     return False
 
@@ -243,14 +252,14 @@ def test_a_replica_without_its_primary_keeps_its_keys(processes):
     with socket.socket() as other:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         # The port may be busy for a moment, while connections of the killed server close.
-        until(lambda: takes(other, primary))
+        until(lambda: try_bind(other, primary))
         other.listen()
         assert "free it" in processes.fails(4, "create")
         # The replica would connect to the other process.
         assert not processes.running()
     processes.ok("start", "--node", processes.node(1))
     until(lambda: ask(replica, "DBSIZE") == KEYS)
-    again(processes, "create")
+    create_again(processes, "create")
 
 
 @pytest.mark.thorough
@@ -284,7 +293,7 @@ def test_a_replica_that_moved_to_another_primary_stays_there_until_scale_moves_i
     assert "warning: " not in processes.stderr("create")
 
 
-def test_a_setting_of_ones_own_is_what_is_restored(processes):
+def test_the_users_own_setting_is_restored(processes):
     own = ("--nodes", 2, "--replicas", 1, "--set", "cluster-node-timeout=7000", "--set", "repl-diskless-sync-delay=3")
     processes.ok(*own)
     processes.ask("valkey1", "CONFIG", "SET", "cluster-node-timeout", 500)

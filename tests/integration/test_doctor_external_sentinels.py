@@ -10,9 +10,9 @@ import redis
 from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.commands.shell import run_line
-from tests.support.external_servers import Servers
+from tests.support.external_servers import ExternalServers
 from tests.support.needs import VERSIONS, cli_path, find_server
-from tests.support.pasting import advice_in, causes_in, report
+from tests.support.pasting import advice_in, causes_in, doctor_report
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
@@ -23,8 +23,8 @@ KEYS = 50
 DOWN_AFTER = 3000
 
 
-def send(server, *words):
-    return ask(server.port, *words, password=PASSWORD)
+def send(server, *args):
+    return ask(server.port, *args, password=PASSWORD)
 
 
 def is_linked(server):
@@ -36,12 +36,12 @@ def primary_of(sentinel):
         return client.sentinel_master("queue")
 
 
-class SetUp:
+class SentinelSetup:
     """A primary and a replica that have a password, and their keys only in memory."""
 
-    def __init__(self, folder):
-        self.servers = Servers(folder / "servers")
-        self.command = Command(folder / "state", {"VALKEY_BOOTSTRAP_PASSWORD": PASSWORD})
+    def __init__(self, directory):
+        self.servers = ExternalServers(directory / "servers")
+        self.command = Command(directory / "state", {"VALKEY_BOOTSTRAP_PASSWORD": PASSWORD})
         self.binary = ""
 
     def start(self, *settings):
@@ -52,7 +52,7 @@ class SetUp:
         self.replica = self.servers.start(*common, *MASTERAUTH, *follow, cluster=False, binary=self.binary)
         until(lambda: is_linked(self.replica))
 
-    def watch(self, *lines):
+    def start_sentinel(self, *lines):
         usual = (f"auth-pass queue {PASSWORD}", f"down-after-milliseconds queue {DOWN_AFTER}")
         monitor = f"monitor queue 127.0.0.1 {self.primary.port} 1"
         sentinel = self.servers.start_sentinel(monitor, *usual, *lines, binary=self.binary)
@@ -61,9 +61,9 @@ class SetUp:
         return sentinel
 
     def report(self, *nodes):
-        found = report(self.command, *(node.address for node in nodes or self.servers.started))
-        assert PASSWORD not in str(found)
-        return found
+        diagnosis = doctor_report(self.command, *(node.address for node in nodes or self.servers.started))
+        assert PASSWORD not in str(diagnosis)
+        return diagnosis
 
     def paste(self, advice):
         env = self.command.env()
@@ -71,23 +71,23 @@ class SetUp:
         lines = [line for line in re.findall("`(.*?)`", advice) if "valkey-cli" in line]
         assert lines, advice
         for line in lines:
-            assert run_line(line, env=env, cwd=self.servers.folder).stdout.startswith("OK"), line
+            assert run_line(line, env=env, cwd=self.servers.directory).stdout.startswith("OK"), line
 
     def await_health(self):
-        until(self.report, accept=lambda found: not found["findings"])
+        until(self.report, accept=lambda diagnosis: not diagnosis["findings"])
         assert [send(each, "DBSIZE") for each in (self.primary, self.replica)] == [KEYS, KEYS]
 
 
 @pytest.fixture
 def own(tmp_path):
-    made = SetUp(tmp_path)
-    yield made
-    made.servers.close()
+    setup = SentinelSetup(tmp_path)
+    yield setup
+    setup.servers.close()
 
 
-def test_a_forgotten_replica_takes_over_before_its_dead_primary_is_started(own):
+def test_a_forgotten_replica_is_promoted_before_its_dead_primary_is_started(own):
     own.start()
-    sentinel = own.watch()
+    sentinel = own.start_sentinel()
     own.primary.end()
     ask(sentinel.port, "SENTINEL", "RESET", "queue")
     before, _ = advice_in(own.report()).split("start it again")
@@ -104,7 +104,7 @@ def test_a_forgotten_replica_takes_over_before_its_dead_primary_is_started(own):
 @pytest.mark.thorough
 def test_a_failover_is_forced_if_too_few_sentinels_run(own):
     own.start()
-    first, second = own.watch(), own.watch()
+    first, second = own.start_sentinel(), own.start_sentinel()
     until(lambda: primary_of(first)["num-other-sentinels"])
     ask(first.port, "SENTINEL", "SET", "queue", "quorum", "2")
     second.end()
@@ -123,9 +123,9 @@ def test_a_failover_is_forced_if_too_few_sentinels_run(own):
 @pytest.mark.parametrize("obstacle", ["further Sentinels", "refuses REPLICAOF"])
 def test_no_promotion_is_advised_that_would_fail(own, obstacle):
     own.start("replica-priority", "0", "rename-command REPLICAOF", "hidden")
-    first = own.watch(f"myid {'a' * 40}")
+    first = own.start_sentinel(f"myid {'a' * 40}")
     if obstacle == "further Sentinels":
-        own.watch(f"myid {'a' * 40}")
+        own.start_sentinel(f"myid {'a' * 40}")
     own.primary.end()
     [step] = own.report(first)["steps"]
     assert obstacle in step["text"]
@@ -133,9 +133,9 @@ def test_no_promotion_is_advised_that_would_fail(own, obstacle):
 
 @pytest.mark.sampled("refused")
 @pytest.mark.parametrize("fault", ["refused", "elsewhere"])
-def test_a_replica_takes_over_before_its_link_to_an_empty_primary_is_repaired(own, fault):
+def test_a_replica_is_promoted_before_its_link_to_an_empty_primary_is_repaired(own, fault):
     own.start()
-    own.watch()
+    own.start_sentinel()
     if fault == "refused":
         send(own.replica, "CONFIG", "SET", "masterauth", "wrong")
         send(own.replica, "CLIENT", "KILL", "TYPE", "master")
@@ -150,12 +150,12 @@ def test_a_replica_takes_over_before_its_link_to_an_empty_primary_is_repaired(ow
 
 def test_a_replica_that_cannot_authenticate_is_not_waited_for(own):
     own.start()
-    own.watch()
+    own.start_sentinel()
     send(own.replica, "CONFIG", "SET", "masterauth", "")
     send(own.replica, "CLIENT", "KILL", "TYPE", "master")
-    found = own.report()
-    assert causes_in(found) == {"replica-login"}
-    own.paste(advice_in(found))
+    diagnosis = own.report()
+    assert causes_in(diagnosis) == {"replica-login"}
+    own.paste(advice_in(diagnosis))
     own.await_health()
 
 
@@ -168,10 +168,10 @@ def test_a_failover_works_with_the_advised_permissions(own, version, lacking):
     rule = "resetchannels" if lacking == "channels" else f"-{lacking}"
     for server in (own.primary, own.replica):
         send(server, "ACL", "SETUSER", "watch", "on", f">{PASSWORD}", "&*", "+@all", "-replicaof", rule)
-    sentinel = own.watch("auth-user queue watch")
-    found = own.report(sentinel)
-    assert (causes_in(found), found["health"]) == ({"sentinel-forbidden"}, "not ok")
-    own.paste(advice_in(found))
+    sentinel = own.start_sentinel("auth-user queue watch")
+    diagnosis = own.report(sentinel)
+    assert (causes_in(diagnosis), diagnosis["health"]) == ({"sentinel-forbidden"}, "not ok")
+    own.paste(advice_in(diagnosis))
     own.await_health()
     ask(sentinel.port, "SENTINEL", "FAILOVER", "queue")
     until(lambda: send(own.replica, "INFO", "replication")["role"] == "master")
@@ -180,18 +180,18 @@ def test_a_failover_works_with_the_advised_permissions(own, version, lacking):
 @pytest.mark.parametrize(("name", "health"), [("", "not ok"), ("hidden", "ok")])
 def test_a_disabled_command_is_an_error_and_a_renamed_one_a_warning(own, name, health):
     own.start("rename-command CONFIG", name)
-    sentinel = own.watch()
-    found = own.report(sentinel)
-    assert (causes_in(found), found["health"]) == ({"command-renamed"}, health)
+    sentinel = own.start_sentinel()
+    diagnosis = own.report(sentinel)
+    assert (causes_in(diagnosis), diagnosis["health"]) == ({"command-renamed"}, health)
     if name == "hidden":
-        own.paste(advice_in(found).replace("<NAME>", name))
+        own.paste(advice_in(diagnosis).replace("<NAME>", name))
         ask(sentinel.port, "SENTINEL", "FAILOVER", "queue")
         until(lambda: send(own.replica, "INFO", "replication")["role"] == "master")
 
 
 def test_a_copied_sentinel_id_is_found_with_and_without_the_second_address(own):
     own.start()
-    first, second = (own.watch(f"myid {'a' * 40}") for _ in range(2))
+    first, second = (own.start_sentinel(f"myid {'a' * 40}") for _ in range(2))
     assert causes_in(own.report(first, second)) == causes_in(own.report(first)) == {"same-node-id"}
     second.end()
     assert causes_in(own.report(first)) == set()
@@ -200,7 +200,7 @@ def test_a_copied_sentinel_id_is_found_with_and_without_the_second_address(own):
 @pytest.mark.thorough
 def test_sentinels_that_never_meet_are_not_waited_for(own):
     own.start()
-    for sentinel in (own.watch(), own.watch()):
+    for sentinel in (own.start_sentinel(), own.start_sentinel()):
         ask(sentinel.port, "SENTINEL", "DEBUG", "publish-period", "600000")
     ask(sentinel.port, "SENTINEL", "RESET", "queue")
     until(lambda: "waiting does not help" in advice_in(own.report()))
@@ -208,7 +208,7 @@ def test_sentinels_that_never_meet_are_not_waited_for(own):
 
 def test_plain_servers_in_use_are_not_told_to_enable_cluster_mode(own):
     own.start()
-    found = own.report()
-    assert causes_in(found) == {"no-cluster-mode"}
-    assert advice_in(found).startswith("leave its mode as it is")
-    assert "cluster-enabled" not in advice_in(found)
+    diagnosis = own.report()
+    assert causes_in(diagnosis) == {"no-cluster-mode"}
+    assert advice_in(diagnosis).startswith("leave its mode as it is")
+    assert "cluster-enabled" not in advice_in(diagnosis)

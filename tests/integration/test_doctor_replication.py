@@ -9,10 +9,10 @@ import redis
 from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import every_mode
-from tests.support.external_servers import Servers
-from tests.support.golden_findings import check, finding_in, plain, run_repair
-from tests.support.pasting import causes_in, paste_all
-from tests.support.waiting import errors_until, until
+from tests.support.external_servers import ExternalServers
+from tests.support.golden_findings import check_golden_finding, extract_finding, normalize_output, run_repair
+from tests.support.pasting import causes_in, run_suggested_commands
+from tests.support.waiting import read_stderr_until, until
 from valkey_bootstrap import blocking
 from valkey_bootstrap.reconcile.rules.replication_views import _SAME_REPLY_MILLISECONDS
 
@@ -44,7 +44,11 @@ def test_one_plan_repairs_a_wrong_password_and_a_dead_sentinel(processes):
     until(lambda: causes(cluster.doctor(quick=True)) == expected)
     printed = repair(processes, "sentinel-login")
     assert "(server-stopped)" in printed
-    check("sentinel-login", "a Sentinel has a wrong password", plain(finding_in(printed, "sentinel-login"), {}, []))
+    check_golden_finding(
+        "sentinel-login",
+        "a Sentinel has a wrong password",
+        normalize_output(extract_finding(printed, "sentinel-login"), {}, []),
+    )
     assert cluster.doctor().findings == ()
 
 
@@ -54,7 +58,7 @@ def test_wait_warns_early_of_a_sentinel_that_cannot_authenticate(processes):
     processes.ok("call", "--node", "valkey-sentinel0", "SENTINEL", "SET", "mymaster", "auth-pass", "wrong")
     until(lambda: processes.json("status")["health"] != "ok")
     with processes.start("wait") as waiting:
-        errors_until(waiting, "will probably not help: valkey-sentinel0: cannot log in")
+        read_stderr_until(waiting, "will probably not help: valkey-sentinel0: cannot log in")
         waiting.kill()
 
 
@@ -62,7 +66,11 @@ def test_start_repairs_a_second_primary(processes):
     cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
     cluster.call("REPLICAOF", "NO", "ONE", which=1)
     printed = repair(processes, "two-primaries")
-    check("two-primaries", "a replica was promoted by hand", plain(finding_in(printed, "two-primaries"), {}, []))
+    check_golden_finding(
+        "two-primaries",
+        "a replica was promoted by hand",
+        normalize_output(extract_finding(printed, "two-primaries"), {}, []),
+    )
     assert cluster.doctor().findings == ()
 
 
@@ -80,7 +88,7 @@ def create_filled(rig, *flags):
 @pytest.mark.sampled("sentinel-refused", "standalone-promoted")
 @pytest.mark.parametrize("fault", ["refused", "promoted"])
 @plain_modes
-def test_the_server_with_the_keys_takes_over_from_an_empty_primary(processes, fault):
+def test_the_server_with_the_keys_replaces_an_empty_primary(processes, fault):
     primary, replica = create_filled(processes)
     if fault == "promoted":
         ask(replica, "REPLICAOF", "NO", "ONE")
@@ -90,17 +98,17 @@ def test_the_server_with_the_keys_takes_over_from_an_empty_primary(processes, fa
     if processes.mode == "sentinel":
         ask(replica, "ACL", "SETUSER", "default", "-slaveof", "-replicaof")
     ask(primary, "FLUSHALL")
-    assert "last-copy" in causes_in(paste_all(processes.command))
+    assert "last-copy" in causes_in(run_suggested_commands(processes.command))
     assert (processes.primaries(), processes.kept()) == ([processes.node(1)], True)
 
 
-def test_a_replica_takes_over_from_a_stopped_primary_with_an_empty_aof(processes):
+def test_a_replica_replaces_a_stopped_primary_with_an_empty_aof(processes):
     rig = processes.in_mode("standalone")
     create_filled(rig)
     rig.ok("stop", "--node", 0)
-    [file] = (rig.folder / rig.node(0)).rglob("*.incr.aof")
+    [file] = (rig.directory / rig.node(0)).rglob("*.incr.aof")
     file.write_bytes(b"")
-    assert "last-copy" in causes_in(paste_all(rig.command))
+    assert "last-copy" in causes_in(run_suggested_commands(rig.command))
     assert rig.kept()
 
 
@@ -112,10 +120,10 @@ def test_start_is_not_advised_while_a_replica_runs_without_its_directory(process
     create_filled(rig, f"--set=appendonly={appendonly}")
     rig.kill(rig.node(0))
     # It logs every attempt to reconnect, which would race with deleting its files individually.
-    shutil.rmtree((rig.folder / rig.node(1)).rename(tmp_path / "deleted"))
-    paste_all(rig.command)
+    shutil.rmtree((rig.directory / rig.node(1)).rename(tmp_path / "deleted"))
+    run_suggested_commands(rig.command)
     if appendonly == "no":
-        paste_all(rig.command)
+        run_suggested_commands(rig.command)
     assert rig.kept()
 
 
@@ -127,7 +135,7 @@ def test_the_advice_after_a_failed_reset_loads_the_seed_data(processes, tmp_path
     processes.ok("--nodes", 1)
     processes.fails(5, "reset", processes.name, "--from", seed)
     seed.write_text("SET stock 11\n")
-    assert "unfinished" in causes_in(paste_all(processes.command))
+    assert "unfinished" in causes_in(run_suggested_commands(processes.command))
     assert processes.json("status")["unfinished"] is None
     assert int(ask(processes.ports()[0], "GET", "stock")) == 11
 
@@ -142,13 +150,13 @@ def shows_refused_pings(port):
 @pytest.fixture
 def by_hand(tmp_path):
     """A primary and a replica with a password, and a Sentinel without one that has a wrong `auth-pass`."""
-    servers = Servers(tmp_path / "servers")
-    login = ("requirepass", "secret", "masterauth", "secret", "repl-diskless-sync-delay", "0")
+    servers = ExternalServers(tmp_path / "servers")
+    auth_settings = ("requirepass", "secret", "masterauth", "secret", "repl-diskless-sync-delay", "0")
     try:
         # `localhost` may resolve to ::1, and a replica tries no second address.
-        primary = servers.start(*login, "bind", "127.0.0.1 -::1", cluster=False)
+        primary = servers.start(*auth_settings, "bind", "127.0.0.1 -::1", cluster=False)
         replication = ("replicaof", f"localhost {primary.port}", "replica-announce-ip", "127.0.0.1")
-        servers.start(*login, *replication, cluster=False)
+        servers.start(*auth_settings, *replication, cluster=False)
         until(lambda: "online" in str(ask(primary.port, "INFO", "replication", password="secret")))
         sentinel = servers.start_sentinel(f"monitor queue 127.0.0.1 {primary.port} 1", "auth-pass queue wrong")
         until(lambda: shows_refused_pings(sentinel.port))
@@ -162,8 +170,8 @@ def test_a_sentinel_that_this_tool_did_not_start(by_hand, tmp_path):
     address = f"127.0.0.1:{port}"
     command = Command(tmp_path / "state", {"VALKEY_BOOTSTRAP_PASSWORD": "secret"})
 
-    def report(*words):
-        return json.loads(command("doctor", "--json", *words).stdout)
+    def report(*args):
+        return json.loads(command("doctor", "--json", *args).stdout)
 
     printed = command("doctor", address).stdout
     assert "(sentinel-login)" in printed
@@ -172,11 +180,13 @@ def test_a_sentinel_that_this_tool_did_not_start(by_hand, tmp_path):
     # Otherwise it asks the primary for its replicas only every ten seconds.
     ask(port, "SENTINEL", "DEBUG", "info-period", "200")
     ask(port, "SENTINEL", "SET", "queue", "auth-pass", "secret")
-    healthy = until(lambda: report(address), accept=lambda found: not found["findings"])
+    healthy = until(lambda: report(address), accept=lambda diagnosis: not diagnosis["findings"])
     assert [node["role"] for node in healthy["nodes"]] == ["primary", "replica", "sentinel"]
 
     ask(port, "SENTINEL", "MONITOR", "other", "127.0.0.1", str(primary), "1")
     assert "--primary-name other" in command("doctor", address).stderr
     assert report(address, "--quick", "--primary-name", "queue")["primary_name"] == "queue"
-    assert [each["cause"] for each in report(f"127.0.0.1:{primary}", "--quick")["findings"]] == ["no-cluster-mode"]
+    assert [finding["cause"] for finding in report(f"127.0.0.1:{primary}", "--quick")["findings"]] == [
+        "no-cluster-mode"
+    ]
     assert "(no-cluster-mode)" in Command(tmp_path / "state")("status", address).stderr

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.support.doc_reader import PROJECT, Reader
-from tests.support.external_servers import Servers
+from tests.support.doc_reader import PROJECT, DocReader
+from tests.support.external_servers import ExternalServers
 from tests.support.needs import find_server
 from tests.support.tls import server_with_tls
 
@@ -35,24 +35,24 @@ class Snippet:
 def snippets(document: str) -> list[Snippet]:
     text = (PROJECT / document).read_text()
     return [
-        Snippet(document, text.count("\n", 0, found.start()) + 1, found[1], found[2] or "")
-        for found in BLOCK.finditer(text)
+        Snippet(document, text.count("\n", 0, match.start()) + 1, match[1], match[2] or "")
+        for match in BLOCK.finditer(text)
     ]
 
 
 ALL = [snippet for document in DOCUMENTS for snippet in snippets(document)]
 
 
-def test_there_are_some() -> None:
+def test_the_docs_have_snippets() -> None:
     assert len(ALL) == 7
 
 
 @pytest.mark.parametrize("snippet", ALL, ids=str)
-def test_it_runs_and_prints_what_is_shown(reader: Reader, snippet: Snippet) -> None:
+def test_it_runs_and_prints_what_is_shown(reader: DocReader, snippet: Snippet) -> None:
     code = snippet.code
-    servers = Servers(reader.folder)
+    servers = ExternalServers(reader.directory)
     if "tls=True" in code:
-        (reader.folder / "bin" / "valkey-server").symlink_to(server_with_tls("redis-7.0"))
+        (reader.directory / "bin" / "valkey-server").symlink_to(server_with_tls("redis-7.0"))
     try:
         for port in sorted(set(re.findall(r"\b700\d\b", code))):
             code = code.replace(port, str(servers.start(binary=find_server("valkey-9.1")).port))

@@ -33,13 +33,13 @@ def without_varying_parts(text):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_the_story(reader, page):
+def test_the_session_prints_what_is_shown(reader, page):
     for example in re.split(r"^\$ ", "".join(BLOCK.findall(page.read_text())), flags=re.MULTILINE)[1:]:
         line, _, shown = example.partition("\n")
-        line = re.sub(r"/opt/(valkey-\d\.\d)/bin/valkey-server", lambda found: find_server(found[1]), line)
+        line = re.sub(r"/opt/(valkey-\d\.\d)/bin/valkey-server", lambda match: find_server(match[1]), line)
         line = re.sub(r"(?<=cluster-node-timeout=)\d+", str(FAILOVER_TIMEOUT), line)
         more = {f"VALKEY_BOOTSTRAP_{name}": value for name, value in VARIABLES.items()}
-        printed = HEARTBEAT.sub("", run_line(line, env=reader.env(more), cwd=reader.folder).stdout)
+        printed = HEARTBEAT.sub("", run_line(line, env=reader.env(more), cwd=reader.directory).stdout)
         # `...` stands for any text.
         pattern = re.escape(without_varying_parts(shown)).replace(re.escape("..."), ".*")
         assert re.fullmatch(pattern, without_varying_parts(printed), re.DOTALL), f"$ {line}\n{printed}"

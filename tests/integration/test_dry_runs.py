@@ -2,16 +2,16 @@
 
 import pytest
 
-from tests.support.commands.rigs import MODES, opened
-from tests.support.engine.containers import kinds
+from tests.support.commands.rigs import MODES, open_rig
+from tests.support.engine.containers import cluster_params
 
 pytestmark = pytest.mark.sampled("process-valkey-9.1-cluster", "redis-7.0-sentinel", "address-valkey-9.1-standalone")
 
 
-@pytest.fixture(scope="module", params=kinds("dry-runs", processes=["valkey-9.1", "redis-7.0"], modes=MODES))
+@pytest.fixture(scope="module", params=cluster_params("dry-runs", processes=["valkey-9.1", "redis-7.0"], modes=MODES))
 def shared(request, tmp_path_factory):
     runtime, version, _, mode = request.param
-    with opened(runtime, tmp_path_factory.mktemp("state"), version, mode) as rig:
+    with open_rig(runtime, tmp_path_factory.mktemp("state"), version, mode) as rig:
         rig.ok("--nodes", 2, "--replicas", 1)
         rig.fill()
         rig.ok("call", "CONFIG", "SET", "timeout", 77)
@@ -30,8 +30,8 @@ def cluster(shared):
     assert shared.kept()
 
 
-def steps(cluster, *words):
-    return {step["subject"]: step["text"] for step in cluster.json(*words, "--dry-run")["steps"]}
+def steps(cluster, *args):
+    return {step["subject"]: step["text"] for step in cluster.json(*args, "--dry-run")["steps"]}
 
 
 def test_restart(cluster):

@@ -25,11 +25,11 @@ LOOPS = ("asyncio", "uvloop")
 def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
     if name == "asyncio":
         return asyncio.new_event_loop
-    made: Callable[[], asyncio.AbstractEventLoop] = pytest.importorskip("uvloop").new_event_loop
-    return made
+    factory: Callable[[], asyncio.AbstractEventLoop] = pytest.importorskip("uvloop").new_event_loop
+    return factory
 
 
-async def use(root: str, nodes: int = 2) -> valkey_bootstrap.Status:
+async def use_cluster(root: str, nodes: int = 2) -> valkey_bootstrap.Status:
     """Use a cluster as an application would."""
     async with valkey_bootstrap.cluster(nodes=nodes, replicas=0, runtime="process", state_root=root) as cluster:
         async with cluster.client(decode_responses=True) as client:
@@ -41,18 +41,18 @@ async def use(root: str, nodes: int = 2) -> valkey_bootstrap.Status:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_an_application_goes_on_while_clusters_come_and_go(command: Command, loop: str) -> None:
+def test_an_application_continues_while_clusters_come_and_go(command: Command, loop: str) -> None:
     """Two clusters concurrently. `blockbuster` fails the test at any call that blocks the loop."""
 
     async def application() -> list[valkey_bootstrap.Status]:
-        return list(await asyncio.gather(use(str(command.root)), use(str(command.root))))
+        return list(await asyncio.gather(use_cluster(str(command.root)), use_cluster(str(command.root))))
 
     with blockbuster_ctx(), asyncio.Runner(loop_factory=loop_factory(loop)) as runner:
         assert type(runner.get_loop()).__module__.partition(".")[0] == loop
-        found = runner.run(application())
-    assert [status.healthy for status in found] == [True, True]
-    assert found[0].name != found[1].name
-    addresses = [node.addresses.host for status in found for node in status.nodes]
+        statuses = runner.run(application())
+    assert [status.healthy for status in statuses] == [True, True]
+    assert statuses[0].name != statuses[1].name
+    addresses = [node.addresses.host for status in statuses for node in status.nodes]
     assert len(set(addresses)) == 4
     command.assert_nothing_left()
 
@@ -101,16 +101,16 @@ asyncio.run(main())
 """
 
 
-def test_two_programs_at_once(command: Command) -> None:
+def test_two_concurrent_applications(command: Command) -> None:
     """Both have a cluster at the same time, with other names and other ports, and each removes its own."""
     argv = [sys.executable, "-c", PROGRAM, str(command.root)]
     programs = [
         subprocess.Popen(argv, cwd=PROJECT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for _ in range(2)
     ]
     try:
-        told = [json.loads(program.stdout.readline()) for program in programs if program.stdout]
-        assert len({name for name, _ in told}) == 2
-        assert len({address for _, addresses in told for address in addresses}) == 6
+        outputs = [json.loads(program.stdout.readline()) for program in programs if program.stdout]
+        assert len({name for name, _ in outputs}) == 2
+        assert len({address for _, addresses in outputs for address in addresses}) == 6
         assert [program.communicate("\n", timeout=60)[0] for program in programs] == ["true\n", "true\n"]
     finally:
         for program in programs:
@@ -119,7 +119,7 @@ def test_two_programs_at_once(command: Command) -> None:
     command.assert_nothing_left()
 
 
-async def test_servers_hold_nothing_of_the_program_that_started_them(command: Command) -> None:
+async def test_servers_inherit_nothing_from_the_application_that_started_them(command: Command) -> None:
     """A web server's reloader makes its socket inheritable; a server that held it would keep the port for ever."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         listening.set_inheritable(True)

@@ -9,10 +9,10 @@ from pathlib import Path
 import docker
 import pytest
 
-from tests.support.commands.failures import PATIENT, at_moment, refused
-from tests.support.engine.containers import Containers, remove
-from tests.support.engine.own_engine import OwnEngine, into, own_engine
-from tests.support.engine.registries import push_new, registry
+from tests.support.commands.failures import LONG_TIMEOUT, assert_fails_cleanly, run_with_trigger
+from tests.support.engine.containers import ContainerRig, remove_container_rig
+from tests.support.engine.own_engine import IsolatedEngine, isolated_engine, netns_prefix
+from tests.support.engine.registries import push_unique_image, registry
 
 pytestmark = [
     pytest.mark.servers,
@@ -25,27 +25,27 @@ SOME = ("--nodes", 2, "--replicas", 0)
 
 
 @pytest.fixture(scope="module")
-def shared(engine: docker.DockerClient) -> Iterator[OwnEngine]:
-    with own_engine(engine, size="150m") as own:
+def shared(engine: docker.DockerClient) -> Iterator[IsolatedEngine]:
+    with isolated_engine(engine, size="150m") as own:
         yield own
 
 
 @pytest.fixture
-def own(shared: OwnEngine) -> OwnEngine:
+def own(shared: IsolatedEngine) -> IsolatedEngine:
     """The engine, running and with free disk space."""
-    shared.make_room()
+    shared.free_disk_space()
     shared.ensure()
     return shared
 
 
 @pytest.fixture
-def theirs(own: OwnEngine, tmp_path: Path) -> Iterator[Containers]:
+def theirs(own: IsolatedEngine, tmp_path: Path) -> Iterator[ContainerRig]:
     """A command for containers of that engine."""
-    made = own.containers(tmp_path / "state")
-    yield made
-    own.make_room()
+    rig = own.containers(tmp_path / "state")
+    yield rig
+    own.free_disk_space()
     own.ensure()
-    remove(made)
+    remove_container_rig(rig)
 
 
 # An engine that dies.
@@ -58,8 +58,8 @@ def theirs(own: OwnEngine, tmp_path: Path) -> Iterator[Containers]:
     [{"event": "phase.started", "phase": "network"}, {"event": "node.started"}],
     ids=["network", "start"],
 )
-def test_an_engine_that_dies_midway(theirs: Containers, own: OwnEngine, moment: dict[str, str]) -> None:
-    outcome = at_moment(theirs, moment, own.end, *SOME, *PATIENT)
+def test_an_engine_that_dies_midway(theirs: ContainerRig, own: IsolatedEngine, moment: dict[str, str]) -> None:
+    outcome = run_with_trigger(theirs, moment, own.end, *SOME, *LONG_TIMEOUT)
     assert outcome.code == 3, outcome.events
     assert outcome.error["code"] in ("engine-gone", "no-engine")
     assert f"Docker Engine answers at {own.host}" in outcome.error["message"] or (
@@ -82,9 +82,9 @@ def test_an_engine_that_dies_midway(theirs: Containers, own: OwnEngine, moment: 
 
 
 @pytest.mark.thorough
-def test_an_engine_that_is_stopped_midway(theirs: Containers, own: OwnEngine) -> None:
+def test_an_engine_that_is_stopped_midway(theirs: ContainerRig, own: IsolatedEngine) -> None:
     # The engine stops the servers first, and either failure may be noticed.
-    outcome = at_moment(theirs, {"event": "node.started"}, lambda: own.end(signal.SIGTERM), *SOME, *PATIENT)
+    outcome = run_with_trigger(theirs, {"event": "node.started"}, lambda: own.end(signal.SIGTERM), *SOME, *LONG_TIMEOUT)
     assert outcome.code in (3, 5), outcome.events
     assert outcome.error["message"]
     own.start()
@@ -93,16 +93,16 @@ def test_an_engine_that_is_stopped_midway(theirs: Containers, own: OwnEngine) ->
 
 
 @pytest.mark.thorough
-def test_an_engine_that_dies_during_a_pull(theirs: Containers, own: OwnEngine, tmp_path: Path) -> None:
-    with registry(tmp_path, into(own.pid)) as whole:
-        push_new(own.client, whole.image())
+def test_an_engine_that_dies_during_a_pull(theirs: ContainerRig, own: IsolatedEngine, tmp_path: Path) -> None:
+    with registry(tmp_path, netns_prefix(own.pid)) as whole:
+        push_unique_image(own.client, whole.image())
         with whole.stalling(2_000_000) as (slow, _):
-            outcome = at_moment(
+            outcome = run_with_trigger(
                 theirs,
                 {"event": "phase.progressed", "phase": "pull"},
                 own.end,
                 *SOME,
-                *PATIENT,
+                *LONG_TIMEOUT,
                 *("--pull", "always", "--image", slow.image()),
             )
     assert outcome.code == 3
@@ -119,22 +119,22 @@ def test_an_engine_that_dies_during_a_pull(theirs: Containers, own: OwnEngine, t
 
 @pytest.mark.sampled("[0]")
 @pytest.mark.parametrize("left", [0, 16, 40, 80])
-def test_a_full_disk(theirs: Containers, own: OwnEngine, left: int) -> None:
+def test_a_full_disk(theirs: ContainerRig, own: IsolatedEngine, left: int) -> None:
     # An engine that never had a cluster would fail at the first step, with nothing to remove.
     theirs.ok(*SOME)
     theirs.ok("delete")
     own.fill(left)
-    told = refused(theirs, 3, *SOME)
-    assert "error: Docker has no space left to " in told
-    assert "(no-space)" in told
-    assert "`docker system df`" in told.partition("hint: ")[2]
-    assert "Nothing is left" in told, told
+    stderr = assert_fails_cleanly(theirs, 3, *SOME)
+    assert "error: Docker has no space left to " in stderr
+    assert "(no-space)" in stderr
+    assert "`docker system df`" in stderr.partition("hint: ")[2]
+    assert "Nothing is left" in stderr, stderr
 
 
 @pytest.mark.thorough
 @pytest.mark.slow
-def test_a_disk_that_becomes_full_while_servers_start(theirs: Containers, own: OwnEngine) -> None:
-    outcome = at_moment(theirs, {"event": "node.started"}, own.fill_up, *SOME, "--timeout", 6)
+def test_a_disk_that_becomes_full_while_servers_start(theirs: ContainerRig, own: IsolatedEngine) -> None:
+    outcome = run_with_trigger(theirs, {"event": "node.started"}, own.fill_up, *SOME, "--timeout", 6)
     # Servers crash or no longer start. Whether that shows before the deadline depends on what the engine can still
     # record.
     assert outcome.code in (3, 5, 6), outcome.events
@@ -147,7 +147,7 @@ def test_a_disk_that_becomes_full_while_servers_start(theirs: Containers, own: O
         # An engine without space may be too slow to remove everything in time. Then the command says what helps.
         assert f"`valkey-bootstrap delete {theirs.name}`" in outcome.of("warning.raised")[-1]["message"]
         # The lock needs some space, too.
-        own.make_room()
+        own.free_disk_space()
         theirs.ok("delete")
         theirs.assert_nothing_left()
         return
@@ -159,9 +159,9 @@ def test_a_disk_that_becomes_full_while_servers_start(theirs: Containers, own: O
 
 
 @pytest.mark.thorough
-def test_a_disk_too_full_for_an_image(theirs: Containers, own: OwnEngine, tmp_path: Path) -> None:
-    with registry(tmp_path, into(own.pid)) as found:
-        push_new(own.client, found.image())
+def test_a_disk_too_full_for_an_image(theirs: ContainerRig, own: IsolatedEngine, tmp_path: Path) -> None:
+    with registry(tmp_path, netns_prefix(own.pid)) as local_registry:
+        push_unique_image(own.client, local_registry.image())
         own.fill(1024)
-        told = refused(theirs, 3, *SOME, "--pull", "missing", "--image", found.image())
-    assert f"error: Docker has no space left to pull {found.image()} (no-space)" in told
+        stderr = assert_fails_cleanly(theirs, 3, *SOME, "--pull", "missing", "--image", local_registry.image())
+    assert f"error: Docker has no space left to pull {local_registry.image()} (no-space)" in stderr

@@ -18,14 +18,14 @@ import pytest
 import yaml
 
 from tests.support.asking import nodes_known_to
-from tests.support.clients.libraries import CLIENTS, node_program
-from tests.support.doc_reader import EXAMPLES, PROJECT, Reader, run_suite
+from tests.support.clients.libraries import CLIENTS, node_binary
+from tests.support.doc_reader import EXAMPLES, PROJECT, DocReader, run_suite
 from tests.support.engine.containers import image_of
-from tests.support.needs import PROGRAMS, program, skip_or_fail
+from tests.support.needs import PROGRAMS, require_binary, skip_or_fail
 from tests.support.network.free_ports import free_block
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
-from valkey_bootstrap.runtimes.engine.connection import endpoint
+from valkey_bootstrap.runtimes.engine.connection import engine_endpoint
 
 pytestmark = pytest.mark.servers
 
@@ -33,12 +33,12 @@ pytestmark = pytest.mark.servers
 
 
 @contextmanager
-def uvicorn(reader: Reader, folder: Path, port: int) -> Iterator[Path]:
+def uvicorn(reader: DocReader, directory: Path, port: int) -> Iterator[Path]:
     """Run the application with auto-reload, and yield its log."""
-    log = reader.folder / "uvicorn.log"
+    log = reader.directory / "uvicorn.log"
     argv = [sys.executable, "-m", "uvicorn", "main:app", "--reload", "--port", str(port)]
     with log.open("wb") as output:
-        process = subprocess.Popen(argv, cwd=folder, env=reader.env(), stdout=output, stderr=output)
+        process = subprocess.Popen(argv, cwd=directory, env=reader.env(), stdout=output, stderr=output)
     try:
         until(lambda: log.read_text().count("Application startup complete") == 1)
         yield log
@@ -47,34 +47,34 @@ def uvicorn(reader: Reader, folder: Path, port: int) -> Iterator[Path]:
         process.wait(60)
 
 
-def ask_app(port: int, path: str, method: str = "GET") -> Any:
+def request_app(port: int, path: str, method: str = "GET") -> Any:
     request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", method=method)
     with urllib.request.urlopen(request, timeout=60) as reply:
         return yaml.safe_load(reply.read())
 
 
-def test_the_application_finds_its_cluster_again(reader: Reader) -> None:
-    folder, port = reader.copy("fastapi_app"), free_block(1)
+def test_the_application_finds_its_cluster_again(reader: DocReader) -> None:
+    directory, port = reader.copy("fastapi_app"), free_block(1)
 
     def ids() -> set[str]:
         running = blocking.attach("hits", runtime="process", state_root=str(reader.state))
         return set(nodes_known_to(running.endpoints()[0].port))
 
-    with uvicorn(reader, folder, port) as log:
-        assert [ask_app(port, "/hits/home", "POST") for _ in range(2)] == [1, 2]
-        health = ask_app(port, "/health")
+    with uvicorn(reader, directory, port) as log:
+        assert [request_app(port, "/hits/home", "POST") for _ in range(2)] == [1, 2]
+        health = request_app(port, "/health")
         assert (health["healthy"], sorted(health["nodes"].values())) == (True, ["primary"] * 3 + ["replica"] * 3)
         before = ids()
         assert len(before) == 6
-        code = folder / "main.py"
+        code = directory / "main.py"
         code.write_text(code.read_text().replace('"/health"', '"/cluster"'))
         until(lambda: log.read_text().count("Application startup complete") == 2)
-        assert ask_app(port, "/cluster")["healthy"] is True
-        assert ask_app(port, "/hits/home", "POST") == 3
+        assert request_app(port, "/cluster")["healthy"] is True
+        assert request_app(port, "/hits/home", "POST") == 3
         assert ids() == before
     assert "Traceback" not in log.read_text()
-    with uvicorn(reader, folder, port):
-        assert ask_app(port, "/hits/home", "POST") == 4
+    with uvicorn(reader, directory, port):
+        assert request_app(port, "/hits/home", "POST") == 4
     assert ids() == before
     assert reader.run("valkey-bootstrap", "delete", "hits").returncode == 0
 
@@ -84,7 +84,7 @@ def test_the_application_finds_its_cluster_again(reader: Reader) -> None:
 
 @pytest.mark.sampled("0")
 @pytest.mark.parametrize("workers", [0, 2])
-def test_the_suite(reader: Reader, workers: int) -> None:
+def test_the_suite(reader: DocReader, workers: int) -> None:
     done = run_suite(reader, reader.copy("pytest_suite"), "-n", str(workers))
     assert done.returncode == 0, done.stdout + done.stderr
     assert "6 passed" in done.stdout
@@ -93,69 +93,69 @@ def test_the_suite(reader: Reader, workers: int) -> None:
 @pytest.mark.thorough
 @pytest.mark.docker
 @pytest.mark.slow
-def test_the_suite_with_containers(reader: Reader, engine: docker.DockerClient) -> None:
+def test_the_suite_with_containers(reader: DocReader, engine: docker.DockerClient) -> None:
     where = ("--valkey-runtime", "docker", "--valkey-image", image_of("valkey-9.1"))
-    done = run_suite(reader, reader.copy("pytest_suite"), *where, more={"DOCKER_HOST": endpoint()})
+    done = run_suite(reader, reader.copy("pytest_suite"), *where, more={"DOCKER_HOST": engine_endpoint()})
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_tests_in_the_documentation(reader: Reader) -> None:
+def test_the_tests_in_the_documentation(reader: DocReader) -> None:
     text = (PROJECT / "docs" / "pytest.md").read_text()
     for number, code in enumerate(re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)):
         application = USER_OF_URL if "VALKEY_URL" in code else ""
-        (reader.folder / f"test_{number}.py").write_text(code + application)
-    done = run_suite(reader, reader.folder, "-o", "asyncio_default_fixture_loop_scope=function")
+        (reader.directory / f"test_{number}.py").write_text(code + application)
+    done = run_suite(reader, reader.directory, "-o", "asyncio_default_fixture_loop_scope=function")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "5 passed" in done.stdout
 
 
 @pytest.mark.slow
-def test_the_failover_test_of_the_readme(reader: Reader) -> None:
+def test_the_failover_test_of_the_readme(reader: DocReader) -> None:
     (code,) = re.findall(r"^```python\n(.*?)^```", (PROJECT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
-    (reader.folder / "test_orders.py").write_text(code)
-    done = run_suite(reader, reader.folder, "test_orders.py", "-o", "asyncio_default_fixture_loop_scope=function")
+    (reader.directory / "test_orders.py").write_text(code)
+    done = run_suite(reader, reader.directory, "test_orders.py", "-o", "asyncio_default_fixture_loop_scope=function")
     assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
 # Projects whose tests run under `run`.
 
 
-def command_in_readme(folder: Path) -> str:
+def command_in_readme(directory: Path) -> str:
     """The last line of the commands in a project's README. Those before it install packages."""
-    return (folder / "README.md").read_text().split("```")[1].splitlines()[-1]
+    return (directory / "README.md").read_text().split("```")[1].splitlines()[-1]
 
 
-def test_the_django_project(reader: Reader) -> None:
-    folder = reader.copy("django_shop")
+def test_the_django_project(reader: DocReader) -> None:
+    directory = reader.copy("django_shop")
     plugins = {
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTEST_PLUGINS": "valkey_bootstrap.pytest_plugin,pytest_django.plugin",
     }
-    done = reader.run("bash", "-c", command_in_readme(folder), cwd=folder, more=plugins)
+    done = reader.run("bash", "-c", command_in_readme(directory), cwd=directory, more=plugins)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"= 3 passed in ", done.stdout)
 
 
 @pytest.mark.parametrize("runtime", ["process", pytest.param("docker", marks=pytest.mark.docker)])
-def test_the_node_js_project(reader: Reader, runtime: str) -> None:
+def test_the_node_js_project(reader: DocReader, runtime: str) -> None:
     """Containers announce other addresses than those at which they are published."""
-    folder = reader.copy("node_shop")
-    needed = json.loads((folder / "package.json").read_text())["dependencies"]
+    directory = reader.copy("node_shop")
+    needed = json.loads((directory / "package.json").read_text())["dependencies"]
     assert needed.items() <= json.loads((CLIENTS / "package.json").read_text())["dependencies"].items()
-    (folder / "node_modules").symlink_to(CLIENTS / "node_modules")
-    path = f"{Path(node_program()).parent}:{reader.env()['PATH']}"
+    (directory / "node_modules").symlink_to(CLIENTS / "node_modules")
+    path = f"{Path(node_binary()).parent}:{reader.env()['PATH']}"
     variables = {"PATH": path}
     if runtime == "docker":
-        variables |= {"DOCKER_HOST": endpoint(), "VALKEY_BOOTSTRAP_IMAGE": image_of("valkey-9.1")}
-    done = reader.run("bash", "-c", command_in_readme(folder), cwd=folder, more=variables)
+        variables |= {"DOCKER_HOST": engine_endpoint(), "VALKEY_BOOTSTRAP_IMAGE": image_of("valkey-9.1")}
+    done = reader.run("bash", "-c", command_in_readme(directory), cwd=directory, more=variables)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "pass 3" in done.stdout
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("package", ["limits[redis]", "celery[redis]", "redis==5.*"])
-def test_the_wheel_beside_the_packages_of_an_application(reader: Reader, package: str) -> None:
-    own = reader.folder / "venv" / "bin"
+def test_the_wheel_beside_the_packages_of_an_application(reader: DocReader, package: str) -> None:
+    own = reader.directory / "venv" / "bin"
 
     def run(*argv: str | Path, cwd: Path | None = None) -> str:
         done = reader.run(*argv, cwd=cwd, more={"PYTHONPATH": "", "PATH": f"{own}:{os.environ['PATH']}"})
@@ -178,14 +178,14 @@ def test_the_wheel_beside_the_packages_of_an_application(reader: Reader, package
 # The script.
 
 
-def test_the_script(reader: Reader) -> None:
+def test_the_script(reader: DocReader) -> None:
     done = reader.run(sys.executable, EXAMPLES / "script.py")
     assert (done.returncode, done.stderr) == (0, "")
-    found = {
+    key_counts = {
         int(line.split()[0]): [int(size) for size in re.findall(r"\d+", line)[1:]] for line in done.stdout.splitlines()
     }
-    assert {primaries: len(sizes) for primaries, sizes in found.items()} == {3: 3, 5: 5}
-    assert all(sum(sizes) == 1000 for sizes in found.values())
+    assert {primaries: len(sizes) for primaries, sizes in key_counts.items()} == {3: 3, 5: 5}
+    assert all(sum(sizes) == 1000 for sizes in key_counts.values())
 
 
 # The workflow.
@@ -204,16 +204,16 @@ def test_six_nodes():
 
 @pytest.mark.sampled("several")
 @pytest.mark.parametrize("job", ["one-command", "several-steps"])
-def test_the_workflow(reader: Reader, job: str) -> None:
+def test_the_workflow(reader: DocReader, job: str) -> None:
     """Runs each `run` step as a runner would, except pip: the package is already installed."""
-    (reader.folder / "test_url.py").write_text(USER_OF_URL)
-    exported = reader.folder / "exported"
+    (reader.directory / "test_url.py").write_text(USER_OF_URL)
+    exported = reader.directory / "exported"
     exported.touch()
     steps = [step for step in WORKFLOW["jobs"][job]["steps"] if "run" in step]
     assert steps[0]["run"].startswith("pip install ")
     for step in steps[1:]:
         variables = dict(line.split("=", 1) for line in exported.read_text().splitlines())
-        script = reader.folder / "step.sh"
+        script = reader.directory / "step.sh"
         script.write_text(step["run"])
         # https://docs.github.com/actions/reference/workflows-and-actions/workflow-syntax: an unspecified shell.
         done = reader.run("bash", "-e", script, more={**variables, "GITHUB_ENV": str(exported)})
@@ -227,7 +227,9 @@ def test_the_workflow(reader: Reader, job: str) -> None:
 
 def test_workflows_are_valid() -> None:
     files = [EXAMPLES / "github-actions.yml", *(PROJECT / ".github" / "workflows").iterdir()]
-    done = subprocess.run([program("actionlint", "servers"), *files], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [require_binary("actionlint", "servers"), *files], capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -239,12 +241,12 @@ def test_actions_have_a_version() -> None:
 
 
 @pytest.mark.thorough
-def test_the_python_of_conda_forge_starts_servers(reader: Reader) -> None:
+def test_the_python_of_conda_forge_starts_servers(reader: DocReader) -> None:
     """It lacks functions that other builds have, such as `setsid` in `os.posix_spawn`."""
     python = PROGRAMS / "python/bin/python"
     if not python.exists():
         skip_or_fail("further", "no Python of conda-forge")
-    own, lock = reader.folder / "venv/bin", PROJECT / "scripts/requirements/run.lock"
+    own, lock = reader.directory / "venv/bin", PROJECT / "scripts/requirements/run.lock"
     for argv in (
         (python, "-m", "venv", own.parent),
         (own / "pip", "install", "--no-compile", "--no-deps", "--require-hashes", "--requirement", lock),

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 import valkey_bootstrap
-from tests.support.clients.libraries import CLIENTS, SNIPPETS, node_program, printed_by, snippet_command
-from tests.support.commands.real import Command, end_servers
-from tests.support.commands.rigs import opened
-from tests.support.engine.containers import Containers, run_inside
+from tests.support.clients.libraries import CLIENTS, SNIPPETS, node_binary, run_client, snippet_command
+from tests.support.commands.real import Command, kill_servers
+from tests.support.commands.rigs import open_rig
+from tests.support.engine.containers import ContainerRig, run_inside
 from tests.support.needs import find_server
 from valkey_bootstrap import Address, ClientAccess, Credentials, blocking
 from valkey_bootstrap.exports.clients import CLIENTS as ALL
@@ -41,23 +41,26 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         command.ok("delete")
         command.assert_nothing_left()
     finally:
-        end_servers(command)
+        kill_servers(command)
 
 
 @pytest.mark.parametrize("library", SNIPPETS)
 def test_a_snippet_runs_unchanged(cluster: Command, library: str) -> None:
     text = cluster.ok("export", "--client", library)
-    assert printed_by(snippet_command(library, text)) == "value\n"
+    assert run_client(snippet_command(library, text)) == "value\n"
 
 
 async def test_snippets_name_the_files_and_never_the_password(cluster: Command) -> None:
     name = cluster.environment["VALKEY_BOOTSTRAP_NAME"]
-    found = await valkey_bootstrap.attach(name, runtime="process", state_root=str(cluster.root))
-    status = await found.status()
-    login = status.credentials
-    assert (login.user, login.tls, login.password) == (*(("app", True) if name == "protected" else (None, False)), None)
-    files = {login.password_file, login.ca_file} - {""}
-    secret = found.connection_kwargs().get("password", "no password")
+    attached = await valkey_bootstrap.attach(name, runtime="process", state_root=str(cluster.root))
+    status = await attached.status()
+    credentials = status.credentials
+    assert (credentials.user, credentials.tls, credentials.password) == (
+        *(("app", True) if name == "protected" else (None, False)),
+        None,
+    )
+    files = {credentials.password_file, credentials.ca_file} - {""}
+    secret = attached.connection_kwargs().get("password", "no password")
     for library in ALL:
         text = valkey_bootstrap.snippet(library, status)
         assert secret not in text
@@ -82,7 +85,7 @@ def test_a_cluster_by_its_addresses_with_what_was_given(cluster: Command, tmp_pa
     other = tmp_path / "other"
     if not status["login"]:
         text = Command(other).ok("export", where)
-        assert printed_by(snippet_command("redis-py", text)) == "value\n"
+        assert run_client(snippet_command("redis-py", text)) == "value\n"
         return
     # The password is the first line of the file.
     secret, file = Path(status["login"]["password_file"]).read_text(), tmp_path / "first line"
@@ -91,10 +94,10 @@ def test_a_cluster_by_its_addresses_with_what_was_given(cluster: Command, tmp_pa
     for library in ("redis-py", "ioredis"):
         text = Command(other).ok("export", where, *trust, "--password-file", file, "--client", library)
         assert str(file) in text
-        assert printed_by(snippet_command(library, text)) == "value\n"
+        assert run_client(snippet_command(library, text)) == "value\n"
     # If the password comes from the environment, no file contains it. Snippets then read it from VALKEY_PASSWORD.
     text = Command(other, {"VALKEY_BOOTSTRAP_PASSWORD": secret}).ok("export", where, *trust)
-    assert printed_by(snippet_command("redis-py", text), VALKEY_PASSWORD=secret) == "value\n"
+    assert run_client(snippet_command("redis-py", text), VALKEY_PASSWORD=secret) == "value\n"
 
 
 def test_there_is_no_cluster(command: Command) -> None:
@@ -104,21 +107,21 @@ def test_there_is_no_cluster(command: Command) -> None:
 
 def test_node_js_can_parse_every_snippet() -> None:
     """All combinations of options are checked, since the tests have no cluster for some of them."""
-    here, told = Address("::1", 7001), Address("172.28.0.2", 6379)
-    login: dict[str, Any] = {"user": "app", "password_file": '/a "place"/password'}
+    here, announced = Address("::1", 7001), Address("172.28.0.2", 6379)
+    credentials: dict[str, Any] = {"user": "app", "password_file": '/a "place"/password'}
     accesses = [
-        ClientAccess((here, told), remap, Credentials(**user, tls=tls, ca_file=ca), planned, elsewhere=planned)
+        ClientAccess((here, announced), remap, Credentials(**user, tls=tls, ca_file=ca), planned, elsewhere=planned)
         for remap, user, (tls, ca), planned in itertools.product(
-            ({}, {told: here}),
-            (login, {"user": "default"}),
+            ({}, {announced: here}),
+            (credentials, {"user": "default"}),
             ((False, ""), (True, ""), (True, "/ca.crt")),
             (True, False),
         )
     ]
     libraries = ("node-redis", "ioredis", "iovalkey")
-    texts = [valkey_bootstrap.snippet(library, each) for library in libraries for each in accesses]
+    texts = [valkey_bootstrap.snippet(library, access) for library in libraries for access in accesses]
     reader = "for (const text of JSON.parse(require('fs').readFileSync(0))) new (require('vm').Script)(text);"
-    subprocess.run([node_program(), "-e", reader], input=json.dumps(texts), text=True, check=True, timeout=60)
+    subprocess.run([node_binary(), "-e", reader], input=json.dumps(texts), text=True, check=True, timeout=60)
 
 
 # Without cluster mode.
@@ -126,12 +129,12 @@ def test_node_js_can_parse_every_snippet() -> None:
 PROTECTED = ("--tls", "--generate-password", "--user", "app")
 
 
-def test_programs_for_plain_servers_name_the_one_that_leads(processes) -> None:
+def test_snippets_for_plain_servers_name_the_primary(processes) -> None:
     processes.ok("--mode", "standalone", "--replicas", 1, *PROTECTED)
     cluster = blocking.attach(processes.name, **processes.where)
     cluster.failover(1)
     for library in SNIPPETS:
-        assert printed_by(snippet_command(library, processes.ok("export", "--client", library))) == "value\n"
+        assert run_client(snippet_command(library, processes.ok("export", "--client", library))) == "value\n"
     text = processes.ok("export")
     assert valkey_bootstrap.snippet("redis-py", cluster.status()) == text
     cluster.stop()
@@ -143,11 +146,11 @@ def test_programs_for_plain_servers_name_the_one_that_leads(processes) -> None:
     [(*PROTECTED, "--sentinel-auth"), ("--generate-password",), pytest.param((), marks=pytest.mark.thorough)],
     ids=["all", "password-of-servers", "plain"],
 )
-def test_programs_ask_the_sentinels(processes, flags: tuple[str, ...]) -> None:
+def test_snippets_query_the_sentinels(processes, flags: tuple[str, ...]) -> None:
     processes.ok("--mode", "sentinel", "--replicas", 0, "--sentinels", 1, "--primary-name", "queue", *flags)
     for library in SNIPPETS:
         if library != "glide":
-            assert printed_by(snippet_command(library, processes.ok("export", "--client", library))) == "value\n"
+            assert run_client(snippet_command(library, processes.ok("export", "--client", library))) == "value\n"
 
 
 # Containers.
@@ -155,7 +158,7 @@ def test_programs_ask_the_sentinels(processes, flags: tuple[str, ...]) -> None:
 
 @pytest.fixture(scope="module")
 def contained(tmp_path_factory):
-    with opened("docker", tmp_path_factory.mktemp("export-contained") / "state", "redis-7.0") as containers:
+    with open_rig("docker", tmp_path_factory.mktemp("export-contained") / "state", "redis-7.0") as containers:
         containers.ok(*THREE, "--tls", "--generate-password")
         yield containers
 
@@ -165,7 +168,7 @@ def contained(tmp_path_factory):
 @pytest.mark.docker
 @pytest.mark.xdist_group("export-contained")
 @pytest.mark.parametrize("library", ["redis-py", "ioredis"])
-def test_both_audiences_of_containers(contained: Containers, library: str) -> None:
+def test_both_audiences_of_containers(contained: ContainerRig, library: str) -> None:
     status = contained.json("status")
     inside: dict[str, Any] = {
         "network": contained.network_name,
@@ -174,7 +177,7 @@ def test_both_audiences_of_containers(contained: Containers, library: str) -> No
         "variables": {"NODE_PATH": str(CLIENTS / "node_modules")},
     }
     text = contained.ok("export", "--client", library)
-    assert printed_by(snippet_command(library, text)) == "value\n"
+    assert run_client(snippet_command(library, text)) == "value\n"
     text = contained.ok("export", "--client", library, "--audience", "network")
     assert f'"{status["nodes"][0]["name"]}"' in text
     assert "127.0.0.1" not in text

@@ -10,7 +10,7 @@ import redis
 import valkey_bootstrap
 from tests.support.asking import ask
 from tests.support.commands.pace import FAILOVER_TIMEOUT
-from tests.support.commands.rigs import opened, port_of, roles
+from tests.support.commands.rigs import open_rig, port_of, roles
 from tests.support.doc_reader import PROJECT, run_suite
 from tests.support.engine.containers import image_of, ready_engine
 from tests.support.needs import require_root
@@ -107,7 +107,7 @@ def test_a_node_is_cut_off_during_a_partition(containers):
 
 
 def test_an_old_server_that_imports_a_held_slot_misses_the_failover_of_its_source(tmp_path):
-    with opened("process", tmp_path / "state", "redis-7.0") as rig:
+    with open_rig("process", tmp_path / "state", "redis-7.0") as rig:
         rig.ok("--nodes", 6, "--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}")
         rig.fill()
         nodes = rig.by_name()
@@ -153,11 +153,11 @@ def test_the_ten_situations_of_the_manual(reader, chosen, number):
         r"^```python\n(.*?)^```", (PROJECT / "docs" / "faults.md").read_text(), re.DOTALL | re.MULTILINE
     )
     code = re.sub(r'(?<="cluster-node-timeout": ")\d+', str(FAILOVER_TIMEOUT), code)
-    (reader.folder / "test_ten.py").write_text(code)
+    (reader.directory / "test_ten.py").write_text(code)
     engine = {"DOCKER_HOST": os.environ.get("DOCKER_HOST", "")}
     done = run_suite(
         reader,
-        reader.folder,
+        reader.directory,
         "-k",
         chosen,
         "--valkey-image",
@@ -170,7 +170,7 @@ def test_the_ten_situations_of_the_manual(reader, chosen, number):
 
 
 def test_a_shared_cluster_is_not_broken(reader):
-    (reader.folder / "test_one.py").write_text("""
+    (reader.directory / "test_one.py").write_text("""
 import pytest
 
 @pytest.fixture(scope="session")
@@ -181,4 +181,4 @@ def test_kill(valkey_cluster):
     valkey_cluster.kill(0)
 """)
     flags = ("-n1", "--valkey-shared", "--valkey-runtime=process", "-o", "asyncio_default_fixture_loop_scope=function")
-    assert "other workers use this cluster" in run_suite(reader, reader.folder, *flags).stdout
+    assert "other workers use this cluster" in run_suite(reader, reader.directory, *flags).stdout

@@ -9,14 +9,14 @@ import pytest
 
 from tests.support.asking import ask, setting
 from tests.support.commands.rigs import every_mode
-from tests.support.external_servers import Server
+from tests.support.external_servers import ExternalServer
 from tests.support.needs import find_server
 from tests.support.network.free_ports import free_block
-from tests.support.waiting import await_end, until
+from tests.support.waiting import until, wait_for_exit
 from valkey_bootstrap import blocking
 from valkey_bootstrap.errors import PortTaken
 
-LOOKING = {"cmdstat_ping", "cmdstat_info", "cmdstat_client|setinfo", "cmdstat_config|resetstat"}
+INSPECTION_COMMANDS = {"cmdstat_ping", "cmdstat_info", "cmdstat_client|setinfo", "cmdstat_config|resetstat"}
 """The commands that the tests themselves use to inspect a server."""
 
 
@@ -28,7 +28,7 @@ def foreign_at(tmp_path_factory):
     def start(port, *flags):
         directory = tmp_path_factory.mktemp("foreign")
         argv = [find_server("valkey-9.1"), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory)]
-        server = Server(port, directory, [*argv, *flags])
+        server = ExternalServer(port, directory, [*argv, *flags])
         started.append(server)
         assert server.await_start()
         ask(port, "CONFIG", "RESETSTAT")  # A server runs commands of its own when it starts.
@@ -38,7 +38,7 @@ def foreign_at(tmp_path_factory):
     try:
         for server in started:
             if server.process.poll() is None:
-                assert set(ask(server.port, "INFO", "commandstats")) <= LOOKING
+                assert set(ask(server.port, "INFO", "commandstats")) <= INSPECTION_COMMANDS
     finally:
         for server in started:
             server.end()
@@ -48,7 +48,7 @@ def holder(server):
     return f"held by valkey-server (pid {server.process.pid})"
 
 
-def test_no_command_takes_another_server_for_a_stopped_one(rig, foreign_at, tmp_path):
+def test_no_command_mistakes_another_server_for_a_stopped_one(rig, foreign_at, tmp_path):
     # With this audience, the tool reaches containers at their published ports, as it does with Docker Desktop.
     published = ["--announce", "client-address", "--audience", "host"] if rig.runtime == "docker" else []
     rig.ok("--mode", "standalone", "--generate-password", *published)
@@ -129,7 +129,7 @@ def test_a_refused_reset_changes_nothing(processes, foreign_at, offset):
         pytest.param(["--mode", "standalone", "--replicas", 1], id="standalone"),
     ],
 )
-def test_no_replica_starts_towards_another_server(processes, foreign_at, shape):
+def test_no_replica_starts_pointing_at_another_server(processes, foreign_at, shape):
     processes.ok(*shape)
     port = processes.ports()[0]
     processes.ok("stop")
@@ -140,7 +140,7 @@ def test_no_replica_starts_towards_another_server(processes, foreign_at, shape):
     assert holder(foreign) in processes.nodes()[0]["health"]
 
 
-def test_no_sentinel_starts_towards_another_server(processes, foreign_at):
+def test_no_sentinel_starts_pointing_at_another_server(processes, foreign_at):
     processes.ok("--mode", "sentinel", "--sentinel-port", "auto")
     replica_port = processes.ports()[2]
     processes.ok("stop")
@@ -154,7 +154,7 @@ def test_no_sentinel_starts_towards_another_server(processes, foreign_at):
     assert set(processes.running()) == {"valkey0", "valkey1"}
 
 
-def test_an_explicit_address_means_the_server_that_answers_there(processes, foreign_at):
+def test_an_explicit_address_means_the_server_that_responds_there(processes, foreign_at):
     processes.ok("--mode", "standalone", "--replicas", 1)
     primary_port, replica_port = processes.ports()
     processes.ok("stop", "--node", 1)
@@ -166,16 +166,16 @@ def test_an_explicit_address_means_the_server_that_answers_there(processes, fore
     foreign.end()
 
 
-def test_a_server_without_its_directory_is_told_from_another_server(processes, foreign_at):
+def test_a_server_without_its_directory_is_distinguished_from_another_server(processes, foreign_at):
     processes.ok("--mode", "standalone")
     [port] = processes.ports()
     server = processes.command.server("valkey0")
-    shutil.rmtree(processes.folder / "valkey0")
+    shutil.rmtree(processes.directory / "valkey0")
     assert "PONG" in processes.ok("call", "PING")
     processes.error(4, "data-loss", "start")
 
     server.kill()
-    await_end([server])
+    wait_for_exit([server])
     foreign = foreign_at(port)
     assert holder(foreign) in processes.error(5, "stopped", "call", "FLUSHALL")
 
@@ -204,7 +204,7 @@ def test_a_server_that_was_started_manually_from_a_nodes_directory_is_that_node(
     [port] = processes.ports()
     processes.fill()
     processes.ok("stop", "--node", 0)
-    directory = processes.folder / processes.node(0)
+    directory = processes.directory / processes.node(0)
     argv = [find_server("valkey-9.1"), directory / "valkey.conf"]
     with subprocess.Popen(argv, stdout=subprocess.DEVNULL) as server:
         try:
@@ -219,5 +219,5 @@ def test_a_shell_in_a_nodes_directory_does_not_vouch_for_another_server(processe
     [port] = processes.ports()
     processes.ok("stop")
     foreign = foreign_at(port)
-    with subprocess.Popen(["/bin/sh"], cwd=processes.folder / processes.node(0), stdin=subprocess.PIPE):
+    with subprocess.Popen(["/bin/sh"], cwd=processes.directory / processes.node(0), stdin=subprocess.PIPE):
         assert holder(foreign) in processes.ok("status")

@@ -18,40 +18,40 @@ import pytest
 
 import valkey_bootstrap.blocking
 from tests.support.asking import ask, nodes_known_to, setting
-from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by
-from tests.support.commands.failures import PATIENT
+from tests.support.clients.libraries import LIBRARIES, round_trip_command, run_client
+from tests.support.commands.failures import LONG_TIMEOUT
 from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
-from tests.support.external_servers import Announce, Server, Servers
+from tests.support.external_servers import Announce, ExternalServer, ExternalServers
 from tests.support.needs import THOROUGH, VERSIONS, find_server
 from tests.support.network.free_ports import free_block
 from tests.support.network.relay import Relay
-from tests.support.waiting import errors_until, until
+from tests.support.waiting import read_stderr_until, until
 
 pytestmark = pytest.mark.servers
 
 PASSWORD = "horse battery staple"
-LOGIN = ("requirepass", PASSWORD, "masterauth", PASSWORD)
+AUTH_SETTINGS = ("requirepass", PASSWORD, "masterauth", PASSWORD)
 # Replication starts without waiting for more replicas, which makes most tests quick. `form` keeps this setting.
 QUICK = ("repl-diskless-sync-delay", "0")
 
 
-Start = Callable[..., Server]
+Start = Callable[..., ExternalServer]
 
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
     """Starts a server with the settings passed as arguments. All servers are stopped afterwards."""
-    servers = Servers(tmp_path)
+    servers = ExternalServers(tmp_path)
     yield servers.start
     servers.close()
 
 
-def addresses(servers: list[Server]) -> list[str]:
+def addresses(servers: list[ExternalServer]) -> list[str]:
     return [server.address for server in servers]
 
 
-def assert_formed(servers: list[Server], primaries: int, valkey_cli: str, password: str | None = None) -> None:
+def assert_formed(servers: list[ExternalServer], primaries: int, valkey_cli: str, password: str | None = None) -> None:
     """Check the view of every server, and the verdict of valkey-cli."""
     for server in servers:
         known = nodes_known_to(server.port, password)
@@ -60,9 +60,9 @@ def assert_formed(servers: list[Server], primaries: int, valkey_cli: str, passwo
         assert len(owners) == primaries
         assert len({line.epoch for line in owners}) == primaries
         assert not any(line.flags & {"fail", "fail?", "handshake", "noaddr"} for line in known.values())
-    login = ["-a", password, "--no-auth-warning"] if password else []
+    auth_flags = ["-a", password, "--no-auth-warning"] if password else []
     done = subprocess.run(
-        [valkey_cli, *login, "--cluster", "check", servers[0].address], capture_output=True, text=True, timeout=60,
+        [valkey_cli, *auth_flags, "--cluster", "check", servers[0].address], capture_output=True, text=True, timeout=60,
         check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout
@@ -105,7 +105,7 @@ def test_shards_of_servers_that_are_not_there_yet(command: Command, start: Start
     late, shards = servers[-1], [",".join(addresses(each)) for each in (servers[:3], servers[3:])]
     late.end()
     with command.start("form", "--wait", *(f"--shard={each}" for each in shards), "--progress", "json") as forming:
-        errors_until(forming, f"{late.address} ")
+        read_stderr_until(forming, f"{late.address} ")
         late.restart()
         forming.communicate(timeout=60)
     assert forming.returncode == 0
@@ -126,7 +126,10 @@ def test_nodes_go_by_the_host_names_that_they_announce(command: Command, start: 
     monkeypatch.setattr(socket, "getaddrinfo", with_names)
     attach = partial(valkey_bootstrap.blocking.attach, runtime="process", state_root=str(command.root))
     assert [node.name for node in attach(servers[0].address).nodes] == addresses(servers)
-    cluster, names = attach(f"service.test:{servers[1].port}"), [f"n{each.port}.test:{each.port}" for each in servers]
+    cluster, names = (
+        attach(f"service.test:{servers[1].port}"),
+        [f"n{server.port}.test:{server.port}" for server in servers],
+    )
     assert [node.name for node in cluster.nodes] == names
     assert [answer.node for answer in cluster.call("PING", which=servers[2].address)] == names[2:]
     with pytest.raises(valkey_bootstrap.UsageError, match="fits several nodes"):
@@ -139,7 +142,7 @@ def test_nodes_go_by_the_host_names_that_they_announce(command: Command, start: 
 
 
 @pytest.mark.sampled("valkey-9.1")
-def test_addresses_of_ipv6(command: Command, start: Start, server: str) -> None:
+def test_ipv6_addresses(command: Command, start: Start, server: str) -> None:
     # The tests use the IPv4 address to see whether a server has started.
     servers = [start("bind", "127.0.0.1 ::1", *QUICK, binary=server) for _ in range(6)]
     where = [f"[::1]:{each.port}" for each in servers]
@@ -150,14 +153,14 @@ def test_addresses_of_ipv6(command: Command, start: Start, server: str) -> None:
         }
     assert command.ok("doctor", where[3]) == f'Cluster "{where[3]}" is healthy: 6 nodes\n'
     for library in LIBRARIES if THOROUGH else ("redis-py", "ioredis"):
-        assert printed_by(keys_through(library, ("::1", servers[0].port), library, 100)) == "100\n"
+        assert run_client(round_trip_command(library, ("::1", servers[0].port), library, 100)) == "100\n"
 
 
 # Servers that must be rejected.
 
 
-def test_all_problems_of_all_servers_are_reported_at_once(command: Command, start: Start) -> None:
-    keys, slots, functions, befriended, standalone, stranger = (
+def test_all_problems_of_all_servers_are_reported_together(command: Command, start: Start) -> None:
+    keys, slots, functions, befriended, standalone, foreign = (
         start(), start(), start(), start(), start(cluster=False), start(),
     )  # fmt: skip
     ask(keys.port, "CLUSTER", "ADDSLOTSRANGE", 0, 16383)
@@ -166,62 +169,62 @@ def test_all_problems_of_all_servers_are_reported_at_once(command: Command, star
         ask(keys.port, "SET", f"key{number}", "mine")
     ask(slots.port, "CLUSTER", "ADDSLOTS", 5)
     ask(functions.port, "FUNCTION", "LOAD", "#!lua name=mylib\nserver.register_function('f', function() return 1 end)")
-    ask(befriended.port, "CLUSTER", "MEET", "127.0.0.1", stranger.port)
-    until(lambda: len(nodes_known_to(stranger.port)) == 2)
+    ask(befriended.port, "CLUSTER", "MEET", "127.0.0.1", foreign.port)
+    until(lambda: len(nodes_known_to(foreign.port)) == 2)
     given = [keys, slots, functions, befriended, standalone]
-    before = [shape(each) for each in given[:4]]
-    told = command.fails(4, "form", *addresses(given))
-    lines = {line.strip().partition(": ")[0]: line.strip() for line in told.splitlines() if line.startswith("  ")}
+    before = [topology(each) for each in given[:4]]
+    stderr = command.fails(4, "form", *addresses(given))
+    lines = {line.strip().partition(": ")[0]: line.strip() for line in stderr.splitlines() if line.startswith("  ")}
     assert set(lines) == set(addresses(given))
     assert "holds 3 keys in db0" in lines[keys.address]
     assert "owns slots" in lines[keys.address]
     assert "owns slots 5" in lines[slots.address]
     assert "has function libraries: mylib" in lines[functions.address]
-    assert f"at 127.0.0.1:{stranger.port}" in lines[befriended.address]
+    assert f"at 127.0.0.1:{foreign.port}" in lines[befriended.address]
     assert "is not in cluster mode" in lines[standalone.address]
-    assert "5 servers cannot be used" in told
-    assert "hint: " in told
-    assert [shape(each) for each in given[:4]] == before
+    assert "5 servers cannot be used" in stderr
+    assert "hint: " in stderr
+    assert [topology(each) for each in given[:4]] == before
     assert ask(keys.port, "DBSIZE") == 3
 
 
-def shape(server: Server) -> dict[str, tuple[str, ...]]:
+def topology(server: ExternalServer) -> dict[str, tuple[str, ...]]:
     return {line.id: line.slots for line in nodes_known_to(server.port).values()}
 
 
-def test_servers_that_cannot_be_asked(command: Command, start: Start, tmp_path: Path) -> None:
-    locked, empty = start(*LOGIN), start()
+def test_servers_that_cannot_be_queried(command: Command, start: Start, tmp_path: Path) -> None:
+    locked, empty = start(*AUTH_SETTINGS), start()
     nobody = f"127.0.0.1:{free_block(1)}"
     file = tmp_path / "password"
     file.write_text("guessed\n")
     no_password: tuple[str | Path, ...] = ()
     for options in (no_password, ("--password-file", file)):
-        told = command.fails(5, "form", locked.address, nobody, empty.address, "unknown.invalid:7000", *options)
-        lines = {line.strip().partition(": ")[0]: line.strip() for line in told.splitlines() if line.startswith("  ")}
+        stderr = command.fails(5, "form", locked.address, nobody, empty.address, "unknown.invalid:7000", *options)
+        lines = {line.strip().partition(": ")[0]: line.strip() for line in stderr.splitlines() if line.startswith("  ")}
         assert "refuses the login" in lines[locked.address]
         assert "connection refused" in lines[nobody]
         assert "cannot be resolved" in lines["unknown.invalid:7000"]
-        assert "(login-failed)" in told
-        assert "--password-file" in told.partition("hint: ")[2]
-        assert "guessed" not in told
+        assert "(login-failed)" in stderr
+        assert "--password-file" in stderr.partition("hint: ")[2]
+        assert "guessed" not in stderr
     assert len(nodes_known_to(empty.port)) == 1
 
 
 def test_the_same_server_twice(command: Command, start: Start) -> None:
     one, other = start(), start()
-    told = command.fails(4, "form", one.address, f"localhost:{one.port}", other.address)
-    assert f"localhost:{one.port} is the same server as {one.address}" in told
-    told = command.fails(4, "form", one.address, other.address, one.address)
-    assert f"{one.address} is given twice" in told
-    assert "(same-node-twice)" in told
+    stderr = command.fails(4, "form", one.address, f"localhost:{one.port}", other.address)
+    assert f"localhost:{one.port} is the same server as {one.address}" in stderr
+    stderr = command.fails(4, "form", one.address, other.address, one.address)
+    assert f"{one.address} is given twice" in stderr
+    assert "(same-node-twice)" in stderr
     assert len(nodes_known_to(one.port)) == 1
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1", "127.0.0.1:0", "127.0.0.1:70000", "a b:1", ":7000"])
 def test_malformed_addresses(command: Command, text: str) -> None:
-    told = command.fails(2, "form", "127.0.0.1:7000", text)
-    assert f"{text!r} is not HOST:PORT" in told
-    assert "hint: give HOST:PORT" in told
+    stderr = command.fails(2, "form", "127.0.0.1:7000", text)
+    assert f"{text!r} is not HOST:PORT" in stderr
+    assert "hint: give HOST:PORT" in stderr
 
 
 def test_too_few_servers(command: Command) -> None:
@@ -235,27 +238,27 @@ def test_too_few_servers(command: Command) -> None:
 @pytest.mark.sampled("file")
 @pytest.mark.parametrize("way", ["file", "environment"])
 def test_a_password(command: Command, start: Start, tmp_path: Path, valkey_cli: str, way: str) -> None:
-    servers = [start(*LOGIN, *QUICK) for _ in range(4)]
+    servers = [start(*AUTH_SETTINGS, *QUICK) for _ in range(4)]
     file = tmp_path / "password"
     file.write_text(f"{PASSWORD}\n")
     options: tuple[str | Path, ...] = ("--password-file", file) if way == "file" else ()
     caller = Command(command.root, {} if way == "file" else {"VALKEY_BOOTSTRAP_PASSWORD": PASSWORD})
-    said = []
+    outputs = []
     for more in (("-vv",), ("--progress", "json"), ("--output", "json", "-v")):
         done = caller("form", *addresses(servers), "--replicas", 1, *options, *more)
         assert done.returncode == 0, done.stderr
-        said.append(done.stdout + done.stderr)
+        outputs.append(done.stdout + done.stderr)
     assert_formed(servers, 2, valkey_cli, PASSWORD)
-    assert_lines_to_copy_log_in(caller, said[0], valkey_cli)
+    assert_printed_commands_authenticate(caller, outputs[0], valkey_cli)
     waited = caller("wait", servers[3].address, "--nodes", 4, *options, "-vv")
     assert waited.returncode == 0, waited.stderr
-    assert PASSWORD not in "".join([*said, waited.stdout, waited.stderr])
+    assert PASSWORD not in "".join([*outputs, waited.stdout, waited.stderr])
     # No flag takes the password itself, which every user of the machine could read from the process list.
-    told = command.fails(2, "form", *addresses(servers), "--password", PASSWORD)
-    assert PASSWORD not in told
+    stderr = command.fails(2, "form", *addresses(servers), "--password", PASSWORD)
+    assert PASSWORD not in stderr
 
 
-def assert_lines_to_copy_log_in(caller: Command, printed: str, valkey_cli: str) -> None:
+def assert_printed_commands_authenticate(caller: Command, printed: str, valkey_cli: str) -> None:
     """Check that the printed lines read the password from the file or the environment variable."""
     lines = dict(re.findall(r"^(python|shell) +(.*)$", printed, re.MULTILINE))
     program = f"import os, redis.cluster\nprint({lines['python']}.set('key', 'value'))"
@@ -288,29 +291,29 @@ def test_a_killed_formation_is_continued(command: Command, start: Start, valkey_
     servers = [start(*QUICK) for _ in range(4)]
     form: tuple[str | int, ...] = ("form", *addresses(servers), "--replicas", 1)
     with command.start(*form, "--progress", "json") as process:
-        errors_until(process, moment)
+        read_stderr_until(process, moment)
         process.kill()
     assert process.returncode == -signal.SIGKILL
     document = command.json(*form)
     assert document["health"] == "ok"
     assert [node["role"] for node in document["nodes"]] == ["primary", "primary", "replica", "replica"]
     assert_formed(servers, 2, valkey_cli)
-    assert {setting(each.port, "cluster-ping-interval") for each in servers} == {"0"}
+    assert {setting(server.port, "cluster-ping-interval") for server in servers} == {"0"}
 
 
-def test_settings_that_a_killed_command_left_are_told_and_put_back(command: Command, start: Start) -> None:
+def test_settings_that_a_killed_command_left_are_reported_and_restored(command: Command, start: Start) -> None:
     owners = {"cluster-node-timeout": "3000", "repl-diskless-sync-delay": "1", "cluster-ping-interval": "700"}
     servers = [start(*(word for pair in owners.items() for word in pair)) for _ in range(6)]
     form: tuple[str | int, ...] = ("form", *addresses(servers), "--replicas", 1)
     with command.start(*form, "--progress", "json") as process:
-        errors_until(process, "REPLICATE")
+        read_stderr_until(process, "REPLICATE")
         process.kill()
     until(lambda: len(nodes_known_to(servers[0].port)) == len(servers))
     assert {setting(each.port, "cluster-node-timeout") for each in servers} == {"500"}
     again = shlex.join(map(str, form))
-    for verb in ("status", "doctor"):
-        told = command(verb, servers[0].address).stdout
-        assert f"bootstrap {again}`" in " ".join(told.split())
+    for subcommand in ("status", "doctor"):
+        stdout = command(subcommand, servers[0].address).stdout
+        assert f"bootstrap {again}`" in " ".join(stdout.split())
     # One of them has been given another value by its owner since then.
     ask(servers[1].port, "CONFIG", "SET", "cluster-node-timeout", "7000")
     assert command(*form).returncode == 0
@@ -324,7 +327,7 @@ def test_a_formed_cluster_is_verified_and_keeps_its_keys(command: Command, start
     servers = [start() for _ in range(3)]
     first = command("form", *addresses(servers))
     assert "is ready" in first.stderr
-    port = next(each.port for each in servers if 12539 in slots_of(each.port))
+    port = next(server.port for server in servers if 12539 in slots_of(server.port))
     ask(port, "SET", "key", "kept")
     again = command("form", *addresses(servers), "--progress", "json")
     assert again.returncode == 0, again.stderr
@@ -344,15 +347,15 @@ def test_a_formed_cluster_is_verified_and_keeps_its_keys(command: Command, start
 def test_servers_that_have_all_moved_are_introduced_again(command: Command, start: Start, valkey_cli: str) -> None:
     servers = [start("appendonly", "yes", "cluster-node-timeout", str(FAILOVER_TIMEOUT), *QUICK) for _ in range(6)]
     command.ok("form", *addresses(servers), "--replicas", 1)
-    ask(next(each.port for each in servers[:3] if 12539 in slots_of(each.port)), "SET", "key", "kept")
-    for each in servers:
-        each.end()
-    for each in servers:
-        each.move()
+    ask(next(server.port for server in servers[:3] if 12539 in slots_of(server.port)), "SET", "key", "kept")
+    for server in servers:
+        server.end()
+    for server in servers:
+        server.move()
     assert "has no link" in command.ok("status", *addresses(servers))
     command.ok("form", *addresses(servers), "--replicas", 1)
     assert_formed(servers, 3, valkey_cli)
-    assert [ask(each.port, "DBSIZE") for each in servers].count(1) == 2
+    assert [ask(server.port, "DBSIZE") for server in servers].count(1) == 2
 
 
 def slots_of(port: int) -> range:
@@ -368,25 +371,25 @@ def test_the_owners_settings_are_left_alone(command: Command, start: Start) -> N
         {"cluster-node-timeout": "15000", "repl-ping-replica-period": "7", "cluster-ping-interval": "0"},
     ]
     servers = [start(*(word for pair in settings.items() for word in pair)) for settings in own]
-    before = [everything_set(each.port) for each in servers]
+    before = [all_settings(each.port) for each in servers]
     command.ok("form", *addresses(servers), "--replicas", 1)
-    assert [everything_set(each.port) for each in servers] == before
+    assert [all_settings(each.port) for each in servers] == before
     for each, chosen in zip(servers, own, strict=True):
         # Query by name: hidden settings are missing from the full list.
         assert {name: setting(each.port, name) for name in chosen} == chosen
 
 
-def everything_set(port: int) -> dict[str, str]:
+def all_settings(port: int) -> dict[str, str]:
     reply = ask(port, "CONFIG", "GET", "*")
-    found = dict(zip(reply[::2], reply[1::2], strict=True))
+    config = dict(zip(reply[::2], reply[1::2], strict=True))
     # The servers set these themselves when they become replicas.
-    return {name: value for name, value in found.items() if name not in ("replicaof", "slaveof")}
+    return {name: value for name, value in config.items() if name not in ("replicaof", "slaveof")}
 
 
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_meeting_that_only_one_of_two_knows_of_is_repeated(command: Command, tmp_path: Path, version: str) -> None:
-    servers = Servers(tmp_path / "servers")
+    servers = ExternalServers(tmp_path / "servers")
     with Relay() as relay:
         try:
             one = servers.start(binary=find_server(version))
@@ -417,12 +420,12 @@ def test_a_server_that_is_down_is_blamed_alone(command: Command, start: Start) -
     form = ("form", *addresses(started), "--replicas", "1")
     command.ok(*form)
     started[0].end()
-    told = command.fails(5, *form)
-    assert f"{started[0].address} cannot be reached" in told
-    assert "already belongs" not in told
+    stderr = command.fails(5, *form)
+    assert f"{started[0].address} cannot be reached" in stderr
+    assert "already belongs" not in stderr
 
 
-FOR_GOOD = {
+PERMANENT_FAILURES = {
     # Settings of all servers, or of the second one only -> what the error says.
     "masterauth": (("requirepass", PASSWORD), (), "cannot log in to its primary"),
     "needless": (("masterauth", PASSWORD), (), "which needs none"),
@@ -432,26 +435,26 @@ FOR_GOOD = {
 }
 
 
-@pytest.mark.parametrize("case", FOR_GOOD)
-def test_a_cause_that_waiting_cannot_cure_ends_the_command(command: Command, start: Start, case: str) -> None:
-    everywhere, second, words = FOR_GOOD[case]
+@pytest.mark.parametrize("case", PERMANENT_FAILURES)
+def test_a_permanent_failure_ends_the_command(command: Command, start: Start, case: str) -> None:
+    everywhere, second, words = PERMANENT_FAILURES[case]
     servers = [start(*everywhere, *(second if number == 1 else ())) for number in range(4)]
     caller = Command(command.root, {"VALKEY_BOOTSTRAP_PASSWORD": PASSWORD} if "requirepass" in everywhere else {})
-    told = caller.fails(6, "form", *addresses(servers), "--replicas", 1, *PATIENT)
-    assert "cannot become ready" in told
-    assert words in told
-    assert "hint: " in told
+    stderr = caller.fails(6, "form", *addresses(servers), "--replicas", 1, *LONG_TIMEOUT)
+    assert "cannot become ready" in stderr
+    assert words in stderr
+    assert "hint: " in stderr
 
 
 def test_servers_with_a_copied_file_are_no_single_server(command: Command, start: Start) -> None:
     one, other = start(), start()
     other.end()
-    (other.folder / "nodes.conf").write_bytes((one.folder / "nodes.conf").read_bytes())
+    (other.directory / "nodes.conf").write_bytes((one.directory / "nodes.conf").read_bytes())
     other.restart()
     assert other.await_start()
-    told = command.fails(4, "form", one.address, other.address)
-    assert f"{other.address} has the same node id as {one.address}, since its `nodes.conf` is a copy" in told
-    assert "delete the `nodes.conf`" in told
+    stderr = command.fails(4, "form", one.address, other.address)
+    assert f"{other.address} has the same node id as {one.address}, since its `nodes.conf` is a copy" in stderr
+    assert "delete the `nodes.conf`" in stderr
 
 
 def forwarded(relay: Relay) -> Announce:
@@ -467,11 +470,11 @@ def test_servers_may_announce_ports_that_are_forwarded_to_them(command: Command,
         assert [len(nodes_known_to(server.port)) for server in (*first, late)] == [3, 3, 3]
 
 
-def test_an_announced_port_that_leads_elsewhere_is_refused(command: Command, start: Start) -> None:
+def test_an_announced_port_that_points_elsewhere_is_refused(command: Command, start: Start) -> None:
     good = start()
     to_other = start("cluster-announce-port", str(good.port))
     to_none = start("cluster-announce-port", str(free_block(1)), "cluster-announce-hostname", "localhost")
-    told = command.fails(4, "form", *addresses([good, to_other, to_none]))
-    assert "(announced-port-differs)" in told
-    assert told.count("which does not lead to it") == 2
+    stderr = command.fails(4, "form", *addresses([good, to_other, to_none]))
+    assert "(announced-port-differs)" in stderr
+    assert stderr.count("which does not lead to it") == 2
     assert len(nodes_known_to(good.port)) == 1

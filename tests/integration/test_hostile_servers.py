@@ -29,7 +29,7 @@ CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 @dataclass(frozen=True, slots=True)
-class Harm:
+class HostileReply:
     """The reply of a hostile server, and a part of the expected error.
 
     Args:
@@ -39,58 +39,60 @@ class Harm:
         pause: seconds before each repetition.
     """
 
-    words: str
+    message: str
     first: bytes = b""
-    ever: bytes = b""
+    repeated: bytes = b""
     pause: float = 0
 
-    def do(self, client: socket.socket) -> None:
+    def send(self, client: socket.socket) -> None:
         client.sendall(self.first)
-        while self.ever:
+        while self.repeated:
             time.sleep(self.pause)
-            client.sendall(self.ever)
+            client.sendall(self.repeated)
 
 
 LIMITS_NESTING = Version(hiredis.__version__) >= Version("3.5")
 LATE = "does not answer in time"
-HARMS = {
-    "garbage": Harm("protocol error", bytes(range(7, 256)) * 20),
-    "nothing": Harm(LATE, ever=b"x", pause=60),
-    "hangs up": Harm("connection closed"),
-    "an endless string": Harm(LATE, b"$9999999999999\r\n", PIECE),
-    "an endless line": Harm(LATE, b"+", PIECE),
-    "endless errors": Harm("answers", b"", b"-ERR no\r\n" * 5000),
-    "a letter now and then": Harm(LATE, b"+", b"x", 0.3),
-    "endless lists in lists": Harm("nesting" if LIMITS_NESTING else LATE, b"", b"*1\r\n" * 10000),
-    "what controls a terminal": Harm(r"\x1b]0;title\x07\x1b[2J", b"-ERR \x1b]0;title\x07\x1b[2J\x9b31m\r\n" * 8),
-    "the same in a value": Harm("", b"$40\r\nserver_name:valkey\r\nvalkey_version:\x1b[2J\r\n\r\n" * 8),
+HOSTILE_REPLIES = {
+    "garbage": HostileReply("protocol error", bytes(range(7, 256)) * 20),
+    "nothing": HostileReply(LATE, repeated=b"x", pause=60),
+    "hangs up": HostileReply("connection closed"),
+    "an endless string": HostileReply(LATE, b"$9999999999999\r\n", PIECE),
+    "an endless line": HostileReply(LATE, b"+", PIECE),
+    "endless errors": HostileReply("answers", b"", b"-ERR no\r\n" * 5000),
+    "a letter now and then": HostileReply(LATE, b"+", b"x", 0.3),
+    "endless lists in lists": HostileReply("nesting" if LIMITS_NESTING else LATE, b"", b"*1\r\n" * 10000),
+    "what controls a terminal": HostileReply(
+        r"\x1b]0;title\x07\x1b[2J", b"-ERR \x1b]0;title\x07\x1b[2J\x9b31m\r\n" * 8
+    ),
+    "the same in a value": HostileReply("", b"$40\r\nserver_name:valkey\r\nvalkey_version:\x1b[2J\r\n\r\n" * 8),
 }
 
 
 @contextmanager
-def hostile(harm: Harm) -> Iterator[str]:
+def hostile_server(reply: HostileReply) -> Iterator[str]:
     """Run a hostile server, and yield its address."""
 
-    def attend(client: socket.socket) -> None:
+    def handle_client(client: socket.socket) -> None:
         with client, suppress(OSError):
             client.recv(10000)
-            harm.do(client)
+            reply.send(client)
 
     def serve() -> None:
         with suppress(OSError):
             while True:
                 client, _ = listener.accept()
-                threading.Thread(target=attend, args=(client,), daemon=True).start()
+                threading.Thread(target=handle_client, args=(client,), daemon=True).start()
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=serve, daemon=True).start()
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-@pytest.mark.parametrize("harm", HARMS)
-async def test_a_hostile_server_is_no_node(harm: str) -> None:
+@pytest.mark.parametrize("harm", HOSTILE_REPLIES)
+async def test_a_hostile_server_is_not_a_node(harm: str) -> None:
     """All commands query servers this way."""
-    with hostile(HARMS[harm]) as address:
+    with hostile_server(HOSTILE_REPLIES[harm]) as address:
         client = await connector()(Address.parse(address))
         try:
             with anyio.fail_after(20):
@@ -98,18 +100,18 @@ async def test_a_hostile_server_is_no_node(harm: str) -> None:
         finally:
             await client.aclose()
     assert isinstance(view, PollFailure), view
-    assert HARMS[harm].words in view.reason
+    assert HOSTILE_REPLIES[harm].message in view.reason
     assert not CONTROL.search(view.reason)
 
 
 @pytest.mark.parametrize(
     "answer", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"SSH-2.0-server\r\n", b"*1\r\n$4\r\nPING\r\n"]
 )
-async def test_another_program_does_not_get_the_password(answer: bytes) -> None:
+async def test_another_service_does_not_get_the_password(answer: bytes) -> None:
     """An announced address may reach another service through a tunnel."""
     received = bytearray()
 
-    async def attend(client: SocketStream) -> None:
+    async def handle_client(client: SocketStream) -> None:
         async with client:
             with suppress(anyio.EndOfStream, anyio.BrokenResourceError):
                 while True:
@@ -117,7 +119,7 @@ async def test_another_program_does_not_get_the_password(answer: bytes) -> None:
                     await client.send(answer)
 
     async with await anyio.create_tcp_listener(local_host="127.0.0.1") as listener, anyio.create_task_group() as tasks:
-        tasks.start_soon(listener.serve, attend)
+        tasks.start_soon(listener.serve, handle_client)
         port = listener.extra(SocketAttribute.local_port)
         client = await connector(Credentials("secret"))(Address("127.0.0.1", port))
         view = await client.poll()
@@ -129,12 +131,12 @@ async def test_another_program_does_not_get_the_password(answer: bytes) -> None:
 
 @pytest.mark.sampled("what controls", "same in a value-verb0")
 @pytest.mark.parametrize("verb", [("status",), ("doctor",), ("wait", "--timeout", 3), ("form", "127.0.0.1:1")])
-@pytest.mark.parametrize("harm", HARMS)
+@pytest.mark.parametrize("harm", HOSTILE_REPLIES)
 def test_a_hostile_server(command: Command, harm: str, verb: tuple[str | int, ...]) -> None:
-    with hostile(HARMS[harm]) as address:
+    with hostile_server(HOSTILE_REPLIES[harm]) as address:
         done = command(*verb, address)
     assert done.returncode in (4, 5, 6), (done.returncode, done.stderr)
     assert done.stderr.count("error: ") == 1
-    assert HARMS[harm].words in done.stderr
+    assert HOSTILE_REPLIES[harm].message in done.stderr
     assert "Traceback" not in done.stderr
     assert not CONTROL.search(done.stdout + done.stderr), repr(done.stderr)

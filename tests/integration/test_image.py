@@ -19,10 +19,10 @@ import redis
 from redis.asyncio.cluster import RedisCluster as AsyncRedisCluster
 
 from tests.support.asking import ask
-from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by, snippet_command
+from tests.support.clients.libraries import LIBRARIES, round_trip_command, run_client, snippet_command
 from tests.support.engine.containers import MOUNTS, PROJECT, docker_cli
 from tests.support.engine.image import BASE, IMAGE, build_image, make_base
-from tests.support.needs import THOROUGH, program
+from tests.support.needs import THOROUGH, require_binary
 from tests.support.network.free_ports import free_block
 from tests.support.waiting import until
 from valkey_bootstrap.planning.spec import TOOL_IMAGE as TAG
@@ -42,7 +42,7 @@ NODES = 6
 DOCUMENT = (PROJECT / "docs" / "image.md").read_text()
 
 
-def shown(language: str) -> list[str]:
+def documented_blocks(language: str) -> list[str]:
     """The blocks of a language in the documentation, with the name that the image has here."""
     return [text.replace(TAG, IMAGE) for text in re.findall(rf"```{language}\n(.*?)```", DOCUMENT, re.DOTALL)]
 
@@ -53,7 +53,7 @@ def image(engine: docker.DockerClient) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Served:
+class ServedCluster:
     """A container with a cluster, whose ports are the same inside and outside."""
 
     name: str
@@ -70,67 +70,67 @@ class Served:
 
 
 @contextmanager
-def running(name: str, *words: str) -> Iterator[None]:
+def running(name: str, *args: str) -> Iterator[None]:
     """Run a container for the duration of the block."""
     try:
-        docker_cli("run", "--detach", "--name", name, *words)
+        docker_cli("run", "--detach", "--name", name, *args)
         yield
     finally:
         docker_cli("rm", "--force", "--volumes", name)
 
 
 @pytest.fixture(scope="module")
-def served(image: str) -> Iterator[Served]:
+def served(image: str) -> Iterator[ServedCluster]:
     """A cluster in a container with as few privileges as possible."""
     port, name = free_block(NODES), f"vb-test-{secrets.token_hex(4)}"
     ports = f"{port}-{port + NODES - 1}"
     weak = ("--read-only", "--cap-drop", "ALL", "--security-opt", "no-new-privileges")
     with running(name, *weak, "--publish", f"127.0.0.1:{ports}:{ports}", image, "--base-port", str(port)):
-        made = Served(name, port)
-        until(lambda: made.health == "healthy")
-        yield made
+        container = ServedCluster(name, port)
+        until(lambda: container.health == "healthy")
+        yield container
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_clients_on_this_machine(served: Served, library: str) -> None:
-    assert printed_by(keys_through(library, ("127.0.0.1", served.port), library, KEYS)) == f"{KEYS}\n"
+def test_clients_on_this_machine(served: ServedCluster, library: str) -> None:
+    assert run_client(round_trip_command(library, ("127.0.0.1", served.port), library, KEYS)) == f"{KEYS}\n"
     assert min(served.values(library)) > 0
 
 
-async def test_an_asynchronous_client(served: Served) -> None:
+async def test_an_asynchronous_client(served: ServedCluster) -> None:
     async with AsyncRedisCluster(host="127.0.0.1", port=served.port) as client:
         assert [await client.set(f"async:{number}", number) for number in range(KEYS)] == [True] * KEYS
     assert min(served.values("async")) > 0
 
 
-def test_a_container_in_its_network(served: Served) -> None:
-    written_in(f"container:{served.name}", "127.0.0.1", served.port)
+def test_a_container_in_its_network(served: ServedCluster) -> None:
+    write_from_container(f"container:{served.name}", "127.0.0.1", served.port)
 
 
-def test_commands_inside_need_no_flags(served: Served) -> None:
+def test_commands_inside_need_no_flags(served: ServedCluster) -> None:
     status = json.loads(docker_cli("exec", served.name, "valkey-bootstrap", "status", "--output", "json"))
     assert [node["role"] for node in status["nodes"]] == ["primary"] * 3 + ["replica"] * 3
     assert docker_cli("exec", served.name, "id", "-u").strip() == "999"
     assert docker_cli("exec", served.name, "ls", "/data") == "valkey\n", "after a crash, no file there may say healthy"
 
 
-def test_an_exported_program_takes_the_password_from_the_environment(image: str) -> None:
+def test_an_exported_snippet_takes_the_password_from_the_environment(image: str) -> None:
     port, name = free_block(1), f"vb-test-{secrets.token_hex(4)}"
     flags = ("--env", "VALKEY_BOOTSTRAP_PASSWORD=x", "--publish", f"127.0.0.1:{port}:{port}")
     with running(name, *flags, image, "--nodes", "1", "--base-port", str(port)):
         until(lambda: "is ready" in docker_cli("logs", name))
         text = docker_cli("exec", name, "valkey-bootstrap", "export")
-        assert printed_by(snippet_command("redis-py", text), VALKEY_PASSWORD="x") == "value\n"
+        assert run_client(snippet_command("redis-py", text), VALKEY_PASSWORD="x") == "value\n"
 
 
-def test_a_mounted_folder_is_loaded_at_the_first_start(image, tmp_path):
+def test_a_mounted_directory_is_loaded_at_the_first_start(image, tmp_path):
     name = f"vb-test-{secrets.token_hex(4)}"
     tmp_path.chmod(0o755)
     (tmp_path / "seed.txt").write_text("INCR starts\n")
     with running(name, "--volume", f"{tmp_path}:/docker-entrypoint-initdb.d:ro", image, "--nodes", "1"):
         until(lambda: "is ready" in docker_cli("logs", name))
         docker_cli("restart", name)
-        until(lambda: Served(name, 0).health == "healthy")
+        until(lambda: ServedCluster(name, 0).health == "healthy")
         assert docker_cli("exec", name, "valkey-bootstrap", "call", "GET", "starts").split()[-1] == "1"
 
 
@@ -140,14 +140,14 @@ def test_the_data_may_be_in_memory(image: str, user: int) -> None:
     assert docker_cli("run", *words, image, "-c", "test -w /data && test -w ~ && echo yes") == "yes\n"
 
 
-def test_it_trusts_the_usual_authorities(served: Served) -> None:
+def test_it_trusts_the_usual_cas(served: ServedCluster) -> None:
     code = "import ssl; print(ssl.create_default_context().get_ca_certs())"
     assert "ISRG Root X1" in docker_cli("exec", served.name, "python", "-c", code)
 
 
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize(("version", "line"), [("valkey-8.1", "8.1"), ("valkey-9.1", "9.1"), ("redis-8.8", "redis-8")])
-def test_a_release_builds_and_proves_the_image_of_a_line(image: str, version: str, line: str) -> None:
+def test_a_release_builds_and_verifies_the_image_of_a_line(image: str, version: str, line: str) -> None:
     base = BASE if version == "valkey-9.1" else make_base(f"{BASE}-{version}", version)
     done = release_image("build", line, f"{IMAGE}-{line}", base)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -156,18 +156,18 @@ def test_a_release_builds_and_proves_the_image_of_a_line(image: str, version: st
 
 
 @pytest.mark.thorough
-def test_an_image_with_another_server_than_its_line_is_not_proven(image: str) -> None:
+def test_an_image_with_another_server_than_its_line_is_not_verified(image: str) -> None:
     done = release_image("build", "9.2", f"{IMAGE}-9.2", BASE)
     docker_cli("image", "rm", f"{IMAGE}-9.2")
     assert done.returncode == 1
     assert "no server of the line 9.2" in done.stderr
 
 
-def release_image(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([PROJECT / "scripts/release_image.py", *words], capture_output=True, text=True, check=False)
+def release_image(*args: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([PROJECT / "scripts/release_image.py", *args], capture_output=True, text=True, check=False)
 
 
-def test_what_needs_an_engine_says_so(served: Served) -> None:
+def test_what_needs_an_engine_says_so(served: ServedCluster) -> None:
     """The image has no Docker SDK, which is also used to look for external servers."""
     asked = ("exec", served.name, "valkey-bootstrap")
     assert "is healthy" in docker_cli(*asked, "doctor", f"127.0.0.1:{served.port}")
@@ -175,7 +175,7 @@ def test_what_needs_an_engine_says_so(served: Served) -> None:
         docker_cli(*asked, "list", "--runtime", "docker")
 
 
-def test_a_container_stops_unforced_and_starts_with_its_data(served: Served) -> None:
+def test_a_container_stops_gracefully_and_starts_with_its_data(served: ServedCluster) -> None:
     with redis.RedisCluster(host="127.0.0.1", port=served.port) as client:
         assert client.set("kept", "value")
     docker_cli("stop", "--time", "60", served.name)
@@ -192,7 +192,7 @@ def test_a_container_stops_unforced_and_starts_with_its_data(served: Served) -> 
 
 
 def test_the_first_commands(image: str, default_ports: None) -> None:
-    (run,) = shown("sh")[0].splitlines()
+    (run,) = documented_blocks("sh")[0].splitlines()
     name = f"vb-test-{secrets.token_hex(4)}"
     with running(name, *run.replace("--name valkey ", "").split()[3:]):
         # Every key is written as soon as the last primary responds.
@@ -202,20 +202,20 @@ def test_the_first_commands(image: str, default_ports: None) -> None:
 
 
 def test_testcontainers_for_python(image: str) -> None:
-    (program,) = shown("python")
-    assert printed_by(snippet_command("redis-py", program), TESTCONTAINERS_RYUK_DISABLED="true") == "value\n"
+    (program,) = documented_blocks("python")
+    assert run_client(snippet_command("redis-py", program), TESTCONTAINERS_RYUK_DISABLED="true") == "value\n"
 
 
 def test_testcontainers_for_node_js(image: str) -> None:
-    (program,) = shown("js")
-    assert printed_by(snippet_command("ioredis", program), TESTCONTAINERS_RYUK_DISABLED="true") == "value\n"
+    (program,) = documented_blocks("js")
+    assert run_client(snippet_command("ioredis", program), TESTCONTAINERS_RYUK_DISABLED="true") == "value\n"
 
 
 @contextmanager
-def composed(text: str, folder: Path) -> Iterator[str]:
+def composed(text: str, directory: Path) -> Iterator[str]:
     """Run a compose file during the block, using the command in its first line. Yield the project name."""
-    path, name = program("docker-compose", "docker"), f"vbtest{secrets.token_hex(4)}"
-    file = folder / "compose.yaml"
+    path, name = require_binary("docker-compose", "docker"), f"vbtest{secrets.token_hex(4)}"
+    file = directory / "compose.yaml"
     file.write_text(text.replace(TAG, IMAGE).replace("valkey/valkey:9.1", BASE))
     command = [path, "--file", str(file), "--project-name", name]
     try:
@@ -227,13 +227,13 @@ def composed(text: str, folder: Path) -> Iterator[str]:
         subprocess.run([*command, "down", "--volumes", "--timeout", "1"], capture_output=True, timeout=60, check=True)
 
 
-def written_in(network: str, host: str, port: int, libraries: Sequence[str] = LIBRARIES[:1]) -> None:
+def write_from_container(network: str, host: str, port: int, libraries: Sequence[str] = LIBRARIES[:1]) -> None:
     """Write keys on every primary from another container, through client libraries of this machine."""
-    programs = [keys_through(library, (host, port), library, KEYS) for library in libraries]
-    assert printed_in(network, *programs) == f"{KEYS}\n" * len(libraries)
+    programs = [round_trip_command(library, (host, port), library, KEYS) for library in libraries]
+    assert run_in_container(network, *programs) == f"{KEYS}\n" * len(libraries)
 
 
-def printed_in(network: str, *programs: Sequence[str]) -> str:
+def run_in_container(network: str, *programs: Sequence[str]) -> str:
     """Run local executables concurrently in another container, and return their output."""
     path = f"PYTHONPATH={':'.join(each for each in sys.path if each)}"
     here = ("--user=0", "--env", path, *(f"--volume={each}:{each}:ro" for each in MOUNTS), "--entrypoint=sh")
@@ -247,21 +247,21 @@ def exported(*flags: str | int) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
-def test_a_compose_file_for_programs_on_this_machine(image: str, tmp_path: Path) -> None:
+def test_a_compose_file_for_applications_on_this_machine(image: str, tmp_path: Path) -> None:
     port = free_block(NODES)
     with composed(exported("--base-port", port), tmp_path) as project:
-        until(lambda: Served(f"{project}_valkey_1", port).health == "healthy")
-        assert printed_by(keys_through("redis-py", ("127.0.0.1", port), "key", KEYS)) == f"{KEYS}\n"
+        until(lambda: ServedCluster(f"{project}_valkey_1", port).health == "healthy")
+        assert run_client(round_trip_command("redis-py", ("127.0.0.1", port), "key", KEYS)) == f"{KEYS}\n"
 
 
 def test_a_compose_file_for_other_services(image: str, tmp_path: Path) -> None:
     with composed(exported("--audience", "network"), tmp_path) as project:
-        served = Served(f"{project}_valkey_1", 6379)
+        served = ServedCluster(f"{project}_valkey_1", 6379)
         until(lambda: served.health == "healthy")
-        written_in(f"{project}_default", "valkey", served.port)
+        write_from_container(f"{project}_default", "valkey", served.port)
         docker_cli("restart", served.name)
         until(lambda: served.health == "healthy")
-        written_in(f"{project}_default", "valkey", served.port, LIBRARIES if THOROUGH else ("ioredis",))
+        write_from_container(f"{project}_default", "valkey", served.port, LIBRARIES if THOROUGH else ("ioredis",))
 
 
 @pytest.mark.parametrize(
@@ -281,12 +281,12 @@ def test_without_cluster_mode_a_successor_keeps_its_keys_through_a_restart(
     if mode == "sentinel":
         flags += ["--sentinel-port", port + 2, "--sentinel-set", "down-after-milliseconds=2000"]
     with composed(exported(*flags), tmp_path) as project:
-        served = Served(f"{project}_valkey_1", port)
+        served = ServedCluster(f"{project}_valkey_1", port)
         inside = ("exec", served.name, "valkey-bootstrap")
         until(lambda: served.health == "healthy")
         docker_cli(*inside, "kill", "valkey0")
         client = snippet_command("redis-py", docker_cli(*inside, "export", "--audience", audience))
-        printed = printed_by(client) if audience == "host" else printed_in(f"{project}_default", client)
+        printed = run_client(client) if audience == "host" else run_in_container(f"{project}_default", client)
         assert printed == "value\n"
         docker_cli("restart", served.name)
         until(lambda: served.health == "healthy")
@@ -298,6 +298,6 @@ def test_a_compose_file_with_a_container_for_each_node(image: str, tmp_path: Pat
     port = free_block(NODES)
     with composed(exported("--per-node", "--base-port", port, "--audience", audience), tmp_path) as project:
         if audience == "host":
-            assert printed_by(keys_through("ioredis", ("127.0.0.1", port), "key", KEYS)) == f"{KEYS}\n"
+            assert run_client(round_trip_command("ioredis", ("127.0.0.1", port), "key", KEYS)) == f"{KEYS}\n"
         else:
-            written_in(f"{project}_default", "valkey0", port)
+            write_from_container(f"{project}_default", "valkey0", port)

@@ -11,9 +11,9 @@ import pytest
 from tests.support.asking import ask
 from tests.support.clients.checker import Checker
 from tests.support.commands.pace import FAILOVER_TIMEOUT
-from tests.support.commands.rigs import KEYS, begins, nth, opened, replicas, roles, slots
+from tests.support.commands.rigs import KEYS, nth_event, open_rig, phase_reached, replicas, roles, slots
 from tests.support.needs import find_server
-from tests.support.waiting import errors_until, until
+from tests.support.waiting import read_stderr_until, until
 
 pytestmark = pytest.mark.servers
 
@@ -61,7 +61,7 @@ def scale_and_kill(rig, draw, *args):
 
     kills = draw.choice((1, 1, 2))
     for killed in range(kills):
-        code, _ = rig.disturbed("scale", *args, when=nth(draw.randint(2, 30)), then=kill_soon)
+        code, _ = rig.disturbed("scale", *args, when=nth_event(draw.randint(2, 30)), then=kill_soon)
         if code == 0:
             return killed
         assert code == -signal.SIGKILL
@@ -76,9 +76,9 @@ def up_and_down(rig, draw, replicas_each):
         for primaries in (4, 3):
             number = primaries * (1 + replicas_each)
             killed += scale_and_kill(rig, draw, "--nodes", number, "--replicas", replicas_each)
-            found = rig.assert_well()
-            assert [len(found), len(replicas(found))] == [number, primaries]
-            shares = [slots(node) for node in found.values() if node["primary"] is None]
+            members = rig.assert_well()
+            assert [len(members), len(replicas(members))] == [number, primaries]
+            shares = [slots(node) for node in members.values() if node["primary"] is None]
             assert max(shares) - min(shares) <= 0.02 * 16384 / primaries * 2
             assert not rig.json("scale", "--nodes", number)["changed"]
         verdict = checker.verdict()
@@ -91,8 +91,8 @@ def up_and_down(rig, draw, replicas_each):
 @pytest.mark.slow
 @pytest.mark.timeout(180 + 120 * ROUNDS)
 @pytest.mark.parametrize(("version", "replicas_each"), [("valkey-9.1", 0), ("valkey-9.1", 1), ("redis-7.0", 0)])
-def test_a_killed_command_is_carried_on_without_losing_a_write(tmp_path, version, replicas_each):
-    with opened("process", tmp_path / "state", version) as rig:
+def test_a_killed_command_is_resumed_without_losing_a_write(tmp_path, version, replicas_each):
+    with open_rig("process", tmp_path / "state", version) as rig:
         rig.ok("--nodes", 3 + 3 * replicas_each, "--replicas", replicas_each)
         rig.fill()
         draws = [random.Random(f"{version} {replicas_each} {number}") for number in range(ROUNDS)]
@@ -102,13 +102,13 @@ def test_a_killed_command_is_carried_on_without_losing_a_write(tmp_path, version
 
 @pytest.mark.sampled("process-join")
 @pytest.mark.parametrize("phase", ["start", "join", "move", "forget"])
-def test_only_that_change_goes_on_after_a_kill(two, phase):
+def test_only_that_change_continues_after_a_kill(two, phase):
     def busy_until_killed(process):
         two.error(4, "busy", "rebalance")
         process.kill()
 
     number = 1 if phase == "forget" else 3
-    moment = begins(phase, 100 if phase == "move" else 0)
+    moment = phase_reached(phase, 100 if phase == "move" else 0)
     assert two.disturbed("scale", "--nodes", number, when=moment, then=busy_until_killed)[0] == -signal.SIGKILL
     for other in ("rebalance",), ("create", "--nodes", 2, "--replicas", 0):
         assert f"scale --nodes {number} -c {two.name}" in two.error(4, "unfinished", *other)
@@ -118,11 +118,11 @@ def test_only_that_change_goes_on_after_a_kill(two, phase):
 
 
 @pytest.mark.sampled("process")
-def test_a_change_whose_servers_were_all_ended_is_carried_on(two):
+def test_a_change_whose_servers_were_all_terminated_is_resumed(two):
     two.ok("scale", "--nodes", 4)
-    code, events = two.disturbed("scale", "--nodes", 2, when=begins("move", 1), then=kill)
+    code, events = two.disturbed("scale", "--nodes", 2, when=phase_reached("move", 1), then=kill)
     assert code == -signal.SIGKILL
-    first = next(filter(begins("move", 1), events))
+    first = next(filter(phase_reached("move", 1), events))
     assert first["done"] < first["total"]
     assert len(two.running()) == 4, "no server is removed while its keys may be needed"
     # As after a power failure. The leaving nodes still have keys that no other node has.
@@ -148,11 +148,13 @@ def test_a_cluster_that_was_stopped_is_started_first(two):
 @pytest.mark.parametrize("version", ["valkey-9.1", "redis-7.0"])
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_move_leaves_no_slot_open(tmp_path, version, signum):
-    with opened("process", tmp_path / "state", version) as rig:
+    with open_rig("process", tmp_path / "state", version) as rig:
         rig.ok("--nodes", 3, "--replicas", 0)
         rig.fill()
         request = ("reshard", "--from", 0, "--to", 1, "--count", 1000)
-        code, _ = rig.disturbed(*request, when=begins("move", 1), then=lambda process: process.send_signal(signum))
+        code, _ = rig.disturbed(
+            *request, when=phase_reached("move", 1), then=lambda process: process.send_signal(signum)
+        )
         assert code in (128 + signum, 0)
         for port in rig.ports():
             assert "[" not in str(ask(port, "CLUSTER", "NODES"))
@@ -171,7 +173,7 @@ def test_an_interrupted_command_removes_new_servers_until_other_nodes_know_them(
     assert code == 130
     assert len(two.assert_well()) == 2
     with two.start("scale", "--nodes", 5) as process:
-        errors_until(process, "Started")
+        read_stderr_until(process, "Started")
         process.send_signal(signal.SIGINT)
         rest = process.stderr.read()
         assert process.wait(60) == 130
@@ -183,13 +185,13 @@ def test_an_interrupted_command_removes_new_servers_until_other_nodes_know_them(
 # A server dies.
 
 DEATHS = {
-    "a source": ("scale --nodes 8", begins("move", 1), "valkey1"),
-    "a new replica": ("scale --nodes 8", begins("join"), "valkey7"),
-    "a new primary": ("add-node --primary", begins("join"), "valkey6"),
-    "a target": ("rebalance --weight valkey0=0", begins("move", 1), "valkey2"),
-    "one of two sources": ("reshard --to valkey1 --count 3000", begins("move", 1), "valkey0"),
-    "a leaving primary": ("remove-node valkey2 valkey3 --fewer-replicas", begins("move", 1), "valkey2"),
-    "a replica that syncs": ("scale --nodes 9 --replicas 2", begins("replicas"), "valkey8"),
+    "a source": ("scale --nodes 8", phase_reached("move", 1), "valkey1"),
+    "a new replica": ("scale --nodes 8", phase_reached("join"), "valkey7"),
+    "a new primary": ("add-node --primary", phase_reached("join"), "valkey6"),
+    "a target": ("rebalance --weight valkey0=0", phase_reached("move", 1), "valkey2"),
+    "one of two sources": ("reshard --to valkey1 --count 3000", phase_reached("move", 1), "valkey0"),
+    "a leaving primary": ("remove-node valkey2 valkey3 --fewer-replicas", phase_reached("move", 1), "valkey2"),
+    "a replica that syncs": ("scale --nodes 9 --replicas 2", phase_reached("replicas"), "valkey8"),
 }
 
 
@@ -221,15 +223,15 @@ def test_dead_nodes_are_removed_and_replaced(pairs):
     pairs.kill("valkey0")
     until(lambda: pairs.by_name()[successor]["role"] == "primary")
     until(lambda: pairs("remove-node", "valkey0", "--fewer-replicas").returncode == 0)
-    found = pairs.assert_well()
-    assert "valkey0" not in found
-    assert found[successor]["slots"] == before["valkey0"]["slots"]
+    members = pairs.assert_well()
+    assert "valkey0" not in members
+    assert members[successor]["slots"] == before["valkey0"]["slots"]
     pairs.ok("add-node")
     assert replicas(pairs.assert_well())[successor] == ["valkey0"]
     assert pairs.kept()
 
 
-def test_a_dead_primary_without_replicas_is_given_up_only_if_told(processes):
+def test_a_dead_primary_without_replicas_is_given_up_only_on_request(processes):
     processes.ok("--nodes", 3, "--replicas", 0, *QUICK_FAILOVER)
     processes.fill()
     lost = processes.ask("valkey1", "DBSIZE")
@@ -244,19 +246,19 @@ def test_a_dead_primary_without_replicas_is_given_up_only_if_told(processes):
         assert sum(client.exists(f"key{index}") for index in range(KEYS)) == KEYS - lost
 
 
-def test_a_member_that_lost_its_data_is_for_the_doctor(pairs):
+def test_a_member_that_lost_its_data_is_referred_to_the_doctor(pairs):
     pairs.kill("valkey3")
-    folder = pairs.folder / "valkey3"
+    directory = pairs.directory / "valkey3"
     # Without nodes.conf, the server starts with another id.
-    (folder / "nodes.conf").unlink()
-    argv = [find_server("valkey-9.1"), folder / "valkey.conf"]
-    with subprocess.Popen(argv, cwd=folder, stdout=subprocess.DEVNULL) as server:
+    (directory / "nodes.conf").unlink()
+    argv = [find_server("valkey-9.1"), directory / "valkey.conf"]
+    with subprocess.Popen(argv, cwd=directory, stdout=subprocess.DEVNULL) as server:
         try:
             until(lambda: pairs.by_name()["valkey3"]["id"])
             for line in "rebalance", "add-node", "scale --nodes 8", "remove-node 4", "reshard --to 1 --count 5":
-                told = pairs.error(4, "not-healthy", *line.split())
-                assert "doctor" in told
-                assert "valkey3" in told
+                stderr = pairs.error(4, "not-healthy", *line.split())
+                assert "doctor" in stderr
+                assert "valkey3" in stderr
         finally:
             server.kill()
     assert pairs.json("status")["unfinished"] is None

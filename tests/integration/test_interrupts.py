@@ -6,9 +6,9 @@ import signal
 
 import pytest
 
-from tests.support.commands.rigs import fields, nth
+from tests.support.commands.rigs import fields, nth_event
 from tests.support.needs import find_server
-from tests.support.waiting import errors_until, until
+from tests.support.waiting import read_stderr_until, until
 
 pytestmark = pytest.mark.servers
 
@@ -22,7 +22,7 @@ def create(rig):
     return "--nodes", 2 if rig.runtime == "docker" else 4, "--replicas", 1
 
 
-def from_on(moment):
+def at_or_after(moment):
     """Match the first event of a moment. A phase without work is not reported: then the next one counts."""
     late = MOMENTS[MOMENTS.index(moment) :]
     return lambda event: event["event"] == moment or event.get("phase") in late
@@ -74,7 +74,7 @@ def signal_and_repeat(rig, when, signum):
 @each_signal
 def test_a_signal_at_each_moment(rig, signum, moment):
     # The last two phases are so short that the work may end before the signal arrives.
-    assert signal_and_repeat(rig, from_on(moment), signum) or moment in MOMENTS[-2:]
+    assert signal_and_repeat(rig, at_or_after(moment), signum) or moment in MOMENTS[-2:]
 
 
 @pytest.mark.only("process", "SIGKILL")
@@ -83,7 +83,7 @@ def test_a_signal_at_each_moment(rig, signum, moment):
 @pytest.mark.parametrize("first", [1, 2, 3, 4])
 @each_signal
 def test_a_signal_after_any_event(rig, signum, first):
-    interrupted = (signal_and_repeat(rig, nth(number), signum) for number in range(first, 100, 4))
+    interrupted = (signal_and_repeat(rig, nth_event(number), signum) for number in range(first, 100, 4))
     assert not all(interrupted), "a creation has 100 events or more"
 
 
@@ -98,7 +98,7 @@ def test_servers_of_a_killed_creation_that_do_not_listen_yet_are_waited_for(proc
     server.write_text(f'#!/bin/sh\n{held}\nexec "{find_server("valkey-9.1")}" "$@"\n')
     server.chmod(0o700)
     creation = ("--nodes", 1, "--server", server)
-    killed = processes.disturbed(*creation, when=from_on("node.started"), then=lambda process: process.kill())
+    killed = processes.disturbed(*creation, when=at_or_after("node.started"), then=lambda process: process.kill())
     assert killed[0] == -signal.SIGKILL
     again = creation if finish == "create" else ("start",)
     code, events = processes.disturbed(*again, when=waits_for_connections, then=lambda _: gate.touch())
@@ -107,8 +107,8 @@ def test_servers_of_a_killed_creation_that_do_not_listen_yet_are_waited_for(proc
 
 @pytest.mark.sampled("process-node.started", "process-meet")
 @pytest.mark.parametrize("moment", ["node.started", "slots", "meet"])
-def test_a_half_made_cluster_is_deleted(rig, moment):
-    assert signalled(rig, from_on(moment), signal.SIGKILL)[0] == -signal.SIGKILL
+def test_a_partly_created_cluster_is_deleted(rig, moment):
+    assert signalled(rig, at_or_after(moment), signal.SIGKILL)[0] == -signal.SIGKILL
     assert rig.running()
     assert rig.json("delete")["deleted"] == [rig.name]
     rig.assert_nothing_left()
@@ -118,7 +118,7 @@ def test_a_half_made_cluster_is_deleted(rig, moment):
 def test_a_second_signal_leaves_it_and_says_how_to_remove_it(rig):
     # The second signal arrives long before the rollback that the first one starts can finish.
     with rig.start(*create(rig), "--progress", "plain") as process:
-        errors_until(process, "Started")
+        read_stderr_until(process, "Started")
         process.send_signal(signal.SIGINT)
         process.send_signal(signal.SIGTERM)
         rest = process.stderr.read()
@@ -131,7 +131,7 @@ def test_a_second_signal_leaves_it_and_says_how_to_remove_it(rig):
 
 @pytest.mark.sampled("process")
 def test_an_interrupted_creation_is_kept_on_request(rig):
-    code, events = signalled(rig, from_on("meet"), signal.SIGINT, "--retain")
+    code, events = signalled(rig, at_or_after("meet"), signal.SIGINT, "--retain")
     assert (code, fields(events, "rollback.started", "event")) == (130, [])
     assert any(f'the unfinished cluster "{rig.name}" was kept' in event.get("message", "") for event in events)
     servers = rig.running()

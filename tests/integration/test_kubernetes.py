@@ -16,7 +16,7 @@ from itertools import dropwhile, takewhile
 
 import pytest
 
-from tests.support.certificates import CLIENT, SERVER, Owner
+from tests.support.certificates import CLIENT, SERVER, CertKeyPair
 from tests.support.engine.image import ALPINE_BUNDLE, BASE, IMAGE, build_alpine_bundle, build_image
 from tests.support.engine.kubernetes import ZONES, Kubernetes, kubernetes
 from tests.support.paths import PROJECT
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.servers, pytest.mark.root, pytest.mark.slow, pytest.ma
 API_ALONE = pytest.mark.xdist_group("kubernetes")
 DELETING_SECONDS = 180
 """The longest time that the manual allows for deleting a cluster. Without a way out, a primary would wait for a day."""
-NEXT_LOOK_SECONDS = 360
+RECHECK_SECONDS = 360
 """The time within which Kubernetes rechecks a namespace in which nothing has changed for a while."""
 MISTYPED = "valkey-bootstrap-test:debain"
 
@@ -37,7 +37,7 @@ def on_machines(test):
     return pytest.mark.thorough(pytest.mark.docker(pytest.mark.xdist_group("image")(test)))
 
 
-class Deployed:
+class DeployedManifest:
     """A manifest deployed in its own namespace, which admits only unprivileged pods."""
 
     def __init__(self, engine: Kubernetes, flags: str, name: str = "valkey") -> None:
@@ -56,7 +56,7 @@ class Deployed:
 
     def commands(self, words: str) -> str:
         """Return the commands after the comment that contains this text."""
-        lines = map(str.lstrip, (self.engine.folder / f"{self.name}.yaml").read_text().splitlines())
+        lines = map(str.lstrip, (self.engine.directory / f"{self.name}.yaml").read_text().splitlines())
         _, *rest = dropwhile(lambda line: words not in line, lines)
         return "\n".join(line[4:] for line in takewhile(lambda line: line.startswith("#   "), rest))
 
@@ -64,13 +64,13 @@ class Deployed:
         return self.ok(f"kubectl exec deploy/{self.name}-tools -- valkey-bootstrap {words}")
 
     def pods(self) -> dict[str, dict]:
-        found = json.loads(self.ok("kubectl get pods -l component=node -o json"))["items"]
-        return {pod["metadata"]["name"]: pod for pod in found}
+        items = json.loads(self.ok("kubectl get pods -l component=node -o json"))["items"]
+        return {pod["metadata"]["name"]: pod for pod in items}
 
     def roles(self) -> dict[str, str]:
         """Pod -> the pod of its primary, or itself."""
         services = json.loads(self.ok("kubectl get services -o json"))["items"]
-        at = {each["spec"]["clusterIP"]: each["metadata"]["name"] for each in services}
+        at = {service["spec"]["clusterIP"]: service["metadata"]["name"] for service in services}
         # After a restart, a node may be listed by its address for a moment. So its name is of no use here.
         nodes = json.loads(until(self.status))["nodes"]
         pods = {node["name"]: at[node["host"]] for node in nodes}
@@ -147,15 +147,15 @@ def api_server(tmp_path_factory):
     ],
     ids=["flags", "words-of-yaml", "long-name"],
 )
-def test_the_api_server_takes_the_file(api_server, name, flags):
-    Deployed(api_server, flags, name)
+def test_the_api_server_accepts_the_manifest(api_server, name, flags):
+    DeployedManifest(api_server, flags, name)
     api_server.ok(f"kubectl apply --validate=strict --warnings-as-errors -f {name}.yaml")
 
 
 @pytest.mark.thorough
 @API_ALONE
 def test_only_what_has_to_roll_out_changes(api_server):
-    cluster = Deployed(api_server, "--nodes 6")
+    cluster = DeployedManifest(api_server, "--nodes 6")
 
     def applied(command: str) -> list[str]:
         cluster.ok(command)
@@ -175,15 +175,15 @@ def test_only_what_has_to_roll_out_changes(api_server):
 def machines(tmp_path_factory, engine):
     build_image()
     build_alpine_bundle(tmp_path_factory.mktemp("bundle"))
-    with kubernetes(tmp_path_factory.mktemp("kubernetes"), [BASE, IMAGE, ALPINE_BUNDLE]) as made:
-        made.add_disks(100)
-        yield made
+    with kubernetes(tmp_path_factory.mktemp("kubernetes"), [BASE, IMAGE, ALPINE_BUNDLE]) as kube:
+        kube.add_disks(100)
+        yield kube
 
 
 @pytest.fixture(scope="module", params=[(6, 1), (9, 2)], ids=["six", "nine"])
 def shared(request, machines):
     nodes, replicas = request.param
-    cluster = Deployed(machines, f"--nodes {nodes} --replicas {replicas}")
+    cluster = DeployedManifest(machines, f"--nodes {nodes} --replicas {replicas}")
     began = time.monotonic()
     assert f"The cluster of {nodes} servers is ready" in cluster.ok(cluster.commands("A Valkey cluster of"))
     print(f"\nformed, {nodes} nodes, {time.monotonic() - began:.0f} s")
@@ -194,7 +194,7 @@ def shared(request, machines):
     cluster.delete()
 
 
-def identities(cluster: Deployed) -> set[str]:
+def identities(cluster: DeployedManifest) -> set[str]:
     return {pod["metadata"]["uid"] for pod in cluster.pods().values()}
 
 
@@ -203,12 +203,12 @@ def test_power_cut_of_one_machine(shared):
     cluster, nodes = shared
     pod = cluster.roles()["valkey-a-0"]
     number = int(cluster.pods()[pod]["spec"]["nodeName"][-1])
-    heirs = " ".join(f"{each}.{cluster.namespace}.svc:6379" for each in ("valkey-a-0", "valkey-b-0"))
+    successors = " ".join(f"{each}.{cluster.namespace}.svc:6379" for each in ("valkey-a-0", "valkey-b-0"))
     password = "VALKEY_BOOTSTRAP_PASSWORD=$(kubectl get secret valkey -o jsonpath={.data.password} | base64 -d)"
     with cluster.writing("power cut of one machine", nodes):
         cluster.engine.cut_power(number)
         try:
-            cluster.ok(f"{password} valkey-bootstrap wait --serving --runtime process {heirs}")
+            cluster.ok(f"{password} valkey-bootstrap wait --serving --runtime process {successors}")
         finally:
             cluster.engine.switch_on(number)
 
@@ -224,7 +224,7 @@ def test_a_changed_setting(shared):
 
 
 @on_machines
-def test_everything_rolls_at_once(shared):
+def test_everything_rolls_concurrently(shared):
     cluster, nodes = shared
     before = identities(cluster)
     with cluster.writing("rollout restart of everything", nodes):
@@ -281,7 +281,7 @@ def test_one_shard_more_and_one_less(shared):
 
 @on_machines
 @pytest.mark.parametrize("how", ["as the file says", "all at once"])
-def test_a_mistyped_image_costs_no_shard(shared, how):
+def test_a_mistyped_image_loses_no_shard(shared, how):
     cluster, nodes = shared
     with cluster.writing(f"mistyped image, {how}", nodes):
         cluster.export(f"--image {MISTYPED}")
@@ -305,7 +305,7 @@ def test_a_lost_disk(shared):
 
 
 @on_machines
-def test_a_primary_that_restarts_at_once_without_its_data(shared):
+def test_a_primary_that_restarts_immediately_without_its_data(shared):
     cluster, nodes = shared
     pod = cluster.roles()["valkey-a-2"]
     with cluster.writing("primary without its data", nodes):
@@ -326,11 +326,11 @@ def test_the_data_outlives_the_objects(shared):
 
 @on_machines
 def test_tls_without_a_password_on_a_single_machine(machines):
-    cluster = Deployed(machines, "--nodes 6 --tls --insecure --single-machine --memory 128m", "shop")
-    authority = Owner("authority")
-    node = Owner("shop", authority, usage=[SERVER, CLIENT], names=[f"*.{cluster.namespace}.svc"])
-    for name, content in {"ca.crt": authority.certificate, "tls.crt": node.certificate, "tls.key": node.key}.items():
-        (machines.folder / f"shop-{name}").write_bytes(content)
+    cluster = DeployedManifest(machines, "--nodes 6 --tls --insecure --single-machine --memory 128m", "shop")
+    issuer = CertKeyPair("authority")
+    node = CertKeyPair("shop", issuer, usage=[SERVER, CLIENT], names=[f"*.{cluster.namespace}.svc"])
+    for name, content in {"ca.crt": issuer.certificate, "tls.crt": node.certificate, "tls.key": node.key}.items():
+        (machines.directory / f"shop-{name}").write_bytes(content)
     cluster.ok("kubectl cordon machine2 machine3")
     try:
         cluster.ok(re.sub(r"--from-file=(\S+)", r"--from-file=\1=shop-\1", cluster.commands("A Valkey cluster of")))
@@ -352,14 +352,14 @@ def test_tls_without_a_password_on_a_single_machine(machines):
 @on_machines
 @pytest.mark.parametrize(("nodes", "replicas"), [(6, 1), (9, 2), (3, 0)])
 def test_deleting_the_namespace(machines, nodes, replicas):
-    cluster = Deployed(machines, f"--nodes {nodes} --replicas {replicas}")
+    cluster = DeployedManifest(machines, f"--nodes {nodes} --replicas {replicas}")
     cluster.create(nodes)
     cluster.delete_namespace()
 
 
 @on_machines
 def test_deleting_only_the_stateful_sets(machines):
-    cluster = Deployed(machines, "--nodes 6")
+    cluster = DeployedManifest(machines, "--nodes 6")
     cluster.create(6)
     began = time.monotonic()
     cluster.ok(f"kubectl delete statefulset --all --cascade=foreground --timeout={DELETING_SECONDS}s")
@@ -369,9 +369,9 @@ def test_deleting_only_the_stateful_sets(machines):
 
 
 @on_machines
-def test_a_last_copy_outlasts_the_wait_for_new_pods_until_its_namespace_is_deleted(machines):
+def test_a_last_copy_survives_the_wait_for_new_pods_until_its_namespace_is_deleted(machines):
     """With a single shard, no other server shows that the cluster is still wanted. Then the tools go, too."""
-    cluster = Deployed(machines, "--nodes 2 --replicas 1")
+    cluster = DeployedManifest(machines, "--nodes 2 --replicas 1")
     cluster.create(2)
     cluster.export(f"--image {MISTYPED}")
     cluster.ok("kubectl apply -f valkey.yaml")
@@ -381,16 +381,16 @@ def test_a_last_copy_outlasts_the_wait_for_new_pods_until_its_namespace_is_delet
     assert "ImagePull" in cluster.ok("kubectl get pod valkey-b-0")
     cluster.ok("kubectl scale deploy/valkey-tools --replicas=1; kubectl rollout status deploy/valkey-tools")
     assert "OK" in cluster.tool("call SET key value")
-    cluster.delete_namespace(NEXT_LOOK_SECONDS)
+    cluster.delete_namespace(RECHECK_SECONDS)
 
 
 # Other files and images.
 
 
 @on_machines
-def test_the_file_applies_over_that_of_an_earlier_version(machines):
-    cluster = Deployed(machines, "--nodes 6")
-    shutil.copy(PROJECT / "tests/released/kubernetes/e9f1d8c.yaml", machines.folder / "valkey.yaml")
+def test_the_manifest_applies_over_that_of_an_earlier_version(machines):
+    cluster = DeployedManifest(machines, "--nodes 6")
+    shutil.copy(PROJECT / "tests/released/kubernetes/e9f1d8c.yaml", machines.directory / "valkey.yaml")
     cluster.create(6)
     with cluster.writing("the file of this version", 6):
         cluster.export()
@@ -400,8 +400,8 @@ def test_the_file_applies_over_that_of_an_earlier_version(machines):
 
 @on_machines
 def test_an_image_with_busybox_and_modules_under_the_user_ids_of_openshift(machines):
-    cluster = Deployed(machines, f"--nodes 4 --replicas 1 --image {ALPINE_BUNDLE} --openshift")
-    file = machines.folder / "valkey.yaml"
+    cluster = DeployedManifest(machines, f"--nodes 4 --replicas 1 --image {ALPINE_BUNDLE} --openshift")
+    file = machines.directory / "valkey.yaml"
     assert not re.search("runAsUser|runAsGroup|fsGroup", file.read_text())
     # This is what OpenShift adds when it admits a pod.
     assigned = "runAsNonRoot: true, runAsUser: 1000680000, fsGroup: 1000680000"

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import opened
+from tests.support.commands.rigs import open_rig
 from tests.support.snapshots import Entry, snapshot
 from tests.support.waiting import until
 from valkey_bootstrap import NodeFailed, blocking
@@ -18,8 +18,8 @@ SETTINGS = {"cluster-node-timeout": "60000", "cluster-databases": "2", "repl-dis
 
 @pytest.fixture(scope="module")
 def rig(tmp_path_factory):
-    with opened("process", tmp_path_factory.mktemp("load") / "state") as made:
-        yield made
+    with open_rig("process", tmp_path_factory.mktemp("load") / "state") as new_rig:
+        yield new_rig
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +104,7 @@ def test_keys_keep_their_databases_and_expired_ones_are_counted(cluster, port, s
     source.write_bytes(snapshot(Entry("a"), Entry("gone", expiry=1), Entry("a", database=1), Entry("b", database=1)))
     loaded = cluster.load(source)
     assert (loaded.keys, loaded.expired) == (3, 1)
-    assert {name: found["keys"] for name, found in ask(port, "INFO", "keyspace").items()} == {"db0": 1, "db1": 2}
+    assert {name: stats["keys"] for name, stats in ask(port, "INFO", "keyspace").items()} == {"db0": 1, "db1": 2}
 
 
 @pytest.mark.parametrize(("replace", "value", "answer", "existing"), [(False, "own", 1, 1), (True, "saved", 2, 0)])
@@ -129,7 +129,7 @@ def test_a_key_that_the_server_refuses_is_an_error(cluster, source):
     assert caught.value.code == "refused"
 
 
-def test_an_error_counts_the_commands_that_were_under_way(cluster, port, tmp_path):
+def test_an_error_counts_the_commands_that_were_in_flight(cluster, port, tmp_path):
     (tmp_path / "seed.txt").write_text("SET a 1\nHSET b c 1\nSET d 1\nINCR e\nSET f 1\n")
     ask(port, "ACL", "SETUSER", "default", "-hset", "-multi")
     try:

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import opened
+from tests.support.commands.rigs import open_rig
 from tests.support.every_kind import LIBRARY
 from tests.support.snapshots import Entry, snapshot
 from tests.support.waiting import until
@@ -22,8 +22,8 @@ SLOT_OF_A = 15495
 
 @pytest.fixture(scope="module")
 def rig(tmp_path_factory):
-    with opened("process", tmp_path_factory.mktemp("commands") / "state") as made:
-        yield made
+    with open_rig("process", tmp_path_factory.mktemp("commands") / "state") as new_rig:
+        yield new_rig
 
 
 @pytest.fixture(scope="module")
@@ -116,14 +116,14 @@ def test_create_and_reset_report_the_keys_of_a_snapshot_that_they_skip(processes
 
 
 def test_keep_going_runs_all_lines_and_names_the_failed_ones(rig, cluster, ports, script):
-    told = rig.error(5, "refused", "load", "--keep-going", script("SET a x", "INCR a", "NOTHING", "INCR a", "INCR b"))
-    assert "lines 2,4 failed: value is not an integer" in told
-    assert "line 3 failed: unknown command" in told
-    assert "3 lines failed, and all others have run" in told
+    stderr = rig.error(5, "refused", "load", "--keep-going", script("SET a x", "INCR a", "NOTHING", "INCR a", "INCR b"))
+    assert "lines 2,4 failed: value is not an integer" in stderr
+    assert "line 3 failed: unknown command" in stderr
+    assert "3 lines failed, and all others have run" in stderr
     assert ask(ports[0], "GET", "b") == "1"
 
 
-def test_a_file_of_the_protocol_says_which_lines_have_run(cluster, ports, script):
+def test_a_resp_file_says_which_lines_have_run(cluster, ports, script):
     with pytest.raises(NodeFailed, match="line 2 failed") as caught:
         cluster.load(script("INCR a", "*2", "$4", "LPOP", "$1", "a", "INCR b"))
     assert caught.value.hint.endswith("after line 7, and before them lines 2-6")
@@ -173,8 +173,8 @@ def test_an_interruption_says_which_lines_are_left(rig, cluster, ports, script):
     with rig.start("load", script("INCR a", "BLPOP {b}gate 50", "INCR a")) as loading:
         until(lambda: ask(ports[0], "INFO", "clients")["blocked_clients"])
         loading.send_signal(signal.SIGINT)
-        _, told = loading.communicate(timeout=60)
-    assert "to go on, load only the lines after line 2; look whether line 2 had an effect" in told
+        _, stderr = loading.communicate(timeout=60)
+    assert "to go on, load only the lines after line 2; look whether line 2 had an effect" in stderr
 
 
 def test_an_interrupted_snapshot_says_that_commands_before_it_have_run(rig, cluster, ports, script, tmp_path):
@@ -183,10 +183,10 @@ def test_an_interrupted_snapshot_says_that_commands_before_it_have_run(rig, clus
     with rig.start("load", script("INCR a", "CLIENT PAUSE 50000 WRITE"), keys) as loading:
         until(lambda: ask(ports[0], "INFO", "clients")["blocked_clients"])
         loading.send_signal(signal.SIGINT)
-        _, told = loading.communicate(timeout=60)
+        _, stderr = loading.communicate(timeout=60)
     for port in ports:
         ask(port, "CLIENT", "UNPAUSE")
-    assert f"to go on, load `{keys}` again; the earlier sources are loaded" in told
+    assert f"to go on, load `{keys}` again; the earlier sources are loaded" in stderr
 
 
 def test_lines_follow_a_failover(processes, script):
@@ -211,7 +211,7 @@ def test_shard_channels_go_to_their_primary(cluster, script):
     ]
 
 
-def test_a_new_cluster_gets_commands_many_at_once_and_evictions_are_an_error(processes, script):
+def test_a_new_cluster_gets_pipelined_commands_and_evictions_are_an_error(processes, script):
     processes.ok("--nodes", 1, "--from", script(*(f"XADD events * n {number}" for number in range(1000))))
     assert processes.ask("valkey0", "INFO", "stats")["total_reads_processed"] < 500
     processes.ok("set", "maxmemory=8mb", "maxmemory-policy=allkeys-lru", "appendonly=no")

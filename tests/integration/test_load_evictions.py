@@ -37,8 +37,8 @@ def size(rig):
 @pytest.mark.sampled("process-cluster", "process-sentinel", "docker-standalone")
 @pytest.mark.parametrize("mode", ["cluster", "standalone", "sentinel"])
 def test_the_flag_of_create_also_counts_for_reset_but_not_for_load(rig, mode, commands, dump):
-    shape = ("--mode", mode, "--nodes", 2, "--replicas", 1)
-    assert EVICTED in rig.stderr("create", *shape, *CACHE_FLAGS, "--from", commands, "--allow-eviction")
+    topology = ("--mode", mode, "--nodes", 2, "--replicas", 1)
+    assert EVICTED in rig.stderr("create", *topology, *CACHE_FLAGS, "--from", commands, "--allow-eviction")
     assert 0 < size(rig) < KEYS
     rig.ok("set", "maxmemory-samples=6")  # this writes the record again
     assert EVICTED in rig.stderr("reset", rig.name)

@@ -8,13 +8,13 @@ import pytest
 import redis
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import opened
-from tests.support.every_kind import LATER, LIBRARY, address, assert_has, contents, write_every_kind
+from tests.support.commands.rigs import open_rig
+from tests.support.every_kind import EXPIRY_MS, LIBRARY, address, assert_contents, contents, write_every_type
 from tests.support.network.free_ports import free_block
 from tests.support.snapshots import Entry, snapshot
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
-from valkey_bootstrap.operations.security.certificates import make_authority, make_certificate
+from valkey_bootstrap.operations.security.certificates import make_ca, make_certificate
 
 pytestmark = pytest.mark.servers
 
@@ -23,36 +23,36 @@ MANAGED = [word for name in ("PSYNC", "SYNC", "REPLCONF", "CONFIG") for word in 
 
 def test_a_server_without_psync_is_read_key_by_key(standalone, processes):
     source = standalone("valkey-9.1", *MANAGED)
-    write_every_kind(source, expiring_fields=True)
+    write_every_type(source, expiring_fields=True)
     wanted = contents(source)
     assert "shows no single moment" in processes.stderr("--nodes", 2, "--from", address(source))
     with redis.RedisCluster("127.0.0.1", processes.ports()[0], protocol=2) as client:
         # The remaining TTL is the only form of expiry that every server reports.
         assert abs(client.pexpiretime("later") - wanted[b"later"][1]) < 5000
         client.pexpireat("later", wanted[b"later"][1])
-    assert_has(processes, wanted, expiring_fields=True)
+    assert_contents(processes, wanted, expiring_fields=True)
     source.execute_command("ACL", "SETUSER", "default", "-dump", "-pttl")
     assert ": +dump +pttl;" in processes.error(5, "refused", "load", address(source))
 
 
 @pytest.mark.thorough
-def test_a_snapshot_is_judged_by_its_types(standalone, processes, tmp_path):
+def test_a_snapshot_is_checked_by_its_types(standalone, processes, tmp_path):
     source = standalone("redis-8.8")
-    write_every_kind(source, expiring_fields=True)
+    write_every_type(source, expiring_fields=True)
     source.execute_command("VADD", "vectors", "VALUES", 1, 1, "a")
     source.save()
-    told = processes.error(2, "bad-source", "--nodes", 1, "--from", tmp_path / "dump.rdb")
+    stderr = processes.error(2, "bad-source", "--nodes", 1, "--from", tmp_path / "dump.rdb")
     for words in ("`fields` (hash with expiring fields)", "`stream2`", "`vectors` (vector set)", "Redis 8.8"):
-        assert words in told
+        assert words in stderr
     processes.assert_nothing_left()
     source.delete("fields", "stream2", "stream700", "vectors")
     processes.ok("--nodes", 2, "--from", address(source))
-    assert_has(processes, contents(source))
+    assert_contents(processes, contents(source))
 
     processes.ok("save", tmp_path / "saved")
-    with opened("process", tmp_path / "older", "valkey-8.1") as older:
+    with open_rig("process", tmp_path / "older", "valkey-8.1") as older:
         older.ok("--nodes", 1, "--from", tmp_path / "saved")
-        assert_has(older, contents(source))
+        assert_contents(older, contents(source))
 
 
 def test_many_small_keys_arrive_and_those_that_exist_stay(standalone, processes, tmp_path):
@@ -60,13 +60,13 @@ def test_many_small_keys_arrive_and_those_that_exist_stay(standalone, processes,
     with source.pipeline(transaction=False) as pipe:
         for number in range(100):
             pipe.set(f"number{number}", (number - 50) * 997).set(f"{{tag}}{number}", "ab" * number)
-            pipe.set(f"random{number}", os.urandom(number * 3)).set(f"later{number}", "x", pxat=LATER)
+            pipe.set(f"random{number}", os.urandom(number * 3)).set(f"later{number}", "x", pxat=EXPIRY_MS)
             pipe.hset(f"hash{number}", "a", number).rpush(f"list{number}", "a").sadd(f"set{number}", number)
         # Only a file of this size is read in batches of keys.
         pipe.set("large", os.urandom(1 << 20)).function_load(LIBRARY).save().execute()
     wanted = contents(source)
     processes.ok("--nodes", 2, "--from", tmp_path / "dump.rdb")
-    assert_has(processes, wanted)
+    assert_contents(processes, wanted)
     assert "cmdstat_msetnx" in processes.ask("valkey0", "INFO", "commandstats")
 
     processes.ok("call", "FLUSHALL")
@@ -76,27 +76,25 @@ def test_many_small_keys_arrive_and_those_that_exist_stay(standalone, processes,
     assert "own" in processes.ok("call", "GET", "number7")
     processes.ok("call", "ACL", "SETUSER", "default", "-mset")
     assert processes.json("load", tmp_path / "dump.rdb", "--replace")["keys"] == len(wanted)
-    assert_has(processes, wanted)
+    assert_contents(processes, wanted)
 
 
-def test_a_url_has_the_login_and_the_database(standalone, processes):
+def test_a_url_has_the_credentials_and_the_database(standalone, processes):
     source = standalone(password="nee/dle")
     source.mset({"a": 1, "b": 2})
     source.move("b", 3)
     url = f"redis://default:nee%2Fdle@{address(source)}"
-    told = processes.stderr("--nodes", 1, "--from", f"{url}/3")
-    assert "1 key of database 0" in told
+    stderr = processes.stderr("--nodes", 1, "--from", f"{url}/3")
+    assert "1 key of database 0" in stderr
     assert processes.ask("valkey0", "KEYS", "*") == ["b"]
-    told += processes.error(2, "bad-source", "load", url)
-    told += processes.error(5, "login-failed", "load", url.replace("dle", "dles"))
-    assert "dle" not in told
+    stderr += processes.error(2, "bad-source", "load", url)
+    stderr += processes.error(5, "login-failed", "load", url.replace("dle", "dles"))
+    assert "dle" not in stderr
 
 
 def test_a_source_that_wants_a_client_certificate(standalone, processes, tmp_path):
-    authority = make_authority("source")
-    files = dict(
-        zip(("ca", "cert", "key"), (authority[0], *make_certificate(authority, "a", ["127.0.0.1"])), strict=True)
-    )
+    issuer = make_ca("source")
+    files = dict(zip(("ca", "cert", "key"), (issuer[0], *make_certificate(issuer, "a", ["127.0.0.1"])), strict=True))
     for name, content in files.items():
         (tmp_path / name).write_bytes(content)
     port = free_block(1)
@@ -143,19 +141,19 @@ def test_a_save_during_a_move_has_every_key_once(processes, tmp_path):
     ask(first, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", 0, 2000, "NODE", ask(second, "CLUSTER", "MYID"))
     until(lambda: "waiting-to-pause" in str(ask(first, "CLUSTER", "GETSLOTMIGRATIONS")))
     assert "warning" not in processes.stderr("save", tmp_path / "saved")
-    with opened("process", tmp_path / "copy") as copy:
+    with open_rig("process", tmp_path / "copy") as copy:
         copy.ok("--nodes", 1, "--from", tmp_path / "saved")
         assert copy.kept()
 
 
 def test_a_killed_save_can_be_repeated_but_other_files_stay(processes, tmp_path):
     processes.ok("--nodes", 1)
-    folder = tmp_path / "saved"
-    folder.mkdir()
+    directory = tmp_path / "saved"
+    directory.mkdir()
     for name in ("valkey0.part", "film.part"):
-        (folder / name).touch()
-    processes.error(4, "folder-taken", "save", folder)
-    (folder / "film.part").unlink()
-    processes.ok("save", folder)
-    assert {file.name for file in folder.iterdir()} == {"valkey0.rdb", "saved.json"}
-    processes.error(4, "folder-taken", "save", folder)
+        (directory / name).touch()
+    processes.error(4, "folder-taken", "save", directory)
+    (directory / "film.part").unlink()
+    processes.ok("save", directory)
+    assert {file.name for file in directory.iterdir()} == {"valkey0.rdb", "saved.json"}
+    processes.error(4, "folder-taken", "save", directory)

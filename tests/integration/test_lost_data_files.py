@@ -8,9 +8,9 @@ import subprocess
 import pytest
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import KEYS, every_mode, opened
+from tests.support.commands.rigs import KEYS, every_mode, open_rig
 from tests.support.needs import VERSIONS, find_server
-from valkey_bootstrap.planning.configuration import append_only_index
+from valkey_bootstrap.planning.configuration import aof_manifest_path
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import runtime_for
 
@@ -29,7 +29,7 @@ def assert_no_key_is_lost(rig):
 
 
 def aof_directory(rig, index):
-    return rig.folder / rig.node(index) / "appendonlydir"
+    return rig.directory / rig.node(index) / "appendonlydir"
 
 
 @pytest.mark.sampled("cluster-stopped-yes", "standalone-running-yes", "sentinel-stopped-yes")
@@ -40,9 +40,9 @@ def test_a_replica_replaces_a_primary_without_its_directory(processes, replica, 
     rig = processes
     create_with_keys(rig, "--set", f"appendonly={appendonly}")
     rig.ok("stop", *(("--node", 0) if replica == "running" else ()))
-    shutil.rmtree(rig.folder / rig.node(0))
-    verb = "took" if rig.mode == "cluster" else "takes"
-    assert f"{rig.node(1)} {verb} over from {rig.node(0)}" in rig.stderr("start")
+    shutil.rmtree(rig.directory / rig.node(0))
+    subcommand = "took" if rig.mode == "cluster" else "takes"
+    assert f"{rig.node(1)} {subcommand} over from {rig.node(0)}" in rig.stderr("start")
     assert_no_key_is_lost(rig)
 
 
@@ -78,8 +78,8 @@ async def test_the_aof_of_a_replica_is_kept_if_that_of_its_primary_is_empty(rig,
     runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
     await runtime.put(rig.name, rig.node(0), {"appendonlydir/appendonly.aof.1.incr.aof": b""})
     # The keys of a running replica are counted before the start.
-    told = rig.error(5, "keys-lost", "start") if replica == "running" else rig.stderr("start")
-    [kept] = re.findall(r"kept-\d+-appendonlydir", told)
+    stderr = rig.error(5, "keys-lost", "start") if replica == "running" else rig.stderr("start")
+    [kept] = re.findall(r"kept-\d+-appendonlydir", stderr)
     assert rig.primaries() == [rig.node(0)]
     assert ask(rig.ports()[1], "DBSIZE") == 0
 
@@ -108,7 +108,7 @@ async def test_a_node_with_a_corrupt_manifest_gets_a_full_sync(rig, index):
     create_with_keys(rig, shards=3 if rig.runtime == "process" else 1)
     rig.ok("stop")
     runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
-    await runtime.put(rig.name, rig.node(index), {append_only_index({}): b"neither a file nor a number"})
+    await runtime.put(rig.name, rig.node(index), {aof_manifest_path({}): b"neither a file nor a number"})
     rig.ok("start")
     assert_no_key_is_lost(rig)
     assert "damaged" not in rig.stderr("restart", "--node", index)
@@ -138,7 +138,7 @@ def test_start_does_not_replace_a_running_server_whose_directory_was_deleted(pro
     primary, _ = rig.ports()
     rig.ok("stop", "--node", 1)
     ask(primary, "SET", "kept", "1")
-    shutil.rmtree(rig.folder / rig.node(0))
+    shutil.rmtree(rig.directory / rig.node(0))
     try:
         rig.error(4, "data-loss", "start")
         assert ask(primary, "EXISTS", "kept")
@@ -167,7 +167,7 @@ def test_the_doctor_advises_the_same_repair_as_start(processes):
 @pytest.mark.parametrize("version", VERSIONS)
 @every_mode
 def test_the_advised_command_repairs_a_corrupt_aof(tmp_path, version, mode):
-    with opened("process", tmp_path / "state", version, mode) as rig:
+    with open_rig("process", tmp_path / "state", version, mode) as rig:
         advised = start_with_corrupt_aof(rig)
         # A server is its own checker if it runs under that name.
         server = find_server(version)

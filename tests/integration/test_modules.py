@@ -14,8 +14,8 @@ import pytest
 
 from tests.support.asking import ask
 from tests.support.commands.real import Command
-from tests.support.engine.containers import Containers, image_of
-from tests.support.engine.registries import forget
+from tests.support.engine.containers import ContainerRig, image_of
+from tests.support.engine.registries import remove_image
 from tests.support.server_module import build_module
 
 pytestmark = pytest.mark.servers
@@ -38,11 +38,11 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def loaded(port: int) -> dict[str, list[str]]:
     """The modules of a server: path -> arguments. Valkey 9.1 has one for Lua, which no file contains."""
-    found = [dict(zip(each[::2], each[1::2], strict=True)) for each in ask(port, "MODULE", "LIST")]
-    return {each["path"]: each["args"] for each in found if each["name"] != "lua"}
+    modules = [dict(zip(each[::2], each[1::2], strict=True)) for each in ask(port, "MODULE", "LIST")]
+    return {each["path"]: each["args"] for each in modules if each["name"] != "lua"}
 
 
-def all_loaded(command: Command | Containers) -> list[dict[str, list[str]]]:
+def all_loaded(command: Command | ContainerRig) -> list[dict[str, list[str]]]:
     nodes: list[dict[str, Any]] = command.json("status")["nodes"]
     return [loaded(int(node["addresses"]["host"].rpartition(":")[2])) for node in nodes]
 
@@ -62,15 +62,15 @@ def test_every_node_loads_the_module_and_new_ones_too(command: Command, server: 
 
 def test_a_module_that_cannot_be_loaded_is_named_with_the_reason(command: Command, tmp_path: Path) -> None:
     missing = tmp_path / "no.so"
-    told = command.fails(5, "--nodes", 2, "--base-port", "auto", "--module", missing)
+    stderr = command.fails(5, "--nodes", 2, "--base-port", "auto", "--module", missing)
     reason = "cannot open shared object file: No such file or directory"
-    assert f"stopped unexpectedly: it cannot load the module {missing}: {reason}" in told
-    assert "(server-module)" in told
+    assert f"stopped unexpectedly: it cannot load the module {missing}: {reason}" in stderr
+    assert "(server-module)" in stderr
     command.assert_nothing_left()
 
 
 @pytest.fixture(params=OFFICIAL)
-def bundle(containers: Containers, tiny: Path, request: pytest.FixtureRequest) -> Iterator[tuple[str, str]]:
+def bundle(containers: ContainerRig, tiny: Path, request: pytest.FixtureRequest) -> Iterator[tuple[str, str]]:
     """An image with a shell, and with a module where an official image has its own. Yields both names."""
     module, recognised_by = OFFICIAL[request.param]
     buffer = io.BytesIO()
@@ -90,12 +90,12 @@ def bundle(containers: Containers, tiny: Path, request: pytest.FixtureRequest) -
         container.remove()
     yield f"{image}:1", module
     containers.ok("delete")
-    forget(containers.engine, f"{image}:1")
+    remove_image(containers.engine, f"{image}:1")
 
 
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.docker
-def test_the_modules_of_an_image_are_loaded(containers: Containers, bundle: tuple[str, str]) -> None:
+def test_the_modules_of_an_image_are_loaded(containers: ContainerRig, bundle: tuple[str, str]) -> None:
     image, module = bundle
     asked = ("--nodes", 1, "--image", image)
     assert containers.json(*asked, "--dry-run", "--survey")["modules"] == [module]

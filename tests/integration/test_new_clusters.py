@@ -16,26 +16,26 @@ import pytest
 import redis
 
 from tests.support.asking import ask, nodes_known_to, setting
-from tests.support.clients.libraries import LIBRARIES, keys_through, printed_by
+from tests.support.clients.libraries import LIBRARIES, round_trip_command, run_client
 from tests.support.commands.real import Command
-from tests.support.commands.rigs import KEYS, Rig, opened, port_of, replicas
+from tests.support.commands.rigs import KEYS, Rig, open_rig, port_of, replicas
 from tests.support.engine.containers import (
     PROJECT,
     STRATEGIES,
-    Announced,
-    announced_by,
-    at_terminal,
+    AnnounceSetup,
+    announce_setup,
     cli_inside,
     cli_of,
+    cluster_params,
     docker_cli,
-    kinds,
     python_inside,
+    run_in_terminal,
     run_inside,
     slots_listed,
 )
 from tests.support.needs import VERSIONS, find_server
 from tests.support.network.free_ports import free_block
-from tests.support.server_logs import TROUBLE
+from tests.support.server_logs import FORBIDDEN_LOG_PATTERN
 from tests.support.waiting import until
 from valkey_bootstrap.planning.slots import covering_key
 
@@ -50,11 +50,11 @@ OWN_FILES = ("cluster.json", "valkey.conf", "process.json", "server.log")
 
 
 @dataclass(frozen=True)
-class Made:
+class NewCluster:
     """A new cluster, the output of its creation, and the environment of a user's shell."""
 
     rig: Rig
-    announced: Announced
+    announced: AnnounceSetup
     version: str
     nodes: list
     stdout: str
@@ -86,36 +86,38 @@ class Made:
         assert done.returncode == 0, (line, done.stdout, done.stderr)
         return done.stdout
 
-    def cli_inside(self, index, *words, lines=""):
+    def cli_inside(self, index, *args, lines=""):
         """Run the client of the image in a container, connected to a node."""
         host, port = self.address(index, "network")
-        return cli_inside(self.rig, "-h", host, "-p", str(port), *words, lines=lines, **self.inside)
+        return cli_inside(self.rig, "-h", host, "-p", str(port), *args, lines=lines, **self.inside)
 
 
 @pytest.fixture(
     scope="module",
-    params=kinds("cluster", processes=VERSIONS, containers=VERSIONS, strategies=(*STRATEGIES, "client-address")),
+    params=cluster_params(
+        "cluster", processes=VERSIONS, containers=VERSIONS, strategies=(*STRATEGIES, "client-address")
+    ),
 )
 def made(request, tmp_path_factory, valkey_cli):
     """Six processes in three zones, or four containers. The key `key`, of the last primary, has the value `there`."""
     runtime, version, strategy = request.param
-    announced, folder = announced_by(strategy, request), tmp_path_factory.mktemp("cluster")
+    announced, directory = announce_setup(strategy, request), tmp_path_factory.mktemp("cluster")
     size = ("--nodes", 6, "--zones", ",".join(ZONES)) if runtime == "process" else ("--nodes", 4)
     # A user's shell has none of our environment variables except the state directory. The Redis client is a copy of
     # Valkey's.
     for name in ("valkey-cli", "redis-cli"):
-        (folder / name).symlink_to(valkey_cli)
-    path = os.pathsep.join([str(folder), str(Path(sys.executable).parent), os.environ["PATH"]])
-    env = Command(folder / "state", {"PATH": path, "TERM": "xterm", "HOME": str(folder)}).env()
+        (directory / name).symlink_to(valkey_cli)
+    path = os.pathsep.join([str(directory), str(Path(sys.executable).parent), os.environ["PATH"]])
+    env = Command(directory / "state", {"PATH": path, "TERM": "xterm", "HOME": str(directory)}).env()
     del env["VALKEY_BOOTSTRAP_RUNTIME"]
-    with opened(runtime, folder / "state", version) as rig:
+    with open_rig(runtime, directory / "state", version) as rig:
         # With DEBUG LOG, a test can write a line into a server's log.
         done = rig(*size, "--replicas", 1, *announced.flags, "--set", "enable-debug-command=yes", "-v")
         assert done.returncode == 0, done.stderr
-        made = Made(rig, announced, version, rig.nodes(), done.stdout, done.stderr, env)
-        assert made.shell(made.lines["shell"], "SET key there\n").splitlines()[-1] == "OK"
-        yield made
-        made.shell(made.lines["delete"])
+        cluster = NewCluster(rig, announced, version, rig.nodes(), done.stdout, done.stderr, env)
+        assert cluster.shell(cluster.lines["shell"], "SET key there\n").splitlines()[-1] == "OK"
+        yield cluster
+        cluster.shell(cluster.lines["delete"])
         rig.assert_nothing_left()
 
 
@@ -156,11 +158,11 @@ def test_logs_are_followed(made, tmp_path):
 
 
 @pytest.mark.sampled("process", "fixed-address-valkey-9.1")
-def test_logs_tell_of_no_trouble(made):
+def test_logs_show_no_problems(made):
     for node in made.nodes:
         log = made.rig.log(node["name"])
         assert "Ready to accept connections" in log
-        assert [line for line in log.splitlines() if TROUBLE.search(line)] == []
+        assert [line for line in log.splitlines() if FORBIDDEN_LOG_PATTERN.search(line)] == []
 
 
 # The state of a cluster.
@@ -187,17 +189,17 @@ def test_every_node_sends_clients_to_the_planned_addresses(made):
     assert all(slots_listed(port) == planned for port in made.ports)
 
 
-def planned_host(made, index):
+def planned_host(cluster, index):
     """The host that a node should announce. It is found without the command."""
-    rig = made.rig
-    match made.announced.strategy:
+    rig = cluster.rig
+    match cluster.announced.strategy:
         case "fixed-address":
             networks = rig.container(index).attrs["NetworkSettings"]["Networks"]
             return networks[rig.network_name]["IPAMConfig"]["IPv4Address"]
         case "gateway":
             return rig.engine.api.inspect_network(rig.network_name)["IPAM"]["Config"][0]["Gateway"]
         case _:
-            return made.announced.name or "127.0.0.1"
+            return cluster.announced.name or "127.0.0.1"
 
 
 @pytest.mark.sampled("process", "fixed-address-valkey-9.1")
@@ -215,21 +217,21 @@ def test_valkey_cli_finds_nothing_wrong(made):
 def test_zones_are_set_where_the_server_knows_them(made):
     zones = {node["name"]: node["zone"] for node in made.nodes}
     assert tuple(zones.values()) == ZONES * 2
-    told = tuple(setting(port, "availability-zone") for port in made.ports)
-    assert told == ((None,) * 6 if made.version == "redis-7.0" else ZONES * 2)
+    configured = tuple(setting(port, "availability-zone") for port in made.ports)
+    assert configured == ((None,) * 6 if made.version == "redis-7.0" else ZONES * 2)
     assert all(node["zone"] != zones[node["primary"]] for node in made.nodes[3:])
 
 
 @pytest.mark.only("process")
 def test_local_servers_are_detached_private_and_only_on_loopback(made):
-    servers, folder = made.rig.command.processes(), made.rig.folder
+    servers, directory = made.rig.command.processes(), made.rig.directory
     assert len(servers) == 6
     assert set(servers).isdisjoint(psutil.Process().children(recursive=True))
     # A session of its own: the terminal's Ctrl-C and hang-up do not reach it.
     assert all(os.getsid(server.pid) == server.pid for server in servers)
-    for each in (folder.parent, folder, *(folder / node["name"] for node in made.nodes)):
+    for each in (directory.parent, directory, *(directory / node["name"] for node in made.nodes)):
         assert stat.S_IMODE(each.stat().st_mode) == 0o700, each
-    own = [path for path in folder.rglob("*") if path.name in OWN_FILES]
+    own = [path for path in directory.rglob("*") if path.name in OWN_FILES]
     assert [stat.S_IMODE(path.stat().st_mode) for path in own] == [0o600] * (1 + 3 * 6)
     pids = {server.pid for server in servers}
     sockets = [each for each in psutil.net_connections("inet") if each.pid in pids]
@@ -270,9 +272,9 @@ def test_the_lines_to_copy_work(made):
         assert re.search(rf"(^|[ |]){cli_of(made.version)} ", lines[label])
     assert made.shell("python -", f"import redis; print({lines['python']}.get('key'))") == "b'there'\n"
     # Keys of several shards, so that redirections are followed, too.
-    said = made.shell(lines["shell"], "SET b 2\nGET key\nGET b\n")
-    assert [line for line in said.splitlines() if not line.startswith("-> ")] == ["OK", "there", "2"]
-    assert "-> Redirected" in said
+    output = made.shell(lines["shell"], "SET b 2\nGET key\nGET b\n")
+    assert [line for line in output.splitlines() if not line.startswith("-> ")] == ["OK", "there", "2"]
+    assert "-> Redirected" in output
     until(lambda: made.shell(lines["replica"]).split() == ["OK", "there"])
     assert f"is healthy: {len(made.nodes)} of {len(made.nodes)} nodes answered" in made.shell(lines["status"])
 
@@ -283,11 +285,11 @@ def test_the_lines_for_a_terminal_work(made):
     if made.announced.strategy == "client-address":
         # Clients in the container cannot follow redirections. The node replies MOVED for keys of other nodes.
         typed = (("> ", "SET {06S} 1\r"), ("OK", ""), ("> ", "GET key\r"), ("MOVED 12539", ""), ("> ", "exit\r"))
-        assert "-> Redirected" not in at_terminal(made.lines["exec"], *typed, env=made.env)
+        assert "-> Redirected" not in run_in_terminal(made.lines["exec"], *typed, env=made.env)
         return
     for label in ("exec", "network"):
         typed = (("> ", "GET key\r"), ('"there"', ""), ("> ", "exit\r"))
-        assert "-> Redirected" in at_terminal(made.lines[label], *typed, env=made.env)
+        assert "-> Redirected" in run_in_terminal(made.lines[label], *typed, env=made.env)
     # --rm: the client's container is gone from the network.
     made.rig.assert_only({node["name"] for node in made.nodes})
 
@@ -295,8 +297,8 @@ def test_the_lines_for_a_terminal_work(made):
 # Clients.
 
 
-def assert_on_all_primaries(made, prefix):
-    counts = [len(ask(port, "KEYS", f"{prefix}:*")) for port in made.ports[: len(made.ports) // 2]]
+def assert_on_all_primaries(cluster, prefix):
+    counts = [len(ask(port, "KEYS", f"{prefix}:*")) for port in cluster.ports[: len(cluster.ports) // 2]]
     assert sum(counts) == KEYS
     assert min(counts) > KEYS / 5, counts
 
@@ -306,7 +308,7 @@ def assert_on_all_primaries(made, prefix):
 @pytest.mark.sampled("redis-py")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_keys_from_this_machine(made, library):
-    assert printed_by(keys_through(library, made.address(0), f"here-{library}", KEYS)) == f"{KEYS}\n"
+    assert run_client(round_trip_command(library, made.address(0), f"here-{library}", KEYS)) == f"{KEYS}\n"
     assert_on_all_primaries(made, f"here-{library}")
 
 
@@ -315,7 +317,7 @@ def test_keys_from_this_machine(made, library):
 @reachable_from_containers
 @pytest.mark.parametrize("library", ["redis-py", "ioredis"])
 def test_keys_from_a_container(made, library):
-    argv = keys_through(library, made.address(0, "network"), f"inside-{library}", KEYS)
+    argv = round_trip_command(library, made.address(0, "network"), f"inside-{library}", KEYS)
     assert run_inside(made.rig, argv, **made.inside) == f"{KEYS}\n"
     assert_on_all_primaries(made, f"inside-{library}")
 
@@ -324,13 +326,13 @@ def test_keys_from_a_container(made, library):
 @reachable_from_containers
 def test_the_client_of_the_image_reads_from_a_replica_and_follows_redirections(made):
     until(lambda: made.shell(made.lines["replica"]).split() == ["OK", "there"])
-    said = made.cli_inside(2, "-c", lines="READONLY\nGET key\nSET b 3\nSET key there\nGET b\n").splitlines()
-    assert [line[:13] for line in said] == ["OK", "there", *("-> Redirected", "OK") * 2, "-> Redirected", "3"]
+    output = made.cli_inside(2, "-c", lines="READONLY\nGET key\nSET b 3\nSET key there\nGET b\n").splitlines()
+    assert [line[:13] for line in output] == ["OK", "there", *("-> Redirected", "OK") * 2, "-> Redirected", "3"]
 
 
 @pytest.mark.thorough
 @reachable_from_containers
-def test_every_address_of_every_node_answers(made):
+def test_every_address_of_every_node_responds(made):
     for host, port in map(made.address, range(4)):
         with redis.Redis(host=host, port=port) as client:
             assert client.ping()
@@ -368,18 +370,18 @@ def test_the_strategy_on_a_linux_machine(containers):
 @pytest.mark.sampled("valkey-9.1", "redis-7.0")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_write_right_after_the_creation_survives_its_primary(tmp_path, version):
-    with opened("process", tmp_path / "state", version) as rig:
+    with open_rig("process", tmp_path / "state", version) as rig:
         nodes = {node["name"]: node for node in rig.json("--nodes", 6, "--replicas", 1)["nodes"]}
-        for name, (follower,) in replicas(nodes).items():
+        for name, (replica,) in replicas(nodes).items():
             [[first, last]] = nodes[name]["slots"]
             assert ask(port_of(nodes[name]), "SET", covering_key(first, last, "key"), "here") is True
             rig.kill(name)
-            until(partial(ask, port_of(nodes[follower]), "DBSIZE"))
+            until(partial(ask, port_of(nodes[replica]), "DBSIZE"))
 
 
 @pytest.mark.sampled("valkey-9.1", "redis-7.0")
 @pytest.mark.parametrize("version", VERSIONS)
-def test_no_server_says_ok_before_clients_can_write(command: Command, version: str) -> None:
+def test_no_server_reports_ok_before_clients_can_write(command: Command, version: str) -> None:
     """Users' scripts wait for that state."""
     base, writes, targets = free_block(6), 0, set[int]()
     create = ("--nodes", 6, "--base-port", base, "--server", find_server(version), "--quiet")

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.servers
 class Suite:
     """A directory with tests, and the state root that their clusters are kept under."""
 
-    folder: Path
+    directory: Path
     command: Command
     environment: Mapping[str, str] = field(default_factory=dict)
     installed: bool = False
@@ -38,7 +38,7 @@ class Suite:
 
     def write(self, name: str, text: str) -> None:
         """Write a file of the suite."""
-        (self.folder / name).write_text(textwrap.dedent(text))
+        (self.directory / name).write_text(textwrap.dedent(text))
 
     def spec(self, **fields: object) -> None:
         """Write a conftest.py with the specification of `valkey_cluster`."""
@@ -56,8 +56,8 @@ class Suite:
 
     def argv(self, *args: str) -> list[str]:
         """The command line of a run."""
-        found = self.installed and importlib.metadata.entry_points(group="pytest11", name="valkey_bootstrap")
-        plugins = [] if found else ["valkey_bootstrap.pytest_plugin"]
+        entry_points = self.installed and importlib.metadata.entry_points(group="pytest11", name="valkey_bootstrap")
+        plugins = [] if entry_points else ["valkey_bootstrap.pytest_plugin"]
         plugins += ["no:asyncio"] if self.installed else ["anyio.pytest_plugin", "xdist"]
         named = [word for each in (*plugins, "no:cacheprovider") for word in ("-p", each)]
         # All output, so that nothing hides in a report.
@@ -66,7 +66,7 @@ class Suite:
     def env(self) -> dict[str, str]:
         """The environment of a run."""
         clean = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "VALKEY"))}
-        temporary = self.folder.parent / "tmp"
+        temporary = self.directory.parent / "tmp"
         temporary.mkdir(exist_ok=True)
         own = {
             "PYTHONPATH": str(PROJECT), "TMPDIR": str(temporary),
@@ -77,22 +77,28 @@ class Suite:
     def __call__(self, *args: str, code: int = 0) -> str:
         """Run the suite, which must exit with this code and leave nothing behind. Return its output."""
         done = subprocess.run(
-            self.argv(*args), cwd=self.folder, env=self.env(), capture_output=True, text=True, timeout=90, check=False
+            self.argv(*args),
+            cwd=self.directory,
+            env=self.env(),
+            capture_output=True,
+            text=True,
+            timeout=90,
+            check=False,
         )
-        told = done.stdout + done.stderr
-        assert done.returncode == code, told
+        output = done.stdout + done.stderr
+        assert done.returncode == code, output
         self.command.assert_nothing_left()
-        assert list((self.folder.parent / "tmp").glob("valkey-bootstrap-pytest-*")) == []
-        return told
+        assert list((self.directory.parent / "tmp").glob("valkey-bootstrap-pytest-*")) == []
+        return output
 
 
 @pytest.fixture
 def suite(command: Command, tmp_path: Path) -> Suite:
-    folder = tmp_path / "suite"
-    folder.mkdir()
-    made = Suite(folder, command)
-    made.spec()
-    return made
+    directory = tmp_path / "suite"
+    directory.mkdir()
+    project = Suite(directory, command)
+    project.spec()
+    return project
 
 
 def test_a_session_has_one_cluster_which_is_clean_before_each_test(suite: Suite) -> None:
@@ -143,7 +149,7 @@ def test_a_session_has_one_cluster_which_is_clean_before_each_test(suite: Suite)
     assert "9 passed" in suite("-W", "error")
 
 
-def test_an_own_factory_gets_only_the_fields_that_were_given(suite: Suite) -> None:
+def test_a_custom_factory_gets_only_the_fields_that_were_given(suite: Suite) -> None:
     suite.write(
         "test_it.py",
         """
@@ -214,9 +220,9 @@ def test_a_module_cannot_describe_the_cluster_of_all_tests(suite: Suite) -> None
             assert False, "runs with another cluster than it needs"
         """,
     )
-    told = suite(code=1)
-    assert "`valkey_cluster` was created with another `valkey_cluster_spec`" in told
-    assert "1 passed, 1 error" in told
+    output = suite(code=1)
+    assert "`valkey_cluster` was created with another `valkey_cluster_spec`" in output
+    assert "1 passed, 1 error" in output
 
 
 def test_a_failed_test_shows_what_the_servers_logged(suite: Suite) -> None:
@@ -239,8 +245,8 @@ def test_a_failed_test_shows_what_the_servers_logged(suite: Suite) -> None:
             assert False, "nothing to show"
         """,
     )
-    told = suite(code=1)
-    first, _, second = told.partition("test_nothing_happened")
+    output = suite(code=1)
+    first, _, second = output.partition("test_nothing_happened")
     assert "as it should not be" in first
     assert re.search(r"-- last log lines of pytest-[0-9a-f]{8}x --", first)
     assert set(re.findall(r"^pytest-[0-9a-f]{8}x([012]) \| .* \* ", first, re.MULTILINE)) == {"0", "1", "2"}
@@ -262,7 +268,7 @@ def test_alone(valkey_cluster_client, valkey_cluster, number):
 
 
 def names(suite: Suite) -> dict[str, set[str]]:
-    return {path.name: set(path.read_text().split()) for path in suite.folder.glob("names-*")}
+    return {path.name: set(path.read_text().split()) for path in suite.directory.glob("names-*")}
 
 
 def test_each_worker_has_a_cluster(suite: Suite) -> None:
@@ -278,9 +284,9 @@ def test_workers_share_a_cluster_and_take_turns(suite: Suite) -> None:
     suite.write("test_it.py", f"{NAMES}    if number in (0, 2):\n        valkey_cluster.add_node(primary=True)\n")
     suite.write("pytest.ini", "[pytest]\nvalkey_shared = true\n")
     assert "12 passed" in suite("-n", "2")
-    found = names(suite)
-    assert len(found) == 2
-    assert len(set.union(*found.values())) == 1
+    clusters = names(suite)
+    assert len(clusters) == 2
+    assert len(set.union(*clusters.values())) == 1
 
 
 def test_a_worker_that_crashes_leaves_nothing(suite: Suite) -> None:
@@ -310,7 +316,12 @@ def test_what_a_killed_run_leaves_is_found(suite: Suite, way: str) -> None:
         """,
     )
     killed = subprocess.run(
-        suite.argv(), cwd=suite.folder, env={**suite.env(), "KILLED": "1"}, capture_output=True, timeout=60, check=False
+        suite.argv(),
+        cwd=suite.directory,
+        env={**suite.env(), "KILLED": "1"},
+        capture_output=True,
+        timeout=60,
+        check=False,
     )
     assert killed.returncode == -signal.SIGKILL
     (left,) = suite.command.json("list")["clusters"]
@@ -323,34 +334,34 @@ def test_what_a_killed_run_leaves_is_found(suite: Suite, way: str) -> None:
         suite.command.assert_nothing_left()
 
 
-def test_clusters_of_others_are_left_alone(suite: Suite) -> None:
+def test_foreign_clusters_are_left_alone(suite: Suite) -> None:
     suite.write("test_it.py", "def test_once(valkey_cluster): pass")
     suite.command.ok("--name", "mine", "--nodes", 1, "--replicas", 0, "--base-port", "auto")
     done = subprocess.run(
-        suite.argv(), cwd=suite.folder, env=suite.env(), capture_output=True, text=True, timeout=60, check=False
+        suite.argv(), cwd=suite.directory, env=suite.env(), capture_output=True, text=True, timeout=60, check=False
     )
     assert done.returncode == 0, done.stdout
-    assert [each["name"] for each in suite.command.json("list")["clusters"]] == ["mine"]
+    assert [entry["name"] for entry in suite.command.json("list")["clusters"]] == ["mine"]
     suite.command.ok("delete", "mine")
 
 
 def test_without_a_server_it_fails_with_one_message(suite: Suite) -> None:
     suite.write("test_it.py", "def test_once(valkey_cluster): pass")
-    told = suite("--valkey-server", "/nowhere/valkey-server", code=1)
-    assert "`/nowhere/valkey-server` (no-server)" in told
-    assert "hint: install a server" in told
-    assert "Traceback" not in told
-    assert "bootstrap/" not in told
+    output = suite("--valkey-server", "/nowhere/valkey-server", code=1)
+    assert "`/nowhere/valkey-server` (no-server)" in output
+    assert "hint: install a server" in output
+    assert "Traceback" not in output
+    assert "bootstrap/" not in output
 
 
-def test_without_a_server_it_skips_if_it_is_told_to(suite: Suite) -> None:
+def test_without_a_server_it_skips_on_request(suite: Suite) -> None:
     suite.write("test_it.py", "def test_once(valkey_cluster): pass")
-    told = suite("--valkey-server", "/nowhere/valkey-server", "--valkey-skip")
-    assert "1 skipped" in told
-    assert "`/nowhere/valkey-server`" in told
+    output = suite("--valkey-server", "/nowhere/valkey-server", "--valkey-skip")
+    assert "1 skipped" in output
+    assert "`/nowhere/valkey-server`" in output
 
 
-def test_flags_go_before_the_specification(suite: Suite) -> None:
+def test_flags_override_the_specification(suite: Suite) -> None:
     server = find_server("redis-7.0")
     suite.write(
         "test_it.py",
@@ -378,7 +389,7 @@ def test_an_application_has_a_bootstrap_of_its_own(suite: Suite) -> None:
             assert isinstance(valkey_cluster, valkey_bootstrap.blocking.Cluster)
         """,
     )
-    suite = Suite(suite.folder, suite.command, {"PYTHONPATH": f"{suite.folder}:{PROJECT}"})
+    suite = Suite(suite.directory, suite.command, {"PYTHONPATH": f"{suite.directory}:{PROJECT}"})
     assert "1 passed" in suite()
 
 
@@ -439,8 +450,8 @@ def test_an_interrupted_run_leaves_nothing(suite: Suite) -> None:
             time.sleep(60)
         """,
     )
-    with subprocess.Popen(suite.argv(), cwd=suite.folder, env=suite.env(), stdout=subprocess.DEVNULL) as process:
-        ready = suite.folder / "ready"
+    with subprocess.Popen(suite.argv(), cwd=suite.directory, env=suite.env(), stdout=subprocess.DEVNULL) as process:
+        ready = suite.directory / "ready"
         port = int(until(lambda: ready.exists() and ready.read_text()))
         assert ask(port, "PING")
         process.send_signal(signal.SIGINT)
@@ -484,7 +495,7 @@ def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) ->
     elsewhere = ("--state-root", tmp_path / "elsewhere", "--runtime", "process")
     run = suite.command.argv("run", *elsewhere, "--nodes", 1, "--from", tmp_path / "seed.txt", "--")
     argv = [*run, *suite.argv("-W", "error::pytest.PytestWarning")]
-    done = subprocess.run(argv, cwd=suite.folder, env=suite.env(), capture_output=True, text=True, check=False)
+    done = subprocess.run(argv, cwd=suite.directory, env=suite.env(), capture_output=True, text=True, check=False)
     assert "4 passed, 1 warning" in done.stdout, done.stdout + done.stderr
     warning = done.stdout.partition("warnings summary")[2]
     assert re.search(r"test_the_wrong_cluster\n.*use the fixture `valkey_run_cluster`", warning)
@@ -506,7 +517,7 @@ def test_the_fixture_of_run_does_not_empty_a_cluster_whose_data_it_cannot_bring_
     where = ("--state-root", suite.command.root, "--runtime", "process")
     argv = [*suite.command.argv("run", *where, "--nodes", 1, "--from", "-", "--"), *suite.argv()]
     done = subprocess.run(
-        argv, input="SET seed 1\n", cwd=suite.folder, env=suite.env(), capture_output=True, text=True, check=False
+        argv, input="SET seed 1\n", cwd=suite.directory, env=suite.env(), capture_output=True, text=True, check=False
     )
     assert "1 passed" in done.stdout, done.stdout + done.stderr
 

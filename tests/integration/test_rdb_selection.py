@@ -22,7 +22,7 @@ def fill_and_stop_the_replica(rig):
 
 @pytest.mark.sampled("cluster", "standalone")
 @every_mode
-def test_the_replica_leads_if_its_primary_has_crashed(rig):
+def test_the_replica_is_promoted_if_its_primary_has_crashed(rig):
     rig.ok(*SHARD)
     primary, replica = rig.ports()
     rig.fill()
@@ -33,10 +33,10 @@ def test_the_replica_leads_if_its_primary_has_crashed(rig):
     rig.ok("kill", 0, "--no-wait")
     rig.ok("stop")
     assert "may have the last copy" in rig.error(4, "data-loss", "start", "--node", 0)
-    told = rig.stderr("start")
+    stderr = rig.stderr("start")
     verb = "took" if rig.mode == "cluster" else "takes"
-    assert f"{rig.node(1)} {verb} over" in told
-    assert "is kept as" not in told
+    assert f"{rig.node(1)} {verb} over" in stderr
+    assert "is kept as" not in stderr
     assert (ask(replica, "GET", "last"), rig.kept()) == ("write", True)
 
 
@@ -63,10 +63,10 @@ def test_both_snapshots_are_kept_if_their_order_is_not_known(processes):
     rig.ok("start", "--node", 0)
     ask(primary, "FLUSHALL")
     rig.ok("stop")
-    told = rig.stderr("start")
-    assert "its snapshot is kept as" in told
-    (kept,) = (rig.folder / "valkey1").glob("kept-*")
-    assert f"its snapshot is kept as {kept}" in told
+    stderr = rig.stderr("start")
+    assert "its snapshot is kept as" in stderr
+    (kept,) = (rig.directory / "valkey1").glob("kept-*")
+    assert f"its snapshot is kept as {kept}" in stderr
     assert ask(primary, "DBSIZE") == 0
     rig.ok("load", kept)
     assert ask(primary, "DBSIZE") == KEYS
@@ -74,7 +74,7 @@ def test_both_snapshots_are_kept_if_their_order_is_not_known(processes):
 
 @pytest.mark.sampled("cluster")
 @every_mode
-def test_servers_that_were_only_asked_for_their_keys_stay_in_one_history(processes):
+def test_servers_that_were_only_queried_for_their_keys_stay_in_one_history(processes):
     rig = processes
     rig.ok(*SHARD, "--set", "maxmemory-policy=allkeys-lru")
     # The replica will need a full sync, which a primary delays for five seconds.
@@ -135,7 +135,7 @@ def test_a_replica_that_ran_alone_does_not_look_newer(processes):
     until(lambda: ask(primary, "INFO", "replication")["repl_backlog_active"] == 0)
     ask(primary, "SET", "last", "write")
     rig.ok("stop")
-    snapshot = rig.folder / rig.node(1) / "dump.rdb"
+    snapshot = rig.directory / rig.node(1) / "dump.rdb"
     saved_at = snapshot.stat().st_mtime_ns
     rig.ok("set", "timeout=77")
     rig.ok("start", "--node", 1)
@@ -155,7 +155,7 @@ def test_the_end_of_serve_keeps_the_snapshot_of_a_replica_that_ran_alone(process
             assert process.stdout.readline().startswith("NODE")
             fill_and_stop_the_replica(rig)
             rig.ok("stop")
-            snapshot = rig.folder / rig.node(1) / "dump.rdb"
+            snapshot = rig.directory / rig.node(1) / "dump.rdb"
             saved_at = snapshot.stat().st_mtime_ns
             rig.ok("start", "--node", 1)
         finally:

@@ -17,7 +17,7 @@ import pytest
 from tests.support.asking import ask
 from tests.support.commands.pace import lower_priority
 from tests.support.commands.real import Command
-from tests.support.golden_findings import check, finding_in, plain
+from tests.support.golden_findings import check_golden_finding, extract_finding, normalize_output
 from tests.support.needs import VERSIONS, find_server
 from tests.support.waiting import until
 
@@ -42,21 +42,21 @@ def paste(command: Command, printed: str) -> list[str]:
     return [subprocess.check_output(["bash", "-c", line], env=env, text=True, timeout=60) for line in lines]
 
 
-def found_by_doctor(command: Command) -> set[tuple[str, str, str]]:
+def doctor_findings(command: Command) -> set[tuple[str, str, str]]:
     """Node, cause and level of each finding."""
-    found: list[dict[str, Any]] = json.loads(command("doctor", "--output", "json").stdout)["findings"]
-    return {(each["node"], each["cause"], each["level"]) for each in found}
+    findings: list[dict[str, Any]] = json.loads(command("doctor", "--output", "json").stdout)["findings"]
+    return {(each["node"], each["cause"], each["level"]) for each in findings}
 
 
 def snapshot_failed(port: int) -> bool:
     """Whether the last snapshot of a server failed."""
-    found: dict[str, str] = ask(port, "INFO", "persistence")
-    return found["rdb_last_bgsave_status"] == "err"
+    info: dict[str, str] = ask(port, "INFO", "persistence")
+    return info["rdb_last_bgsave_status"] == "err"
 
 
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", VERSIONS)
-def test_refused_writes_are_told_and_the_printed_commands_cure_them(command: Command, version: str) -> None:
+def test_refused_writes_are_reported_and_the_printed_commands_fix_them(command: Command, version: str) -> None:
     command.ok("--nodes", 7, "--replicas", 0, "--base-port", "auto", "--server", find_server(version),
                "--set", "busy-reply-threshold=50")  # fmt: skip
     assert command.ok("doctor") == 'Cluster "valkey" is healthy: 7 nodes\n'
@@ -84,12 +84,12 @@ def test_refused_writes_are_told_and_the_printed_commands_cure_them(command: Com
         assert done.stdout.endswith("is not healthy: 7 nodes, 6 errors, 1 warning\n"), done.stdout
         if version == VERSIONS[0]:
             for cause, title, _ in CAUSES.values():
-                text = plain(finding_in(done.stdout, cause), {}, ports)
-                check(cause, title, re.sub(r"\d+mb", "8mb", text))
+                text = normalize_output(extract_finding(done.stdout, cause), {}, ports)
+                check_golden_finding(cause, title, re.sub(r"\d+mb", "8mb", text))
         paste(command, done.stdout)
     command.ok("status", "--exit-code")
     # Snapshots still fail, and no client notices.
-    assert found_by_doctor(command) == {(node, "cannot-save", "warning") for node in ("valkey4", "valkey6")}
+    assert doctor_findings(command) == {(node, "cannot-save", "warning") for node in ("valkey4", "valkey6")}
 
 
 @pytest.mark.sampled("valkey-9.1")
@@ -105,19 +105,19 @@ def test_lost_replicas_are_a_warning_and_the_printed_command_brings_them_back(co
     # One replica moves to another primary, and comes back. Another one is reset, and returns as a primary without
     # slots.
     ask(port[one], "CLUSTER", "REPLICATE", nodes["valkey2"]["id"])
-    until(lambda: found_by_doctor(command) == {("valkey0", "redundancy", "warning")})
+    until(lambda: doctor_findings(command) == {("valkey0", "redundancy", "warning")})
     assert "warning: valkey0 has no replica, unlike other primaries" in command.ok("status", "--exit-code")
     assert "scale valkey --nodes 6 --replicas 1" in command("start").stderr
     paste(command, command.ok("doctor"))
-    until(lambda: found_by_doctor(command) == set())
+    until(lambda: doctor_findings(command) == set())
     ask(port[other], "CLUSTER", "RESET", "SOFT")
     ask(port[other], "CLUSTER", "MEET", "127.0.0.1", port["valkey0"])
-    until(lambda: found_by_doctor(command) == {(other, "redundancy", "warning")})
-    told = command.ok("status", "--exit-code")
-    assert f"warning: {other} is a primary without slots, and valkey1 has no replica" in told
+    until(lambda: doctor_findings(command) == {(other, "redundancy", "warning")})
+    stdout = command.ok("status", "--exit-code")
+    assert f"warning: {other} is a primary without slots, and valkey1 has no replica" in stdout
     printed = command.ok("doctor")
     if version == VERSIONS[0]:
-        text = plain(finding_in(printed, "redundancy"), {}, list(port.values()))
-        check("redundancy", "a shard has lost its replica", text)
+        text = normalize_output(extract_finding(printed, "redundancy"), {}, list(port.values()))
+        check_golden_finding("redundancy", "a shard has lost its replica", text)
     paste(command, printed)
-    until(lambda: found_by_doctor(command) == set())
+    until(lambda: doctor_findings(command) == set())

@@ -35,7 +35,7 @@ def keys_everywhere(cluster):
     return keys
 
 
-def test_sentinels_replace_a_frozen_primary_and_heal_gives_the_lead_back(rig):
+def test_sentinels_replace_a_frozen_primary_and_heal_restores_its_role(rig):
     cluster = blocking.create(**rig.spec(mode="sentinel", replicas=2, sentinel_settings=QUICK))
     assert roles(cluster) == "prrsss"
     write(cluster, "before")
@@ -46,18 +46,18 @@ def test_sentinels_replace_a_frozen_primary_and_heal_gives_the_lead_back(rig):
     assert keys_everywhere(cluster) == {"before", "during"}
 
 
-def test_damaged_files_of_a_replica_are_replaced_and_those_of_the_primary_are_not(processes):
+def test_corrupt_files_of_a_replica_are_replaced_and_those_of_the_primary_are_not(processes):
     cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
     write(cluster, "kept")
 
-    def damage(index):
+    def corrupt_files(index):
         cluster.stop(index)
-        for file in (processes.folder / processes.node(index) / "appendonlydir").glob("*.incr.aof"):
+        for file in (processes.directory / processes.node(index) / "appendonlydir").glob("*.incr.aof"):
             file.write_bytes(b"garbage\r\n")
 
-    damage(1)
+    corrupt_files(1)
     assert "is filled from the primary" in processes.stderr("start")
-    damage(0)
+    corrupt_files(0)
     assert f"failover {processes.node(1)}" in processes.error(5, "server-append-only", "start")
     cluster.failover(1)
     cluster.start()
@@ -81,7 +81,7 @@ def test_a_fault_without_a_successor_is_refused(processes):
 
 
 @pytest.mark.sampled("valkey-9.1", "redis-7.0")
-def test_logins_and_tls_reach_the_sentinels(command, server):
+def test_credentials_and_tls_reach_the_sentinels(command, server):
     secure = ("--generate-password", "--user", "app", "--tls", "--sentinel-auth", "--primary-name", "shop")
     command.ok("create", "q", "--mode", "sentinel", "--replicas", 1, "--base-port", "auto", "--server", server, *secure)
     command.ok("set", "q", "--generate-password")
@@ -168,8 +168,8 @@ def test_call_sends_sentinel_commands_only_to_sentinels(processes):
 
 def test_one_test_uses_all_three_modes(reader):
     [_celery, example] = re.findall(r"```python\n(.*?)```", (PROJECT / "docs/modes.md").read_text(), re.DOTALL)
-    (reader.folder / "test_modes.py").write_text(example + example.replace("test_everywhere", "test_again"))
-    done = run_suite(reader, reader.folder, "-o", "asyncio_default_fixture_loop_scope=function")
+    (reader.directory / "test_modes.py").write_text(example + example.replace("test_everywhere", "test_again"))
+    done = run_suite(reader, reader.directory, "-o", "asyncio_default_fixture_loop_scope=function")
     assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
@@ -190,8 +190,8 @@ def test_the_mode_moves_no_column_of_the_list(command):
 def test_an_announced_host_that_sentinels_cannot_reach_is_named(processes):
     # The servers listen at 127.0.0.1 and 127.0.0.2 only.
     announcing = ("--bind", "127.0.0.2", "--announce-host", "127.0.0.3")
-    told = processes.error(2, "announce-impossible", "create", "--mode", "sentinel", *announcing)
-    assert "but here 127.0.0.3:" in told
+    stderr = processes.error(2, "announce-impossible", "create", "--mode", "sentinel", *announcing)
+    assert "but here 127.0.0.3:" in stderr
     processes.assert_nothing_left()
 
 
@@ -212,7 +212,7 @@ def test_sentinels_do_not_get_a_stale_replica_without_its_primary(processes):
 
 
 @pytest.mark.parametrize("noted_by", ["kill", "stop"])
-def test_an_election_outlasts_the_files_of_the_sentinels(processes, noted_by):
+def test_an_election_survives_the_loss_of_the_sentinel_files(processes, noted_by):
     cluster = blocking.create(**processes.spec(mode="sentinel", replicas=1, sentinels=1, sentinel_settings=QUICK))
     sentinel = cluster.nodes[2].name
     cluster.kill(0, wait=noted_by == "kill")
@@ -222,7 +222,7 @@ def test_an_election_outlasts_the_files_of_the_sentinels(processes, noted_by):
         cluster.kill(1, sentinel, wait=False)
     else:
         cluster.stop()
-    shutil.rmtree(processes.folder / sentinel)
+    shutil.rmtree(processes.directory / sentinel)
     cluster.start()
     assert keys_everywhere(cluster) == {"late"}
 
@@ -262,7 +262,7 @@ def test_a_connected_client_fails_once_at_a_frozen_primary(processes):
             assert client.get("kept") == b"1"
 
 
-async def test_a_closed_connection_is_no_silence(processes):
+async def test_a_closed_connection_is_not_a_poll_failure(processes):
     spec = processes.spec(mode="standalone")
     async with valkey_bootstrap.cluster(**spec) as cluster, cluster._deployment.clients() as clients:
         before = await clients.poll()
@@ -270,7 +270,7 @@ async def test_a_closed_connection_is_no_silence(processes):
         assert await clients.poll() == before
 
 
-def test_a_promotion_by_hand_outlasts_a_kill(processes):
+def test_a_manual_promotion_survives_a_kill(processes):
     cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
     cluster.kill(0, wait=False)
     cluster.call("REPLICAOF", "NO", "ONE", which=1)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.commands.replicated_model import STEPS, ReplicatedModel
 from tests.support.needs import THOROUGH
-from valkey_bootstrap.operations.state.table import ONLY_FOR_CLUSTERS, TABLE
+from valkey_bootstrap.operations.state.table import CLUSTER_ONLY_ROWS, POLICY_TABLE
 
 MODES = ["standalone", "sentinel"]
 SEQUENCES = 12 if THOROUGH else 1
@@ -53,5 +53,5 @@ async def test_a_command_is_killed_after_each_of_its_effects(model, step):
 
 
 def test_the_steps_cover_the_table():
-    commands = {row.split()[0] for row in TABLE.keys() - ONLY_FOR_CLUSTERS}
+    commands = {row.split()[0] for row in POLICY_TABLE.keys() - CLUSTER_ONLY_ROWS}
     assert commands <= {step.split()[0] for step in STEPS}

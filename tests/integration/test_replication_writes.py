@@ -10,7 +10,7 @@ import pytest
 import redis
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import opened
+from tests.support.commands.rigs import open_rig
 from tests.support.waiting import until
 from valkey_bootstrap import NotConverged, blocking
 from valkey_bootstrap.operations.drivers.replication import failover
@@ -117,7 +117,7 @@ def expect_dropped_clients(node, blocking_command=("BRPOP", "jobs", 0)):
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
 def test_a_demoted_primary_drops_its_clients(tmp_path, version):
-    with opened("process", tmp_path / "state", version) as rig:
+    with open_rig("process", tmp_path / "state", version) as rig:
         first, second = blocking.create(**rig.spec(mode="standalone", replicas=1)).nodes
         with expect_dropped_clients(first):
             rig.ok("failover", second.name)
@@ -145,7 +145,7 @@ def test_every_command_that_demotes_a_primary_drops_its_clients(rig, mode):
 def test_clients_that_reconnect_before_the_promotion_are_dropped_again(processes, monkeypatch):
     cluster = blocking.create(**processes.spec(mode="sentinel", replicas=1, sentinels=1))
     primary = cluster.nodes[0]
-    give_roles = failover.give_roles
+    give_roles = failover.assign_roles
 
     with expect_dropped_clients(primary), ExitStack() as stack:
 
@@ -154,7 +154,7 @@ def test_clients_that_reconnect_before_the_promotion_are_dropped_again(processes
             await anyio.to_thread.run_sync(stack.enter_context, readers)
             await give_roles(*arguments)
 
-        monkeypatch.setattr(failover, "give_roles", reconnect_first)
+        monkeypatch.setattr(failover, "assign_roles", reconnect_first)
         cluster.failover(1)
 
 
@@ -235,13 +235,13 @@ def test_failover_of_a_stopped_primary_promotes_the_replica_with_the_most_writes
 
 
 @pytest.mark.parametrize("damaged", ['{"prim', '{"primary": "unknown", "epoch": 99}'])
-def test_a_switchover_outlasts_a_crash_and_a_damaged_note_of_the_old_primary(processes, damaged):
+def test_a_switchover_survives_a_crash_and_a_corrupt_record_of_the_old_primary(processes, damaged):
     cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
     old, new = cluster.nodes
     cluster.failover(new.name)
     processes.kill(old.name)
     ask(port(new), "SET", "late", "1")
     processes.kill(new.name)
-    (processes.folder / old.name / "primary.json").write_text(damaged)
+    (processes.directory / old.name / "primary.json").write_text(damaged)
     assert "takes over" not in processes.stderr("start")
     assert everywhere(cluster, "late")

@@ -17,11 +17,11 @@ import valkey_bootstrap
 from tests.support.asking import ask
 from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
-from tests.support.commands.rigs import MODES, every_mode, opened
-from tests.support.engine.containers import kinds
+from tests.support.commands.rigs import MODES, every_mode, open_rig
+from tests.support.engine.containers import cluster_params
 from valkey_bootstrap import Cluster, Status
 from valkey_bootstrap.reconcile.loop import run_steps
-from valkey_bootstrap.runtimes.base import Action
+from valkey_bootstrap.runtimes.base import ControlAction
 
 pytestmark = pytest.mark.servers
 
@@ -36,10 +36,10 @@ def root(tmp_path_factory):
     return tmp_path_factory.mktemp("state")
 
 
-@pytest.fixture(scope="module", params=kinds("reset", processes=["valkey-9.1", "redis-7.0"], modes=MODES))
+@pytest.fixture(scope="module", params=cluster_params("reset", processes=["valkey-9.1", "redis-7.0"], modes=MODES))
 async def shared(request, root):
     runtime, version, _, mode = request.param
-    with opened(runtime, root, version, mode) as rig:
+    with open_rig(runtime, root, version, mode) as rig:
         settings = {} if version == "redis-7.0" else {rig.databases_setting: "4"}
         spec = rig.spec(replicas=1 if mode == "cluster" else 2, settings=settings)
         async with valkey_bootstrap.cluster(**spec, login=PASSWORD) as cluster:
@@ -78,7 +78,7 @@ def is_primary(cluster: Cluster, index: int) -> bool:
         return False
 
 
-async def control(cluster: Cluster, index: int, action: Action) -> None:
+async def control(cluster: Cluster, index: int, action: ControlAction) -> None:
     runtime = cluster._deployment.runtime
     assert runtime is not None
     await runtime.control(cluster.name, cluster.nodes[index].name, action)
@@ -131,14 +131,14 @@ async def test_every_database_is_emptied(cluster: Cluster) -> None:
 
 
 def keyspace(cluster: Cluster) -> dict[str, object]:
-    found = call(cluster, 0, "INFO", "keyspace")
-    assert isinstance(found, dict)
-    return found
+    info = call(cluster, 0, "INFO", "keyspace")
+    assert isinstance(info, dict)
+    return info
 
 
 @pytest.mark.sampled("process-valkey-9.1")
 @only_clusters
-async def test_a_failover_is_taken_back(cluster: Cluster) -> None:
+async def test_a_failover_is_reverted(cluster: Cluster) -> None:
     before = identity(await cluster.status())
     assert cluster.plan is not None
     for index in (3, 4, 5):
@@ -153,7 +153,7 @@ async def test_a_failover_is_taken_back(cluster: Cluster) -> None:
 
 
 @pytest.mark.sampled("process-valkey-9.1")
-async def test_a_switchover_is_taken_back(cluster: Cluster) -> None:
+async def test_a_switchover_is_reverted(cluster: Cluster) -> None:
     await cluster.failover(0)
     await cluster.reset()
     await assert_pristine(cluster)
@@ -161,7 +161,7 @@ async def test_a_switchover_is_taken_back(cluster: Cluster) -> None:
 
 @pytest.mark.sampled("process-valkey-9.1")
 @pytest.mark.parametrize("action", ["kill", "stop", "pause"])
-async def test_servers_are_revived(cluster: Cluster, action: Action) -> None:
+async def test_servers_are_revived(cluster: Cluster, action: ControlAction) -> None:
     call(cluster, 1, "CLIENT", "PAUSE", 600_000, "WRITE")
     for index in (0, some_replica(cluster)):
         await control(cluster, index, action)
@@ -170,7 +170,7 @@ async def test_servers_are_revived(cluster: Cluster, action: Action) -> None:
 
 
 @pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-standalone")
-async def test_a_primary_that_was_replaced_leads_again(cluster: Cluster) -> None:
+async def test_a_primary_that_was_replaced_is_promoted_again(cluster: Cluster) -> None:
     mode = cluster.plan.spec.mode
     if mode == "cluster":
         for index in range(6):
@@ -201,9 +201,9 @@ def lost_slots(cluster: Cluster) -> None:
 
 
 def forgotten(cluster: Cluster) -> None:
-    stranger = str(call(cluster, 1, "CLUSTER", "MYID"))
+    foreign = str(call(cluster, 1, "CLUSTER", "MYID"))
     for index in (0, 2):
-        call(cluster, index, "CLUSTER", "FORGET", stranger)
+        call(cluster, index, "CLUSTER", "FORGET", foreign)
 
 
 def left(cluster: Cluster) -> None:
@@ -213,7 +213,7 @@ def left(cluster: Cluster) -> None:
 @pytest.mark.sampled("process-valkey-9.1")
 @pytest.mark.parametrize("harm", [moved_slots, open_slot, lost_slots, forgotten, left])
 @only_clusters
-async def test_a_cluster_that_fell_apart_is_formed_anew(cluster: Cluster, harm: Callable[[Cluster], None]) -> None:
+async def test_a_cluster_that_fell_apart_is_formed_again(cluster: Cluster, harm: Callable[[Cluster], None]) -> None:
     harm(cluster)
     await cluster.reset()
     await assert_pristine(cluster)
@@ -258,7 +258,7 @@ async def test_a_server_whose_clients_are_paused_is_revived(cluster: Cluster) ->
 
 
 @pytest.mark.sampled("process-valkey-9.1-cluster", "process-valkey-9.1-standalone")
-async def test_a_server_whose_script_cannot_be_ended_is_revived(cluster: Cluster) -> None:
+async def test_a_server_whose_script_cannot_be_terminated_is_revived(cluster: Cluster) -> None:
     call(cluster, key_owner(cluster), "CONFIG", "SET", "busy-reply-threshold", 100)
     # After its first write, no command can kill a script.
     owner = port(cluster, key_owner(cluster))
@@ -295,19 +295,19 @@ async def test_the_client_of_a_script_that_does_not_end_gets_an_error(cluster: C
 
 @pytest.mark.sampled("process-valkey-9.1")
 async def test_a_cluster_that_was_found_by_name_is_reset_to_its_record(cluster, root):
-    found = await valkey_bootstrap.attach(cluster.name, state_root=str(root))
-    assert found.plan is None
+    attached = await valkey_bootstrap.attach(cluster.name, state_root=str(root))
+    assert attached.plan is None
     if cluster.plan.spec.mode == "cluster":
         lost_slots(cluster)
     else:
         call(cluster, 1, "REPLICAOF", "NO", "ONE")
-    await found.reset()
+    await attached.reset()
     await assert_pristine(cluster)
 
 
 @pytest.mark.sampled("process-valkey-9.1")
 @only_clusters
-async def test_servers_of_others_are_never_emptied(cluster: Cluster, tmp_path: Path) -> None:
+async def test_external_servers_are_never_emptied(cluster: Cluster, tmp_path: Path) -> None:
     # This state root has no record of the cluster.
     where = str(cluster.nodes[0].addresses.host)
     theirs = await valkey_bootstrap.attach(where, login=PASSWORD, runtime="process", state_root=str(tmp_path))
@@ -324,12 +324,12 @@ async def test_servers_of_others_are_never_emptied(cluster: Cluster, tmp_path: P
 @only_clusters
 async def test_a_node_that_was_added_stays_unless_the_handle_is_older(cluster, root):
     await (await valkey_bootstrap.attach(cluster.name, state_root=str(root))).add_node()
-    found = await valkey_bootstrap.attach(cluster.name, state_root=str(root))
-    layout = (await found.status()).agreement.layout
-    await found.failover(6)
-    await found.call("CLUSTER", "RESET", "HARD", which=[6, 1])
-    await found.reset()
-    assert (await found.status()).agreement.layout == layout
+    attached = await valkey_bootstrap.attach(cluster.name, state_root=str(root))
+    layout = (await attached.status()).agreement.layout
+    await attached.failover(6)
+    await attached.call("CLUSTER", "RESET", "HARD", which=[6, 1])
+    await attached.reset()
+    assert (await attached.status()).agreement.layout == layout
     await cluster.reset()
     await assert_pristine(cluster)
     assert len((await valkey_bootstrap.attach(cluster.name, state_root=str(root))).nodes) == 6
@@ -340,7 +340,7 @@ async def test_a_node_that_was_added_stays_unless_the_handle_is_older(cluster, r
 
 @pytest.mark.sampled("process-cluster", "docker-standalone")
 @every_mode
-def test_the_command_brings_back_the_first_data_and_keeps_the_shape(rig, tmp_path):
+def test_the_command_brings_back_the_seed_data_and_keeps_the_topology(rig, tmp_path):
     (tmp_path / "seed.txt").write_text("SET seed 1\n")
     if rig.mode == "cluster":
         rig.ok("--nodes", 1, "--from", tmp_path / "seed.txt")
@@ -355,10 +355,10 @@ def test_the_command_brings_back_the_first_data_and_keeps_the_shape(rig, tmp_pat
     assert len(rig.ports()) == 2
 
 
-def test_the_command_asks_for_data_that_an_older_version_has_not_noted(processes):
+def test_the_command_asks_for_data_that_an_older_version_has_not_recorded(processes):
     processes.ok("--nodes", 1)
     processes.fill()
-    file = processes.folder / "cluster.json"
+    file = processes.directory / "cluster.json"
     record = json.loads(file.read_text())
     del record["sources"]
     file.write_text(json.dumps(record))
@@ -368,7 +368,7 @@ def test_the_command_asks_for_data_that_an_older_version_has_not_noted(processes
     assert processes.ask(processes.node(0), "DBSIZE") == 0
 
 
-def test_the_command_of_run_finds_its_cluster_in_another_state_folder(command, tmp_path):
+def test_the_command_of_run_finds_its_cluster_in_another_state_directory(command, tmp_path):
     (tmp_path / "valkey.toml").write_text("nodes = 1\n")
     config = ("--config", tmp_path / "valkey.toml")
     elsewhere = ("--state-root", tmp_path / "elsewhere")

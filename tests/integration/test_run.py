@@ -20,7 +20,7 @@ from tests.support.commands.real import Command
 from tests.support.engine.containers import image_of
 from tests.support.needs import find_server
 from tests.support.paths import PROJECT
-from tests.support.waiting import await_end, errors_until
+from tests.support.waiting import read_stderr_until, wait_for_exit
 
 pytestmark = pytest.mark.servers
 
@@ -63,7 +63,7 @@ import anyio
 import valkey_bootstrap.operations.lifecycle.delete as module
 from valkey_bootstrap.cli import main
 
-delete, released = module.delete_claimed, pathlib.Path(sys.argv.pop(1))
+delete, released = module.delete_locked, pathlib.Path(sys.argv.pop(1))
 
 async def slow(runtime, name):
     print("deleting", file=sys.stderr, flush=True)
@@ -71,7 +71,7 @@ async def slow(runtime, name):
         await anyio.sleep(0.02)
     return await delete(runtime, name)
 
-module.delete_claimed = slow
+module.delete_locked = slow
 sys.exit(main())
 """
 
@@ -86,8 +86,8 @@ def kept(shared_command: Command) -> Iterator[Command]:
     named.assert_nothing_left()
 
 
-def script(folder: Path, source: str) -> list[str]:
-    path = folder / "script.py"
+def script(directory: Path, source: str) -> list[str]:
+    path = directory / "script.py"
     path.write_text(source)
     return [sys.executable, str(path)]
 
@@ -119,9 +119,9 @@ def test_a_command_with_a_cluster_of_its_own(command: Command, tmp_path: Path) -
     outer = Command(command.root, {"VALKEY_PASSWORD_FILE": "/of/another", "VALKEY_CA_FILE": "/of/another"})
     done = outer("run", *THREE, "--", *script(tmp_path, CLIENT))
     assert done.returncode == 0, done.stderr
-    said = json.loads(done.stdout)
-    assert said["key"] == "1"
-    given = {name: text for name, text in said["given"].items() if not name.startswith("VALKEY_BOOTSTRAP")}
+    document = json.loads(done.stdout)
+    assert document["key"] == "1"
+    given = {name: text for name, text in document["given"].items() if not name.startswith("VALKEY_BOOTSTRAP")}
     first, *rest = given["VALKEY_CLUSTER_NODES"].split(",")
     assert len(rest) == 2
     name = given["VALKEY_CLUSTER_NAME"]
@@ -141,19 +141,19 @@ def test_a_command_with_a_cluster_of_its_own(command: Command, tmp_path: Path) -
 
 
 @pytest.mark.sampled("process")
-def test_a_command_logs_in_over_tls(rig, tmp_path):
+def test_a_command_authenticates_over_tls(rig, tmp_path):
     protected = ("--tls", "--generate-password", "--user", "app", "-q")
     # The oldest server, which is always built with TLS.
     server = ("--image", image_of("redis-7.0")) if rig.runtime == "docker" else ("--server", find_server("redis-7.0"))
     done = rig("run", *THREE, *protected, *server, "--", *script(tmp_path, CLIENT))
     assert done.returncode == 0, done.stderr
     assert rig.runtime == "docker" or done.stderr == "", "only an old engine causes a warning"
-    said = json.loads(done.stdout)
-    assert said["key"] == "1"
-    assert (said["given"]["VALKEY_CLUSTER_NAME"], said["given"]["VALKEY_USERNAME"]) == (rig.name, "app")
-    assert said["given"]["VALKEY_URL"].startswith("rediss://")
-    assert said["password"]
-    assert not [name for name, text in said["given"].items() if said["password"] in text]
+    document = json.loads(done.stdout)
+    assert document["key"] == "1"
+    assert (document["given"]["VALKEY_CLUSTER_NAME"], document["given"]["VALKEY_USERNAME"]) == (rig.name, "app")
+    assert document["given"]["VALKEY_URL"].startswith("rediss://")
+    assert document["password"]
+    assert not [name for name, text in document["given"].items() if document["password"] in text]
     rig.assert_nothing_left()
 
 
@@ -185,7 +185,7 @@ def test_background_processes_of_the_command_are_not_awaited(kept: Command, tmp_
     left = psutil.Process(int(output.read_text()))
     assert left.is_running()
     left.kill()
-    await_end([left])
+    wait_for_exit([left])
 
 
 def test_nothing_reads_the_progress(kept: Command) -> None:
@@ -210,21 +210,21 @@ def test_the_exit_code_is_the_commands(kept: Command, line: str, code: int) -> N
 
 
 def test_commands_that_cannot_be_run(command: Command, tmp_path: Path) -> None:
-    plain, folder = tmp_path / "plain", tmp_path / "folder"
+    plain, directory = tmp_path / "plain", tmp_path / "folder"
     plain.write_text("text")
-    folder.mkdir()
+    directory.mkdir()
     for code, name, program in (
         (127, "command-not-found", "nothing-such"),
         (127, "command-not-found", tmp_path / "nothing"),
         (126, "command-not-executable", plain),
-        (126, "command-not-executable", folder),
+        (126, "command-not-executable", directory),
     ):
         # `--progress` after the command is an argument of the command.
-        told = command.fails(code, "run", *THREE, program, "--progress", "json")
-        assert told.startswith("error: ")
-        assert f"({name})\n\nhint: " in told
-    told = command.fails(127, "run", *THREE, "--progress", "json", "--", "nothing-such", "--progress", "plain")
-    assert {"event": "error", "code": "command-not-found", "exit_code": 127}.items() <= json.loads(told).items()
+        stderr = command.fails(code, "run", *THREE, program, "--progress", "json")
+        assert stderr.startswith("error: ")
+        assert f"({name})\n\nhint: " in stderr
+    stderr = command.fails(127, "run", *THREE, "--progress", "json", "--", "nothing-such", "--progress", "plain")
+    assert {"event": "error", "code": "command-not-found", "exit_code": 127}.items() <= json.loads(stderr).items()
     assert "there is no command to run (usage)\n\nhint: " in command.fails(2, "run", *THREE)
     assert "`valkey-bootstrap run --help`" in command.fails(2, "run", "--output", "env", "true").replace(
         "python -m valkey_bootstrap", "valkey-bootstrap"
@@ -236,8 +236,8 @@ def test_a_script_that_the_system_refuses(kept: Command, tmp_path: Path) -> None
     headless = tmp_path / "headless"
     headless.write_text("text\n")
     headless.chmod(0o755)
-    told = kept.fails(126, "run", *THREE, headless)
-    assert "cannot be executed: Exec format error (command-not-executable)" in told
+    stderr = kept.fails(126, "run", *THREE, headless)
+    assert "cannot be executed: Exec format error (command-not-executable)" in stderr
 
 
 @pytest.mark.parametrize(("code", "exit_code"), [(0, 3), (7, 7)])
@@ -246,10 +246,10 @@ def test_a_deletion_that_fails(command: Command, code: int, exit_code: int) -> N
     with started(command, "--name", "held", "sh", "-c", "echo up; read code; exit $code") as process:
         assert line_of(process) == "up"
         lock.mkdir()
-        _, told = process.communicate(f"{code}\n", timeout=60)
+        _, stderr = process.communicate(f"{code}\n", timeout=60)
         lock.rmdir()
     assert process.returncode == exit_code
-    assert "(state-root)" in told
+    assert "(state-root)" in stderr
     command.ok("delete", "--orphans")
     command.assert_nothing_left()
 
@@ -257,7 +257,7 @@ def test_a_deletion_that_fails(command: Command, code: int, exit_code: int) -> N
 # Signals.
 
 
-def test_signals_are_passed_on_once(kept: Command, tmp_path: Path) -> None:
+def test_signals_are_forwarded_once(kept: Command, tmp_path: Path) -> None:
     with started(kept, "-q", *script(tmp_path, LISTENING)) as process:
         assert line_of(process) == "up"
         for signum in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR2, signal.SIGTERM):
@@ -265,53 +265,53 @@ def test_signals_are_passed_on_once(kept: Command, tmp_path: Path) -> None:
             assert line_of(process) == signum.name
         # SIGUSR1 arrives after all signals that were passed on before.
         process.send_signal(signal.SIGUSR1)
-        rest, told = process.communicate(timeout=60)
-    assert (process.returncode, rest, told) == (5, "", "")
+        rest, stderr = process.communicate(timeout=60)
+    assert (process.returncode, rest, stderr) == (5, "", "")
 
 
 def test_a_signal_that_ends_the_command(command: Command) -> None:
     with started(command, "sh", "-c", "echo up; exec sleep 60") as process:
         assert line_of(process) == "up"
         process.send_signal(signal.SIGTERM)
-        _, told = process.communicate(timeout=60)
+        _, stderr = process.communicate(timeout=60)
     assert process.returncode == 128 + signal.SIGTERM
-    assert "Deleted cluster" in told
+    assert "Deleted cluster" in stderr
     command.assert_nothing_left()
 
 
-def test_a_key_of_the_terminal_reaches_the_command_once(kept: Command, tmp_path: Path) -> None:
+def test_a_keyboard_signal_reaches_the_command_once(kept: Command, tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     take = "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); os.execv(sys.argv[1], sys.argv[1:])"
     argv = kept.argv("run", *THREE, "-q", *script(tmp_path, LISTENING))
-    said = ""
+    output = ""
 
-    def awaits(word: str) -> None:
-        nonlocal said
-        while word not in said:
-            said += os.read(ours, 4096).decode()
+    def wait_for_output(word: str) -> None:
+        nonlocal output
+        while word not in output:
+            output += os.read(ours, 4096).decode()
 
     with subprocess.Popen(
         [sys.executable, "-c", take, *argv], stdin=theirs, stdout=theirs, stderr=theirs, env=kept.env(), cwd=PROJECT,
         start_new_session=True,
     ) as process:  # fmt: skip
         try:
-            awaits("up")
+            wait_for_output("up")
             for key, name in ((b"\x03", "SIGINT"), (b"\x1c", "SIGQUIT")):
                 os.write(ours, key)
-                awaits(name)
+                wait_for_output(name)
             # A signal that only `run` gets is passed on at a terminal, too.
             process.send_signal(signal.SIGTERM)
-            awaits("SIGTERM")
+            wait_for_output("SIGTERM")
             process.send_signal(signal.SIGUSR1)
             assert process.wait(60) == 5
         finally:
             process.kill()
     # Read the rest of the output, up to this mark.
     os.write(theirs, b"end of it")
-    awaits("end of it")
+    wait_for_output("end of it")
     os.close(ours)
     os.close(theirs)
-    assert [said.count(name) for name in ("SIGINT", "SIGQUIT", "SIGTERM")] == [1, 1, 1], said
+    assert [output.count(name) for name in ("SIGINT", "SIGQUIT", "SIGTERM")] == [1, 1, 1], output
 
 
 def test_a_hangup_that_is_ignored_stays_ignored(kept: Command) -> None:
@@ -326,11 +326,11 @@ def test_a_hangup_that_is_ignored_stays_ignored(kept: Command) -> None:
 def test_a_signal_while_the_cluster_is_created(command: Command, tmp_path: Path, signum: signal.Signals) -> None:
     mark = tmp_path / "mark"
     with started(command, "--progress", "plain", "touch", mark) as process:
-        errors_until(process, "Started")
+        read_stderr_until(process, "Started")
         process.send_signal(signum)
-        said, told = process.communicate(timeout=60)
-    assert (process.returncode, said) == (128 + signum, "")
-    assert "Nothing is left" in told
+        stdout, stderr = process.communicate(timeout=60)
+    assert (process.returncode, stdout) == (128 + signum, "")
+    assert "Nothing is left" in stderr
     assert not mark.exists()
     command.assert_nothing_left()
 
@@ -342,24 +342,24 @@ def deleting(command: Command, released: Path) -> Any:
 
 def test_a_signal_while_the_cluster_is_deleted_lets_it_finish(command: Command, tmp_path: Path) -> None:
     with deleting(command, tmp_path / "released") as process:
-        errors_until(process, "deleting")
+        read_stderr_until(process, "deleting")
         process.send_signal(signal.SIGINT)
-        errors_until(process, 'Removing cluster "going" (press Ctrl-C again to stop)')
+        read_stderr_until(process, 'Removing cluster "going" (press Ctrl-C again to stop)')
         (tmp_path / "released").touch()
-        _, told = process.communicate(timeout=60)
-    assert (process.returncode, told) == (3, 'Deleted cluster "going"\n')
+        _, stderr = process.communicate(timeout=60)
+    assert (process.returncode, stderr) == (3, 'Deleted cluster "going"\n')
     command.assert_nothing_left()
 
 
 def test_a_second_signal_leaves_the_cluster_and_says_how_to_remove_it(command: Command, tmp_path: Path) -> None:
     with deleting(command, tmp_path / "released") as process:
-        errors_until(process, "deleting")
+        read_stderr_until(process, "deleting")
         process.send_signal(signal.SIGINT)
-        errors_until(process, "Removing")
+        read_stderr_until(process, "Removing")
         process.send_signal(signal.SIGTERM)
-        _, told = process.communicate(timeout=60)
+        _, stderr = process.communicate(timeout=60)
     assert process.returncode == 128 + signal.SIGTERM
-    assert " delete going`" in told
+    assert " delete going`" in stderr
     command.ok("delete", "--name", "going")
     command.assert_nothing_left()
 
@@ -371,7 +371,10 @@ def test_a_run_that_is_killed_leaves_an_orphan_which_alone_is_deleted(command):
         assert command.json("delete", "--orphans")["deleted"] == [], "its owner is alive"
         process.kill()
         process.wait(60)
-    assert {each["name"]: each["orphan"] for each in command.json("list")["clusters"]} == {"mine": False, "alone": True}
+    assert {entry["name"]: entry["orphan"] for entry in command.json("list")["clusters"]} == {
+        "mine": False,
+        "alone": True,
+    }
     assert command.json("delete", "--orphans")["deleted"] == ["alone"]
     command.ok("status", "mine", "--exit-code")
     command.ok("delete", "mine")

@@ -8,10 +8,10 @@ import sys
 import pytest
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import opened
-from tests.support.every_kind import LATER, LIBRARY, address, assert_has, contents, write_every_kind
+from tests.support.commands.rigs import open_rig
+from tests.support.every_kind import EXPIRY_MS, LIBRARY, address, assert_contents, contents, write_every_type
 from tests.support.needs import VERSIONS
-from tests.support.waiting import errors_until
+from tests.support.waiting import read_stderr_until
 from valkey_bootstrap import NodeFailed, blocking
 
 pytestmark = pytest.mark.servers
@@ -21,19 +21,19 @@ pytestmark = pytest.mark.servers
 @pytest.mark.sampled("valkey-9.1", "redis-7.0")
 def test_a_running_server_arrives_as_it_was_and_stays(version, standalone, processes, tmp_path):
     source, fields = standalone(version, password="secret"), version == "valkey-9.1"
-    write_every_kind(source, expiring_fields=fields)
+    write_every_type(source, expiring_fields=fields)
     wanted = contents(source)
     (tmp_path / "password").write_text("secret")
     assert "--from-password-file" in processes.error(5, "login-failed", "--nodes", 2, "--from", address(source))
     processes.ok("--nodes", 2, "--from", address(source), "--from-password-file", tmp_path / "password")
-    assert_has(processes, wanted, expiring_fields=fields)
+    assert_contents(processes, wanted, expiring_fields=fields)
     assert (contents(source), (tmp_path / "dump.rdb").exists()) == (wanted, False)
 
 
 @pytest.mark.sampled("docker")
 def test_saved_data_fits_another_number_of_shards(rig, standalone, tmp_path):
-    source, folder = standalone("valkey-9.1", "--enable-debug-command", "local"), tmp_path / "saved"
-    write_every_kind(source, expiring_fields=True)
+    source, directory = standalone("valkey-9.1", "--enable-debug-command", "local"), tmp_path / "saved"
+    write_every_type(source, expiring_fields=True)
     wanted = contents(source)
     # The snapshot has expired keys and fields, since the server does not expire them actively.
     source.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
@@ -44,23 +44,23 @@ def test_saved_data_fits_another_number_of_shards(rig, standalone, tmp_path):
     rig.ok("--nodes", 2, "--tls", "--user", "app", "--generate-password")
     loaded = rig.json("load", tmp_path / "dump.rdb")
     assert (loaded["keys"] + loaded["expired"], loaded["expired"] > 0) == (len(wanted) + 2, True)
-    saved = rig.json("save", folder, "--same-moment")
+    saved = rig.json("save", directory, "--same-moment")
     assert (len(saved["files"]), saved["paused"] is not None) == (2, True)
-    assert {file.stat().st_mode & 0o777 for file in folder.glob("*.rdb")} == {0o600}
+    assert {file.stat().st_mode & 0o777 for file in directory.glob("*.rdb")} == {0o600}
     assert rig.json("set")["by_hand"] == {}
-    with opened("process", tmp_path / "other") as other:
-        other.ok("--nodes", 3, "--from", folder)
-        assert_has(other, wanted, expiring_fields=True)
+    with open_rig("process", tmp_path / "other") as other:
+        other.ok("--nodes", 3, "--from", directory)
+        assert_contents(other, wanted, expiring_fields=True)
         other.assert_well()
         status = rig.json("status")
-        login = ("--from-user", "app", "--from-password-file", status["login"]["password_file"])
-        protected = (status["nodes"][0]["addresses"]["host"], *login, "--from-tls-ca", status["tls"]["ca_file"])
+        auth_flags = ("--from-user", "app", "--from-password-file", status["login"]["password_file"])
+        protected = (status["nodes"][0]["addresses"]["host"], *auth_flags, "--from-tls-ca", status["tls"]["ca_file"])
         assert other.json("load", *protected, "--replace")["keys"] == len(wanted)
-        with opened("process", tmp_path / "third") as third:
+        with open_rig("process", tmp_path / "third") as third:
             for port in other.ports():
                 ask(port, "CONFIG", "SET", "repl-diskless-sync", "no")
             third.ok("--nodes", 1, "--from", f"127.0.0.1:{other.ports()[-1]}")
-            assert_has(third, wanted, expiring_fields=True)
+            assert_contents(third, wanted, expiring_fields=True)
 
 
 def test_sources_that_do_not_fit_are_refused_before_a_cluster_exists(standalone, processes, tmp_path):
@@ -102,10 +102,10 @@ blocking.create(**json.loads(sys.argv[1]), observer=die_after_a_batch)
 """A script that kills itself. A signal from outside could arrive after the last key."""
 
 
-def test_a_killed_creation_goes_on_and_keys_that_exist_stay(standalone, processes, tmp_path):
+def test_a_killed_creation_continues_and_keys_that_exist_stay(standalone, processes, tmp_path):
     source, keys = standalone(), 100
     for number in range(keys):
-        source.set(f"key{number}", number, pxat=LATER)
+        source.set(f"key{number}", number, pxat=EXPIRY_MS)
     source.save()
     create = ("--nodes", 1, "--from", tmp_path / "dump.rdb")
     spec = json.dumps(processes.spec(nodes=1, from_=str(tmp_path / "dump.rdb")))
@@ -114,7 +114,7 @@ def test_a_killed_creation_goes_on_and_keys_that_exist_stay(standalone, processe
     assert ask(port, "DBSIZE") == 10
     assert "not loaded completely" in processes.json("status")["unfinished"]
     with processes.start("wait", "--progress", "json") as waiting:
-        errors_until(waiting, "not loaded completely")
+        read_stderr_until(waiting, "not loaded completely")
         waiting.send_signal(signal.SIGKILL)
     processes.ok(*create)
     processes.assert_well()
@@ -152,8 +152,8 @@ def test_commands_run_until_the_first_error_and_a_reset_restores_them(processes,
 
 
 def test_each_test_begins_with_the_data(reader):
-    (reader.folder / "seed.txt").write_text("SET order:1 paid\n")
-    (reader.folder / "test_shop.py").write_text("""
+    (reader.directory / "seed.txt").write_text("SET order:1 paid\n")
+    (reader.directory / "test_shop.py").write_text("""
 import pytest
 
 @pytest.fixture(scope="session")

@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import opened
+from tests.support.commands.rigs import open_rig
 from tests.support.waiting import until
 from valkey_bootstrap import Conflict, NodeFailed, NotConverged, UsageError, blocking
 from valkey_bootstrap.reconcile.client import NodeConnection
@@ -18,7 +18,7 @@ KEY = "b"
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
-    with opened("process", tmp_path_factory.mktemp("save") / "state") as rig:
+    with open_rig("process", tmp_path_factory.mktemp("save") / "state") as rig:
         yield blocking.create(**rig.spec(nodes=2, settings={"cluster-node-timeout": "60000"}))
 
 
@@ -43,23 +43,23 @@ def paused(ports):
 def test_writes_are_paused_on_request_until_all_snapshots_have_begun(
     cluster, ports, tmp_path, monkeypatch, same_moment, actions
 ):
-    take, found = NodeConnection.snapshot, []
+    take_snapshot, pause_states = NodeConnection.snapshot, []
 
-    async def watched(connection, write, begun, seconds):
-        def note():
-            found.extend(paused(ports))
+    async def recording_snapshot(connection, write, begun, seconds):
+        def record_pause():
+            pause_states.extend(paused(ports))
             begun()
 
-        await take(connection, write, note, seconds)
+        await take_snapshot(connection, write, record_pause, seconds)
 
-    monkeypatch.setattr(NodeConnection, "snapshot", watched)
+    monkeypatch.setattr(NodeConnection, "snapshot", recording_snapshot)
     saved = cluster.save(tmp_path, same_moment=same_moment)
-    assert (found, paused(ports)) == ([actions] * 4, ["none"] * 2)
+    assert (pause_states, paused(ports)) == ([actions] * 4, ["none"] * 2)
     assert (saved.paused is not None) == same_moment
     assert {file.name for file in tmp_path.iterdir()} == {"valkey0.rdb", "valkey1.rdb", "saved.json"}
 
 
-def test_a_pause_that_runs_out_is_an_error(cluster, tmp_path, monkeypatch):
+def test_a_pause_that_expires_is_an_error(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr("valkey_bootstrap.operations.transfer.save.PAUSE_SECONDS", 1e-6)
     with pytest.raises(TimeoutError, match="ran out"):
         cluster.save(tmp_path, same_moment=True)
@@ -76,14 +76,14 @@ def test_a_refused_snapshot_ends_the_pause(cluster, ports, tmp_path):
     assert (paused(ports), list(tmp_path.iterdir())) == (["none"] * 2, [])
 
 
-def test_a_damaged_snapshot_is_not_kept(cluster, tmp_path, monkeypatch):
-    take = NodeConnection.snapshot
+def test_a_corrupt_snapshot_is_not_kept(cluster, tmp_path, monkeypatch):
+    take_snapshot = NodeConnection.snapshot
 
-    async def damaged(connection, write, begun, seconds):
-        await take(connection, write, begun, seconds)
+    async def corrupt_snapshot(connection, write, begun, seconds):
+        await take_snapshot(connection, write, begun, seconds)
         await write(b"more")
 
-    monkeypatch.setattr(NodeConnection, "snapshot", damaged)
+    monkeypatch.setattr(NodeConnection, "snapshot", corrupt_snapshot)
     with pytest.raises(NodeFailed, match="damaged"):
         cluster.save(tmp_path)
     assert list(tmp_path.iterdir()) == []
@@ -93,7 +93,7 @@ def test_a_full_disk_leaves_no_file(cluster, tmp_path, monkeypatch):
     def full(_file, _piece):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("valkey_bootstrap.operations.transfer.save._write", full)
+    monkeypatch.setattr("valkey_bootstrap.operations.transfer.save._write_all", full)
     with pytest.raises(UsageError, match="No space left") as caught:
         cluster.save(tmp_path)
     assert (caught.value.code, list(tmp_path.iterdir())) == ("bad-folder", [])

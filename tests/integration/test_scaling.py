@@ -16,26 +16,26 @@ from redis.retry import Retry
 
 import valkey_bootstrap
 from tests.support.asking import ask, nodes_known_to
-from tests.support.clients.libraries import keys_through
+from tests.support.clients.libraries import round_trip_command
 from tests.support.commands.rigs import (
     assert_knows,
     fields,
     has_keys,
-    opened,
+    open_rig,
     port_of,
     replicas,
     roles,
     slots,
     write_keys,
 )
-from tests.support.engine.containers import kinds, run_inside, slots_listed
-from tests.support.external_servers import Servers
+from tests.support.engine.containers import cluster_params, run_inside, slots_listed
+from tests.support.external_servers import ExternalServers
 from tests.support.needs import VERSIONS, find_server
 
 # A module, since tests that are imported by name would be collected here as well.
-from tests.support.tls import Tls, assert_only_tls, main_server, server_with_tls
-from tests.support.waiting import await_end
-from valkey_bootstrap.operations.security.certificates import hosts_of
+from tests.support.tls import TlsCluster, assert_only_tls, main_server, server_with_tls
+from tests.support.waiting import wait_for_exit
+from valkey_bootstrap.operations.security.certificates import certificate_hosts
 
 pytestmark = pytest.mark.servers
 
@@ -43,10 +43,10 @@ LIBRARY = "#!lua name=twice\nredis.register_function('twice', function(keys, arg
 USER = ("app", "on", ">a password", "~app:*", "resetchannels", "&news", "-@all", "+get", "(~log:* +get +append)")
 
 
-@pytest.fixture(scope="module", params=kinds("scaling", processes=VERSIONS))
+@pytest.fixture(scope="module", params=cluster_params("scaling", processes=VERSIONS))
 def shared(request, tmp_path_factory):
     runtime, version, _ = request.param
-    with opened(runtime, tmp_path_factory.mktemp("scaling") / "state", version) as rig:
+    with open_rig(runtime, tmp_path_factory.mktemp("scaling") / "state", version) as rig:
         rig.ok("--nodes", 4, "--replicas", 1)
         rig.fill()
         yield rig
@@ -61,7 +61,7 @@ def four(shared):
     nodes = shared.assert_well()
     assert list(nodes) == [shared.node(index) for index in range(4)]
     assert [slots(node) for node in nodes.values()] == pytest.approx([8192, 8192, 0, 0], abs=5), "but for rounding"
-    assert [len(each) for each in replicas(nodes).values()] == [1, 1]
+    assert [len(replica_names) for replica_names in replicas(nodes).values()] == [1, 1]
     assert shared.kept()
 
 
@@ -72,7 +72,7 @@ def phases(events):
 # Servers before Valkey 9 move one slot at a time, key by key: thousands of slots take seconds.
 @pytest.mark.only("valkey-9.1")
 @pytest.mark.slow
-def test_a_shard_comes_with_its_share_and_goes_without_a_trace(four):
+def test_a_shard_is_added_with_its_share_and_removed_without_a_trace(four):
     ids, servers = four.ids(), four.running()
     events = four.events("scale", "--nodes", 6)
     started = "Started 2 containers" if four.runtime == "docker" else "Started 2 servers"
@@ -80,7 +80,7 @@ def test_a_shard_comes_with_its_share_and_goes_without_a_trace(four):
     nodes = four.assert_well()
     assert ids.items() < {name: node["id"] for name, node in nodes.items()}.items()
     assert servers.items() < four.running().items(), "the other servers were not started anew"
-    assert [len(each) for each in replicas(nodes).values()] == [1, 1, 1]
+    assert [len(replica_names) for replica_names in replicas(nodes).values()] == [1, 1, 1]
     assert sorted(map(slots, nodes.values())) == [0, 0, 0, 5461, 5461, 5462]
     assert four.kept()
     if four.runtime == "docker":
@@ -101,7 +101,7 @@ def assert_fixed_addresses(containers, nodes):
         fixed[node["id"]] = mine["IPAddress"], port_of(node)
     assert all(slots_listed(port) == fixed for _, port in fixed.values())
     newest = list(nodes)[-1]
-    argv = keys_through("redis-py", (newest, port_of(nodes[newest])), "inside", 100)
+    argv = round_trip_command("redis-py", (newest, port_of(nodes[newest])), "inside", 100)
     assert run_inside(containers, argv, network=containers.network_name) == "100\n"
 
 
@@ -129,10 +129,10 @@ def test_a_new_primary_gets_users_and_functions(four):
 
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.only("process")
-def test_replicas_come_and_go(four):
+def test_replicas_are_added_and_removed(four):
     before = roles(four.by_name())
     four.ok("scale", "--nodes", 6, "--replicas", 2)
-    assert [len(each) for each in replicas(four.assert_well()).values()] == [2, 2]
+    assert [len(replica_names) for replica_names in replicas(four.assert_well()).values()] == [2, 2]
     four.ok("scale", "--nodes", 2, "--replicas", 0)
     assert roles(four.assert_well()).items() < before.items()
     four.ok("scale", "--nodes", 4, "--replicas", 1)
@@ -180,13 +180,13 @@ def test_slots_move_in_jobs_of_a_given_size(four):
 
 @pytest.mark.thorough
 @pytest.mark.slow
-def test_a_primary_that_waits_for_its_replica_hands_over_its_last_slot(tmp_path):
+def test_a_primary_that_waits_for_its_replica_migrates_its_last_slot(tmp_path):
     """Valkey 8 then closes the connection that moves the slots, since the primary becomes a replica."""
-    with opened("process", tmp_path / "state", "valkey-8.1") as rig:
+    with open_rig("process", tmp_path / "state", "valkey-8.1") as rig:
         rig.ok("--nodes", 6, "--replicas", 1)
         rig.fill()
         rig.ok("scale", "--nodes", 4)
-        assert [len(each) for each in replicas(rig.assert_well()).values()] == [1, 1]
+        assert [len(replica_names) for replica_names in replicas(rig.assert_well()).values()] == [1, 1]
         assert rig.kept()
 
 
@@ -215,7 +215,7 @@ def test_added_and_removed_nodes_outlive_a_stop(rig):
     rig.assert_nothing_left()
 
 
-async def test_a_program_scales_silently_and_its_block_removes_the_new_nodes(processes, blockbuster, capfd):
+async def test_an_application_scales_silently_and_its_block_removes_the_new_nodes(processes, blockbuster, capfd):
     def cancel_midway(event):
         if event.fields.get("phase") == "join":
             scope.cancel()
@@ -233,8 +233,8 @@ async def test_a_program_scales_silently_and_its_block_removes_the_new_nodes(pro
 @pytest.mark.thorough
 @pytest.mark.docker
 @pytest.mark.parametrize(("version", "strategy"), [("valkey-8.1", "fixed-address"), ("redis-7.0", "gateway")])
-def test_keys_go_one_by_one_from_container_to_container(tmp_path, version, strategy):
-    with opened("docker", tmp_path / "state", version) as rig:
+def test_keys_move_individually_from_container_to_container(tmp_path, version, strategy):
+    with open_rig("docker", tmp_path / "state", version) as rig:
         rig.ok("--nodes", 2, "--replicas", 0, "--announce", strategy)
         rig.fill()
         for source, target in (0, 1), (1, 0):
@@ -251,11 +251,11 @@ def test_keys_go_one_by_one_from_container_to_container(tmp_path, version, strat
 @main_server
 @pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS)
-def test_nodes_that_join_speak_tls_alone_and_want_the_password(command, version):
+def test_nodes_that_join_use_only_tls_and_require_the_password(command, version):
     server = server_with_tls(version)
     command.ok("--nodes", 2, "--replicas", 1, "--tls", "--generate-password", "--base-port", "auto", "--server", server)
-    before = Tls(command)
-    secrets, shown = (before.password, before.authority), [before.shown(port) for port in before.ports]
+    before = TlsCluster(command)
+    secrets, shown = (before.password, before.ca_pair), [before.shown(port) for port in before.ports]
     access = {"host": "127.0.0.1", "ssl": True, "ssl_ca_certs": str(before.secrets / "ca.crt")}
 
     def client():
@@ -264,19 +264,19 @@ def test_nodes_that_join_speak_tls_alone_and_want_the_password(command, version)
     write_keys(client())
     done = command("scale", "--nodes", 4, "--progress", "json", "-vv")
     assert done.returncode == 0, done.stderr
-    grown = Tls(command)
-    assert (grown.password, grown.authority) == secrets
+    grown = TlsCluster(command)
+    assert (grown.password, grown.ca_pair) == secrets
     assert [grown.shown(port) for port in before.ports] == shown, "a certificate that holds is kept"
     assert sorted(map(slots, grown.document["nodes"])) == [0, 0, 8192, 8192]
     assert grown.causes() == set()
     assert_only_tls(grown)
     for port in grown.ports[2:]:
-        assert hosts_of(grown.shown(port)) == {"127.0.0.1", "::1", "localhost"}
+        assert certificate_hosts(grown.shown(port)) == {"127.0.0.1", "::1", "localhost"}
         for guess in None, "guessed":
             # One attempt: redis-py mistakes a refusal for a lost connection, and would retry for seconds.
-            stranger = redis.Redis(port=port, password=guess, protocol=2, retry=Retry(NoBackoff(), 0), **access)
-            with stranger, pytest.raises(redis.AuthenticationError):
-                stranger.ping()
+            foreign = redis.Redis(port=port, password=guess, protocol=2, retry=Retry(NoBackoff(), 0), **access)
+            with foreign, pytest.raises(redis.AuthenticationError):
+                foreign.ping()
         with grown.client(port) as node:
             config = node.config_get("tls-*")
             assert (config["tls-cluster"], config["tls-replication"]) == ("yes", "yes")
@@ -287,21 +287,23 @@ def test_nodes_that_join_speak_tls_alone_and_want_the_password(command, version)
         assert_hidden(grown.password, done.stdout + done.stderr, each)
 
     command.ok("scale", "--nodes", 2)
-    shrunk = Tls(command)
+    shrunk = TlsCluster(command)
     assert (shrunk.ports, shrunk.document["health"]) == (before.ports, "ok")
     assert has_keys(client())
-    await_end(servers)
+    wait_for_exit(servers)
     command.ok("delete")
     command.assert_nothing_left()
 
 
-def assert_hidden(password, said, server):
+def assert_hidden(password, output, server):
     """Check that secrets are only in files for their owner, and not in output, command lines or environments."""
 
     def holds_secret(content):
         return password.encode() in content or b"PRIVATE KEY" in content
 
-    assert [text for text in (said, *server.cmdline(), *server.environ().values()) if holds_secret(text.encode())] == []
+    assert [
+        text for text in (output, *server.cmdline(), *server.environ().values()) if holds_secret(text.encode())
+    ] == []
     files = [path for path in Path(server.cwd()).rglob("*") if path.is_file() and holds_secret(path.read_bytes())]
     assert {path.name: path.stat().st_mode & 0o777 for path in files} == {"valkey.conf": 0o600, "node.key": 0o600}
 
@@ -318,13 +320,13 @@ def test_external_servers_join_and_are_left_running_and_empty(command, tmp_path,
     # The owner's settings, which must not be changed. With the last one, replicas sync immediately.
     settings = ("requirepass", password, "masterauth", password, "repl-diskless-sync-delay", "0")
 
-    def send(server, *words):
-        return ask(server.port, *words, password=password)
+    def send(server, *args):
+        return ask(server.port, *args, password=password)
 
     def client():
         return redis.RedisCluster(host="127.0.0.1", port=one.port, password=password)
 
-    def shape():
+    def topology():
         status = command.json("status", *where, "--exit-code")
         nodes = {node["name"]: node for node in status["nodes"]}
         for node in nodes.values():
@@ -332,30 +334,30 @@ def test_external_servers_join_and_are_left_running_and_empty(command, tmp_path,
         assert has_keys(client())
         return roles(nodes)
 
-    with closing(Servers(tmp_path / "theirs")) as servers:
-        one, two, follower, leader = started = [servers.start(*settings, binary=find_server(version)) for _ in range(4)]
+    with closing(ExternalServers(tmp_path / "theirs")) as servers:
+        one, two, replica, primary = started = [servers.start(*settings, binary=find_server(version)) for _ in range(4)]
         where = ("-c", one.address, "--password-file", file)
         command.ok("form", one.address, two.address, "--replicas", 0, "--password-file", file)
         write_keys(client())
         given = [send(server, "CONFIG", "GET", "*") for server in started]
-        ids = {server: send(server, "CLUSTER", "MYID") for server in (follower, leader)}
-        before = shape()
+        ids = {server: send(server, "CLUSTER", "MYID") for server in (replica, primary)}
+        before = topology()
 
-        send(leader, "CLUSTER", "ADDSLOTS", 5)
-        told = command.fails(4, "add-node", follower.address, leader.address, *where)
-        assert ("(not-empty)" in told, leader.address in told, follower.address in told) == (True, True, False)
-        assert shape() == before, "no server is added if one of them cannot be"
-        send(leader, "CLUSTER", "DELSLOTS", 5)
+        send(primary, "CLUSTER", "ADDSLOTS", 5)
+        stderr = command.fails(4, "add-node", replica.address, primary.address, *where)
+        assert ("(not-empty)" in stderr, primary.address in stderr, replica.address in stderr) == (True, True, False)
+        assert topology() == before, "no server is added if one of them cannot be"
+        send(primary, "CLUSTER", "DELSLOTS", 5)
 
         for changed in True, False:
-            assert command.json("add-node", follower.address, "--replica-of", two.address, *where)["changed"] is changed
-        command.ok("add-node", leader.address, "--primary", *where)
-        grown = shape()
-        assert (len(grown), grown[follower.address], grown[leader.address]) == (4, two.address, 5461)
-        assert send(leader, "DBSIZE") > 0
+            assert command.json("add-node", replica.address, "--replica-of", two.address, *where)["changed"] is changed
+        command.ok("add-node", primary.address, "--primary", *where)
+        grown = topology()
+        assert (len(grown), grown[replica.address], grown[primary.address]) == (4, two.address, 5461)
+        assert send(primary, "DBSIZE") > 0
 
-        command.ok("remove-node", follower.address, leader.address, *where)
-        assert shape() == pytest.approx(before, abs=1), "but for rounding"
+        command.ok("remove-node", replica.address, primary.address, *where)
+        assert topology() == pytest.approx(before, abs=1), "but for rounding"
         for server, old_id in ids.items():
             (alone,) = nodes_known_to(server.port, password).values()
             assert (alone.flags, alone.slots, alone.epoch) == ({"myself", "master"}, (), 0)
@@ -363,6 +365,6 @@ def test_external_servers_join_and_are_left_running_and_empty(command, tmp_path,
             assert (send(server, "DBSIZE"), send(server, "FUNCTION", "LIST")) == (0, [])
         assert [send(server, "CONFIG", "GET", "*") for server in started] == given
         # The removed server is empty, so it can be added again.
-        assert command.json("add-node", leader.address, *where)["changed"]
+        assert command.json("add-node", primary.address, *where)["changed"]
     # Nothing is stored about external servers.
     command.assert_nothing_left()

@@ -6,8 +6,8 @@ import subprocess
 import pytest
 import redis
 
-from tests.support.commands.rigs import begins, port_of
-from tests.support.needs import program, require_root
+from tests.support.commands.rigs import phase_reached, port_of
+from tests.support.needs import require_binary, require_root
 from valkey_bootstrap import blocking
 
 pytestmark = [pytest.mark.servers, pytest.mark.root, pytest.mark.xdist_group("firewall")]
@@ -20,7 +20,7 @@ WARNING = "the Sentinels have no password"
 def address():
     """An address of this machine outside 127.0.0.0/8, to which other machines have no route."""
     require_root()
-    ip = program("ip", "root")
+    ip = require_binary("ip", "root")
     host = "198.51.100.77"
     subprocess.run([ip, "address", "replace", f"{host}/32", "dev", "lo"], check=True)
     yield host
@@ -98,7 +98,7 @@ def test_sentinels_that_stay_stopped_are_named(processes):
 @pytest.mark.thorough
 def test_a_killed_command_can_be_repeated(rig):
     rig.ok(*SMALL, "--generate-password")
-    rig.disturbed("set", "--sentinel-auth", when=begins("sentinels"), then=lambda process: process.kill())
+    rig.disturbed("set", "--sentinel-auth", when=phase_reached("sentinels"), then=lambda process: process.kill())
     rig.ok("set", "--sentinel-auth")
     rig.ok("start")  # the kill may have come while the Sentinel was down
     assert not sentinel_is_open(rig)

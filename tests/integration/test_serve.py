@@ -14,7 +14,7 @@ import pytest
 import redis
 
 from tests.support.asking import ask
-from tests.support.commands.real import Command, folder_of
+from tests.support.commands.real import Command, server_dir
 from tests.support.needs import find_server, require_root
 from tests.support.network.free_ports import free_block
 from tests.support.waiting import until
@@ -27,7 +27,7 @@ def listed(port: int) -> set[tuple[str, int]]:
     return {(host, each) for _, _, *nodes in ask(port, "CLUSTER", "SLOTS") for host, each, *_ in nodes}
 
 
-def test_it_is_healthy_while_clients_can_write_and_ends_without_an_error(command: Command, tmp_path: Path) -> None:
+def test_it_is_healthy_while_clients_can_write_and_exits_without_an_error(command: Command, tmp_path: Path) -> None:
     healthy, base = tmp_path / "healthy", free_block(3)
     healthy.touch()
     with command.start("serve", "--nodes", 3, "--base-port", base, "--healthy-file", healthy) as process:
@@ -97,10 +97,10 @@ def test_it_can_be_the_first_process_of_a_container(command: Command) -> None:
         ask(base, "SET", "b", "1")
         # The server is not a child of `serve`, which must reap it nevertheless.
         inside = ["nsenter", "-t", str(serve.pid), "-p", "-m", sys.executable, "-m", "valkey_bootstrap"]
-        for verb in ("stop", "start"):
-            subprocess.run([*inside, verb, "--node", "1"], env=command.env(), check=True, capture_output=True)
+        for subcommand in ("stop", "start"):
+            subprocess.run([*inside, subcommand, "--node", "1"], env=command.env(), check=True, capture_output=True)
         # Process ids wrap around, so their order does not show which server started later.
-        servers = {folder_of(child).name: child for child in serve.children()}
+        servers = {server_dir(child).name: child for child in serve.children()}
         servers["valkey1"].kill()
         until(lambda: serve.children() == [servers["valkey0"]])
         assert ask(base, "WAITAOF", 1, 0, 60_000)[0] == 1
@@ -132,8 +132,8 @@ def test_clients_get_the_ports_that_were_published(command: Command) -> None:
     real = range(base, base + 4)
     command.ok("--nodes", 4, "--replicas", 1, "--server", find_server("valkey-9.1"), "--base-port", base)
     published = {("127.0.0.1", port) for port in range(49153, 49157)}
-    told = command.ok("announce", *range(49153, 49157))
-    assert "port=49153" in told
+    stdout = command.ok("announce", *range(49153, 49157))
+    assert "port=49153" in stdout
     assert all(listed(port) == published for port in real)
     assert {node["addresses"]["host"] for node in command.json("status")["nodes"]} == {
         f"{host}:{port}" for host, port in published

@@ -13,12 +13,12 @@ from itertools import permutations
 import pytest
 
 from tests.support.asking import ask
-from tests.support.commands.rigs import opened
+from tests.support.commands.rigs import open_rig
 from tests.support.needs import ALL_VERSIONS, find_server
 from tests.support.paths import PROJECT
 from valkey_bootstrap.planning import server_versions
 from valkey_bootstrap.runtimes.binaries import find_server as read_server
-from valkey_bootstrap.runtimes.binary_probes import starts_with, written_format
+from valkey_bootstrap.runtimes.binary_probes import accepts_settings, probe_rdb_version
 
 pytestmark = pytest.mark.servers
 
@@ -51,13 +51,13 @@ NEWER_VALUES = [
 
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.parametrize("version", ALL_VERSIONS)
-def test_the_tables_say_what_the_server_answers(version):
+def test_the_tables_match_the_servers_replies(version):
     server = read_server(find_server(version))
     assert not server_versions.is_untested(server)
-    assert written_format(server.path, os.environ) == server_versions.listed_format(server)
+    assert probe_rdb_version(server.path, os.environ) == server_versions.listed_rdb_version(server)
     # A server that seems to be the newest of its kind is queried for every setting.
     newest = replace(server, version=(99, 0, 0))
-    asked = server_versions.ask_for_settings(newest, partial(starts_with, server.path, os.environ))
+    asked = server_versions.probe_optional_settings(newest, partial(accepts_settings, server.path, os.environ))
     assert asked == server_versions.listed_settings(server)
 
 
@@ -74,11 +74,11 @@ def write_all_types(port):
 
 
 def describe_keys(port):
-    found = {key: ask(port, "TYPE", key) for key in ask(port, "KEYS", "*")}
-    found["pending"] = ask(port, "XPENDING", "stream", "group")
-    if "array" in found:
-        found["elements"] = ask(port, "ARMGET", "array", 5, 6, 7, 8, 100000000000)
-    return found
+    description = {key: ask(port, "TYPE", key) for key in ask(port, "KEYS", "*")}
+    description["pending"] = ask(port, "XPENDING", "stream", "group")
+    if "array" in description:
+        description["elements"] = ask(port, "ARMGET", "array", 5, 6, 7, 8, 100000000000)
+    return description
 
 
 every_server = pytest.mark.parametrize("server", [*ALL_VERSIONS, *(["image"] if IMAGE else [])])
@@ -91,7 +91,7 @@ def created(server, root, *flags):
     if server == "image":
         runtime, version = "docker", "valkey-9.1"
         flags = (*flags, "--image", IMAGE)
-    with opened(runtime, root, version) as rig:
+    with open_rig(runtime, root, version) as rig:
         rig.ok(*flags)
         yield rig
 
@@ -99,7 +99,7 @@ def created(server, root, *flags):
 @pytest.mark.slow
 @pytest.mark.thorough
 @every_server
-def test_a_life_of_a_cluster(tmp_path, server):
+def test_the_lifecycle_of_a_cluster(tmp_path, server):
     with created(server, tmp_path / "state", "--nodes", 1) as rig:
         (port,) = rig.ports()
         keys = write_all_types(port)
@@ -125,7 +125,7 @@ def test_a_life_of_a_cluster(tmp_path, server):
 @pytest.mark.thorough
 @every_server
 @pytest.mark.parametrize("mode", ["standalone", "sentinel"])
-def test_a_life_of_a_primary_with_a_replica(tmp_path, mode, server):
+def test_the_lifecycle_of_a_primary_with_a_replica(tmp_path, mode, server):
     with created(server, tmp_path / "state", "--mode", mode, "--replicas", 1) as rig:
         first, second = rig.ports()
         keys = write_all_types(first)
@@ -156,7 +156,7 @@ def test_a_life_of_a_primary_with_a_replica(tmp_path, mode, server):
 
 @pytest.mark.thorough
 def test_a_new_cluster_gets_the_vector_sets_of_a_backup(tmp_path):
-    with opened("process", tmp_path / "state", "redis-8.8") as rig:
+    with open_rig("process", tmp_path / "state", "redis-8.8") as rig:
         rig.ok("--nodes", 1)
         keys = write_all_types(rig.ports()[0])
         rig.ok("save", tmp_path / "backup")
@@ -176,7 +176,7 @@ def documented_upgrade(old, new):
 @pytest.mark.thorough
 @pytest.mark.parametrize(("old", "new"), list(permutations(ALL_VERSIONS, 2)))
 def test_an_upgrade_works_or_is_refused_before_anything_stops(tmp_path, old, new):
-    with opened("process", tmp_path / "state", old) as rig:
+    with open_rig("process", tmp_path / "state", old) as rig:
         rig.ok("--nodes", 4, "--replicas", 1)
         rig.fill()
         servers = rig.running()

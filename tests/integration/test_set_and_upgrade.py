@@ -18,7 +18,7 @@ import redis
 from tests.support.asking import ask, setting
 from tests.support.clients.checker import Checker
 from tests.support.commands.pace import FAILOVER_TIMEOUT
-from tests.support.commands.rigs import begins, every_mode, nth, opened
+from tests.support.commands.rigs import every_mode, nth_event, open_rig, phase_reached
 from tests.support.engine.containers import image_of
 from tests.support.needs import find_server
 from tests.support.waiting import until
@@ -38,13 +38,13 @@ def versions(rig):
     return {(info := ask(port, "INFO")).get("valkey_version", info["redis_version"])[:3] for port in rig.ports()}
 
 
-def to(rig, version):
+def upgrade_flags(rig, version):
     return ("--image", image_of(version)) if rig.runtime == "docker" else ("--server", find_server(version))
 
 
 @pytest.mark.sampled("process-cluster", "process-sentinel")
 @every_mode
-def test_settings_stay_and_are_taken_back(rig):
+def test_settings_stay_and_are_reverted(rig):
     rig.ok("--nodes", 2, "--replicas", 1, "--set", "maxmemory=100m", "--set", "notify-keyspace-events=KEA")
     rig.fill()
     servers = rig.running()
@@ -53,8 +53,8 @@ def test_settings_stay_and_are_taken_back(rig):
     rig.error(2, "bad-setting", "set", "hz=30", "maxmemory-policy=none")
     assert (values(rig, "hz"), rig.running()) == ({"20"}, servers)
 
-    told = rig.error(5, "server-bad-setting", "set", "hz=30", "tcp-backlog=many")
-    assert f"{rig.node(1)} runs as before" in told
+    stderr = rig.error(5, "server-bad-setting", "set", "hz=30", "tcp-backlog=many")
+    assert f"{rig.node(1)} runs as before" in stderr
     assert (values(rig, "hz"), rig.running()[rig.node(0)]) == ({"20"}, servers[rig.node(0)])
 
     rig.ask(rig.node(0), "CONFIG", "SET", "timeout", 300)
@@ -76,7 +76,7 @@ def test_settings_stay_and_are_taken_back(rig):
 
 @pytest.mark.sampled("standalone")
 @every_mode
-def test_keys_outlive_changes_of_the_append_only_file(processes):
+def test_keys_outlive_changes_of_the_aof(processes):
     rig = processes
     rig.ok("--nodes", 1, "--set", "appendonly=no", "--set", "save=")
     rig.fill()
@@ -109,20 +109,20 @@ def test_what_would_lose_the_keys_of_one_node_is_refused(processes):
 
 
 def accepts(rig, user, password):
-    def one(port):
+    def can_authenticate(port):
         with redis.Redis(port=port, username=user, password=password, retry=None) as client:
             try:
                 return client.ping()
             except redis.AuthenticationError:
                 return False
 
-    return set(map(one, rig.ports()))
+    return set(map(can_authenticate, rig.ports()))
 
 
 @pytest.mark.sampled("docker-cluster-none", "process-cluster-acl", "process-sentinel-none")
 @pytest.mark.parametrize("login", ["none", "default", "named", "acl"])
 @every_mode
-def test_a_new_password_stands_beside_the_old_one(rig, login, tmp_path):
+def test_a_new_password_works_alongside_the_old_one(rig, login, tmp_path):
     user = "app" if login in ("named", "acl") else "default"
     old, new, third = (tmp_path / name for name in ("old", "new", "third"))
     for file in (old, new, third):
@@ -157,8 +157,8 @@ def test_a_new_password_stands_beside_the_old_one(rig, login, tmp_path):
 def test_a_first_password_that_only_some_servers_got(processes):
     processes.ok("--nodes", 2, "--replicas", 1)
     ports = processes.ports()
-    (processes.folder / "secrets").mkdir()
-    (processes.folder / "secrets" / "password").write_text("begun")
+    (processes.directory / "secrets").mkdir()
+    (processes.directory / "secrets" / "password").write_text("begun")
     ask(ports[0], "CONFIG", "SET", "requirepass", "begun")
     processes.ok("set", "--generate-password")
     assert accepts(processes, None, "begun") == {True}
@@ -191,12 +191,16 @@ def test_a_handle_keeps_its_changes_at_a_reset(processes):
 def test_clients_lose_nothing_also_if_the_command_is_killed(runtime, turn, tmp_path, record_property):
     """Even turns kill each command once. To see how long clients waited, add `--junitxml FILE`."""
     chance = random.Random(turn)
-    with opened(runtime, tmp_path / "state", "valkey-8.1") as rig:
+    with open_rig(runtime, tmp_path / "state", "valkey-8.1") as rig:
         rig.ok("--nodes", 6 if turn or runtime == "process" else 2, "--replicas", 1)
         with Checker(rig.ports(), keys=300, threads=2) as checker:
-            for command in (("upgrade", *to(rig, "valkey-9.1")), ("set", "tcp-backlog=100")):
+            for command in (("upgrade", *upgrade_flags(rig, "valkey-9.1")), ("set", "tcp-backlog=100")):
                 if turn % 2 == 0:
-                    when = nth(chance.randint(2, 25)) if turn else begins("restart", 3 * (runtime == "process"))
+                    when = (
+                        nth_event(chance.randint(2, 25))
+                        if turn
+                        else phase_reached("restart", 3 * (runtime == "process"))
+                    )
                     assert rig.disturbed(*command, when=when, then=lambda process: process.kill())[0] == -9
                     if command[0] == "upgrade":
                         rig.error(4, "unfinished", "scale", "--nodes", 8)
@@ -210,12 +214,12 @@ def test_clients_lose_nothing_also_if_the_command_is_killed(runtime, turn, tmp_p
 
 
 @contextmanager
-def broken_server(rig, folder):
+def broken_server(rig, directory):
     """Flags for a Valkey 9.1 that cannot replicate, or for an image whose server only root can start."""
     if rig.runtime == "process":
-        (folder / "server").write_text(f'#!/bin/sh\nexec {find_server("valkey-9.1")} "$@" --masterauth wrong\n')
-        (folder / "server").chmod(0o755)
-        yield "--server", folder / "server", "--timeout", 10
+        (directory / "server").write_text(f'#!/bin/sh\nexec {find_server("valkey-9.1")} "$@" --masterauth wrong\n')
+        (directory / "server").chmod(0o755)
+        yield "--server", directory / "server", "--timeout", 10
         return
     container = rig.engine.containers.create(image_of("valkey-9.1"), ["nothing"])
     # The trial run before an upgrade runs as root, and passes. Nodes run as another user.
@@ -234,12 +238,12 @@ def broken_server(rig, folder):
 @pytest.mark.sampled("process")
 @pytest.mark.slow
 @pytest.mark.parametrize("runtime", RUNTIMES)
-def test_a_first_node_that_does_not_come_up_is_put_back(runtime, tmp_path):
-    with opened(runtime, tmp_path / "state", "valkey-8.1") as rig, broken_server(rig, tmp_path) as broken:
+def test_a_first_node_that_does_not_come_up_is_rolled_back(runtime, tmp_path):
+    with open_rig(runtime, tmp_path / "state", "valkey-8.1") as rig, broken_server(rig, tmp_path) as broken:
         rig.ok("--nodes", 2, "--replicas", 1, "--zones", "a,b")
         rig.fill()
         servers = rig.running()
-        rig.error(4, "older-server", "upgrade", *to(rig, "redis-7.0"))
+        rig.error(4, "older-server", "upgrade", *upgrade_flags(rig, "redis-7.0"))
         assert rig.running() == servers
         assert f"{rig.node(1)} runs as before" in rig("upgrade", *broken).stderr
         rig.assert_well()
@@ -250,11 +254,11 @@ def test_a_first_node_that_does_not_come_up_is_put_back(runtime, tmp_path):
 @pytest.mark.slow
 @pytest.mark.docker
 def test_an_upgrade_from_a_server_that_announces_its_address_as_a_name(tmp_path):
-    with opened("docker", tmp_path / "state", "redis-7.0") as rig:
+    with open_rig("docker", tmp_path / "state", "redis-7.0") as rig:
         rig.ok("--nodes", 2, "--replicas", 1, "--announce", "client-address")
         rig.fill()
         assert values(rig, "cluster-preferred-endpoint-type") == {"hostname"}
-        rig.ok("upgrade", *to(rig, "valkey-9.1"))
+        rig.ok("upgrade", *upgrade_flags(rig, "valkey-9.1"))
         assert values(rig, "cluster-preferred-endpoint-type") == {"ip"}
         assert "warning" not in rig.stderr("restart", "--node", 1)
         rig.assert_well()
@@ -263,20 +267,20 @@ def test_an_upgrade_from_a_server_that_announces_its_address_as_a_name(tmp_path)
 
 @pytest.mark.slow
 def test_from_redis_and_without_replicas(tmp_path):
-    with opened("process", tmp_path / "state", "redis-7.0") as rig:
+    with open_rig("process", tmp_path / "state", "redis-7.0") as rig:
         rig.ok("--nodes", 2, "--replicas", 0)
         rig.ok("add-node")
         rig.fill()
-        told = rig.stderr("upgrade", *to(rig, "valkey-9.1"))
-        assert told.index("cannot be undone") < told.index("the slots of valkey1 were not available for")
-        assert "the slots of valkey0" not in told
+        stderr = rig.stderr("upgrade", *upgrade_flags(rig, "valkey-9.1"))
+        assert stderr.index("cannot be undone") < stderr.index("the slots of valkey1 were not available for")
+        assert "the slots of valkey0" not in stderr
         rig.assert_well()
         assert (versions(rig), rig.kept()) == ({"9.1"}, True)
         servers = rig.running()
-        assert (rig.json("upgrade", *to(rig, "valkey-9.1"))["steps"], rig.running()) == ([], servers)
+        assert (rig.json("upgrade", *upgrade_flags(rig, "valkey-9.1"))["steps"], rig.running()) == ([], servers)
 
 
-def test_the_screen_tells_of_a_failover_and_of_moves(processes, tmp_path):
+def test_the_screen_shows_a_failover_and_moves(processes, tmp_path):
     processes.ok("--nodes", 6, "--set", f"cluster-node-timeout={FAILOVER_TIMEOUT}")
     with (tmp_path / "screen").open("w") as file, processes.command.start("top", stdout=file) as process:
         try:
@@ -291,7 +295,7 @@ def test_the_screen_tells_of_a_failover_and_of_moves(processes, tmp_path):
         assert process.wait(60) == 0
 
 
-def test_the_screen_hides_keys_and_ends_with_q(processes):
+def test_the_screen_hides_keys_and_exits_on_q(processes):
     processes.ok("--nodes", 1)
     keyboard, terminal = pty.openpty()
     settings = termios.tcgetattr(terminal)

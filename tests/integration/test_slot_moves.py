@@ -28,7 +28,7 @@ from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.slots import expand, key_slot
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.move_slots import move_slots, settle
+from valkey_bootstrap.reconcile.move_slots import finish_pending_moves, move_slots
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 
@@ -39,7 +39,7 @@ SLOTS = 300
 
 
 @dataclass
-class Made:
+class MigrationCluster:
     """Three primaries, and methods that move their slots."""
 
     command: Command
@@ -74,15 +74,15 @@ class Made:
 
     async def settle(self) -> bool:
         async with self.moving() as (deployment, clients, phase):
-            return await settle(deployment, clients, await clients.poll(), phase)
+            return await finish_pending_moves(deployment, clients, await clients.poll(), phase)
 
     async def owned(self) -> list[set[int]]:
         """The slots of each node, when all nodes agree and no slot is half moved."""
         async with self.moving() as (deployment, clients, _):
             while True:
                 views = await clients.poll()
-                found = check_converged(views, deployment.announced)
-                if found.healthy:
+                report = check_converged(views, deployment.announced)
+                if report.healthy:
                     return [set(expand(view.myself.slots)) for view in responding_servers(views).values()]
                 await anyio.sleep(0.05)
 
@@ -99,23 +99,23 @@ FIRST = SlotMove("valkey0", "valkey1", ((0, SLOTS - 1),))
 
 def tags(slots: int = SLOTS) -> list[str]:
     """A hash tag for each of the first slots."""
-    found: dict[int, str] = {}
+    by_slot: dict[int, str] = {}
     number = 0
-    while len(found) < slots:
+    while len(by_slot) < slots:
         tag = f"{{{number}}}"
         if (slot := key_slot(tag)) < slots:
-            found.setdefault(slot, tag)
+            by_slot.setdefault(slot, tag)
         number += 1
-    return [found[slot] for slot in range(slots)]
+    return [by_slot[slot] for slot in range(slots)]
 
 
 TAGS = tags()
 
 
-def fill(made: Made, each: int) -> dict[str, bytes]:
+def fill(cluster: MigrationCluster, per_slot: int) -> dict[str, bytes]:
     """Write small keys in each slot, and return them."""
-    written = {f"{tag}{number}": b"%d" % number for tag in TAGS for number in range(each)}
-    with made.server(0) as client:
+    written = {f"{tag}{number}": b"%d" % number for tag in TAGS for number in range(per_slot)}
+    with cluster.server(0) as client:
         pipe = client.pipeline(transaction=False)
         for name, value in written.items():
             pipe.set(name, value)
@@ -123,8 +123,8 @@ def fill(made: Made, each: int) -> dict[str, bytes]:
     return written
 
 
-def read(made: Made, index: int, names: Sequence[str]) -> dict[str, bytes]:
-    with made.server(index) as client:
+def read(cluster: MigrationCluster, index: int, names: Sequence[str]) -> dict[str, bytes]:
+    with cluster.server(index) as client:
         pipe = client.pipeline(transaction=False)
         for name in names:
             pipe.get(name)
@@ -134,14 +134,14 @@ def read(made: Made, index: int, names: Sequence[str]) -> dict[str, bytes]:
 @pytest.fixture(
     scope="module", params=[pytest.param(version, marks=pytest.mark.xdist_group(version)) for version in VERSIONS]
 )
-def shared(request: pytest.FixtureRequest, shared_command: Command) -> Iterator[Made]:
+def shared(request: pytest.FixtureRequest, shared_command: Command) -> Iterator[MigrationCluster]:
     shared_command.ok("--nodes", 3, "--replicas", 0, "--base-port", "auto", "--server", find_server(request.param))
-    yield Made(shared_command)
+    yield MigrationCluster(shared_command)
     shared_command.ok("delete")
 
 
 @pytest.fixture
-async def made(shared: Made) -> Made:
+async def made(shared: MigrationCluster) -> MigrationCluster:
     """The cluster with its slots where they were, and empty."""
     await shared.settle()
     mine = await shared.owned()
@@ -157,7 +157,7 @@ async def made(shared: Made) -> Made:
 # What is in the slots.
 
 
-def everything(client: redis.Redis, names: dict[str, str]) -> dict[str, Any]:
+def read_all_types(client: redis.Redis, names: dict[str, str]) -> dict[str, Any]:
     return {
         "string": client.get(names["string"]),
         "binary": client.get(names["string"].encode() + b"\xff\x00\r\n*3\r\n"),
@@ -171,7 +171,7 @@ def everything(client: redis.Redis, names: dict[str, str]) -> dict[str, Any]:
     }
 
 
-def write_everything(client: redis.Redis, names: dict[str, str]) -> None:
+def write_all_types(client: redis.Redis, names: dict[str, str]) -> None:
     client.set(names["string"], b"\x00\xff\r\n", px=86_400_000)
     client.set(names["string"].encode() + b"\xff\x00\r\n*3\r\n", b"$1\r\nx")
     client.set(names["large"], os.urandom(1 << 20))
@@ -186,30 +186,30 @@ def write_everything(client: redis.Redis, names: dict[str, str]) -> None:
 
 
 @pytest.mark.sampled("valkey-9.1", "redis-7.0")
-async def test_keys_of_every_kind_arrive(made: Made) -> None:
+async def test_keys_of_every_kind_arrive(made: MigrationCluster) -> None:
     kinds = ("string", "large", "hash", "list", "set", "sorted", "stream", "hyperloglog")
     names = {kind: f"{TAGS[index * 7]}{kind}" for index, kind in enumerate(kinds)}
     with made.server(0) as client:
-        write_everything(client, names)
+        write_all_types(client, names)
         # More keys in one slot than go in one command, and more bytes.
         client.mset({f"{TAGS[99]}{number}": number for number in range(2500)})
         client.mset({f"{TAGS[98]}{number}": os.urandom(1 << 19) for number in range(8)})
-        before, size = everything(client, names), client.dbsize()
+        before, size = read_all_types(client, names), client.dbsize()
         ends = client.pexpiretime(names["string"])
-    told: list[Event] = []
-    await made.move(FIRST, observer=told.append)
+    events: list[Event] = []
+    await made.move(FIRST, observer=events.append)
     with made.server(1) as client, made.server(0) as source:
-        assert everything(client, names) == before
+        assert read_all_types(client, names) == before
         assert (client.dbsize(), source.dbsize()) == (size, 0)
         assert abs(client.pexpiretime(names["string"]) - ends) < 60_000
         assert client.pttl(names["large"]) == -1
         assert [group["name"] for group in client.xinfo_groups(names["stream"])] == [b"group"]
-    assert [event.fields["done"] for event in told if event.name == "phase.progressed"][-1] == SLOTS
+    assert [event.fields["done"] for event in events if event.name == "phase.progressed"][-1] == SLOTS
     assert set(range(SLOTS)) <= (await made.owned())[1]
 
 
 @pytest.mark.sampled("valkey-9.1", "redis-7.0")
-async def test_one_source_for_two_targets_and_two_sources_for_one(made: Made) -> None:
+async def test_one_source_for_two_targets_and_two_sources_for_one(made: MigrationCluster) -> None:
     written = fill(made, 3)
     half = SLOTS // 2
     away = [SlotMove("valkey0", "valkey1", ((0, half - 1),)), SlotMove("valkey0", "valkey2", ((half, SLOTS - 1),))]
@@ -221,12 +221,12 @@ async def test_one_source_for_two_targets_and_two_sources_for_one(made: Made) ->
     assert not await made.settle()
 
 
-async def test_nothing_to_move(made: Made) -> None:
+async def test_nothing_to_move(made: MigrationCluster) -> None:
     await made.move()
     assert not await made.settle()
 
 
-async def test_a_move_from_a_node_without_the_slots_is_refused(made: Made) -> None:
+async def test_a_move_from_a_node_without_the_slots_is_refused(made: MigrationCluster) -> None:
     with pytest.raises(NodeFailed, match=r"valkey2 .*refused|valkey1 .*refused"):
         await made.move(SlotMove("valkey2", "valkey1", ((0, 9),)))
     await made.settle()
@@ -237,7 +237,7 @@ async def test_a_move_from_a_node_without_the_slots_is_refused(made: Made) -> No
 
 
 @pytest.mark.sampled("valkey-9.1", "redis-7.0")
-async def test_clients_miss_nothing(made: Made) -> None:
+async def test_clients_miss_nothing(made: MigrationCluster) -> None:
     fill(made, 10)
     third = min((await made.owned())[2])
     with Checker(made.ports) as checker:
@@ -254,7 +254,7 @@ async def test_clients_miss_nothing(made: Made) -> None:
 
 
 @pytest.mark.sampled("valkey-8.1")
-async def test_keys_may_expire_while_they_move(made: Made) -> None:
+async def test_keys_may_expire_while_they_move(made: MigrationCluster) -> None:
     written = fill(made, 50)
     with made.server(0) as client:
         pipe = client.pipeline(transaction=False)
@@ -272,7 +272,7 @@ async def test_keys_may_expire_while_they_move(made: Made) -> None:
 @pytest.mark.sampled("valkey-9.1-1-scope", "redis-7.0-4-task")
 @pytest.mark.parametrize("how", ["scope", "task"])
 @pytest.mark.parametrize("after", [1, 4])
-async def test_cancelled_in_the_middle(made: Made, how: str, after: int) -> None:
+async def test_cancelled_in_the_middle(made: MigrationCluster, how: str, after: int) -> None:
     import asyncio
 
     written = fill(made, 60)
@@ -296,8 +296,8 @@ async def test_cancelled_in_the_middle(made: Made, how: str, after: int) -> None
     await made.settle()
     assert not await made.settle()
     mine = await made.owned()
-    found = {index: read(made, index, [n for n in written if key_slot(n) in mine[index]]) for index in (0, 1)}
-    assert found[0] | found[1] == written
+    keys_by_node = {index: read(made, index, [n for n in written if key_slot(n) in mine[index]]) for index in (0, 1)}
+    assert keys_by_node[0] | keys_by_node[1] == written
     await made.move_rest()
     assert read(made, 1, list(written)) == written
 
@@ -321,9 +321,9 @@ anyio.run(main)
 """
 
 
-def move_until_killed(made: Made, after: int) -> None:
+def move_until_killed(cluster: MigrationCluster, after: int) -> None:
     """Move slots in another process, and kill it after this many events."""
-    argv = [sys.executable, "-c", CHILD, str(made.command.root), str(SLOTS)]
+    argv = [sys.executable, "-c", CHILD, str(cluster.command.root), str(SLOTS)]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, cwd=PROJECT) as child:
         assert child.stdout
         for _ in range(after + 1):
@@ -333,7 +333,7 @@ def move_until_killed(made: Made, after: int) -> None:
 
 @pytest.mark.sampled("valkey-9.1-5", "redis-7.0-1")
 @pytest.mark.parametrize("after", [1, 2, 5, 9])
-async def test_killed_in_the_middle(made: Made, after: int) -> None:
+async def test_killed_in_the_middle(made: MigrationCluster, after: int) -> None:
     written = fill(made, 60)
     await anyio.to_thread.run_sync(move_until_killed, made, after)
     await made.settle()
@@ -343,7 +343,7 @@ async def test_killed_in_the_middle(made: Made, after: int) -> None:
 
 
 @pytest.mark.sampled("redis-7.0")
-async def test_a_target_that_is_killed_is_named_and_the_rest_is_moved_later(made: Made) -> None:
+async def test_a_target_that_is_killed_is_named_and_the_rest_is_moved_later(made: MigrationCluster) -> None:
     written = fill(made, 200)
     killed = False
     with made.server(1) as target:
@@ -371,9 +371,9 @@ async def test_a_target_that_is_killed_is_named_and_the_rest_is_moved_later(made
 )
 async def test_old_keys_at_the_target_are_replaced(command: Command, version: str) -> None:
     command.ok("--nodes", 3, "--replicas", 0, "--base-port", "auto", "--server", find_server(version))
-    made = Made(command)
-    written = fill(made, 3)
-    with made.server(0) as source, made.server(1) as target:
+    cluster = MigrationCluster(command)
+    written = fill(cluster, 3)
+    with cluster.server(0) as source, cluster.server(1) as target:
         mine = source.execute_command("CLUSTER", "MYID")
         for slot in range(0, SLOTS, 7):
             target.execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", mine)
@@ -383,9 +383,9 @@ async def test_old_keys_at_the_target_are_replaced(command: Command, version: st
                 pipe.execute_command("ASKING")
                 pipe.execute_command(words[0], f"{TAGS[slot]}{number}", words[1])
                 pipe.execute()
-    await made.move(FIRST)
-    assert read(made, 1, list(written)) == written
-    with made.server(0) as source:
+    await cluster.move(FIRST)
+    assert read(cluster, 1, list(written)) == written
+    with cluster.server(0) as source:
         assert source.dbsize() == 0
     command.ok("delete")
 
@@ -408,7 +408,7 @@ async def test_old_keys_at_the_target_are_replaced(command: Command, version: st
         ),
     ],
 )
-async def test_with_a_login(command: Command, version: str, flags: tuple[str, ...], user: str | None) -> None:
+async def test_with_credentials(command: Command, version: str, flags: tuple[str, ...], user: str | None) -> None:
     server = server_with_tls(version) if "--tls" in flags else find_server(version)
     command.ok("--nodes", 3, "--replicas", 0, "--base-port", "auto", "--server", server, *flags)
     document = command.json("status")
@@ -416,12 +416,12 @@ async def test_with_a_login(command: Command, version: str, flags: tuple[str, ..
     options: dict[str, Any] = {"password": secret, "username": user} if user else {"password": secret}
     if document.get("tls"):
         options |= {"ssl": True, "ssl_ca_certs": document["tls"]["ca_file"]}
-    made = Made(command, options)
-    written = fill(made, 2)
-    told: list[Event] = []
-    await made.move(FIRST, observer=told.append)
-    assert read(made, 1, list(written)) == written
+    cluster = MigrationCluster(command, options)
+    written = fill(cluster, 2)
+    events: list[Event] = []
+    await cluster.move(FIRST, observer=events.append)
+    assert read(cluster, 1, list(written)) == written
     with pytest.raises(NodeFailed) as caught:
-        await made.move(FIRST)
-    assert secret not in f"{caught.value.as_dict()}{told}"
+        await cluster.move(FIRST)
+    assert secret not in f"{caught.value.as_dict()}{events}"
     command.ok("delete")

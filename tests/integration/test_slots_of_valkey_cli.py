@@ -23,7 +23,7 @@ COUNTS = (1, 2, 3, 5, 7, 31, 77)
 PLANNED = re.compile(r"(?:Primary|Master)\[(\d+)\] -> Slots (\d+) - (\d+)$", re.MULTILINE)
 
 
-def answer(command: str, port: int) -> bytes:
+def reply_to(command: str, port: int) -> bytes:
     """Return the RESP2 reply of an empty cluster node that knows only itself."""
     if command.startswith("CLUSTER NODES"):
         text = f"{port:040x} 127.0.0.1:{port}@{port} myself,master - 0 0 0 connected\n"
@@ -44,7 +44,7 @@ async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
             for _ in range(int(header[1:])):
                 size = int((await reader.readline())[1:])
                 words.append((await reader.readexactly(size + 2))[:-2].decode())
-            writer.write(answer(" ".join(words).upper(), port))
+            writer.write(reply_to(" ".join(words).upper(), port))
     except (ConnectionError, asyncio.IncompleteReadError, asyncio.CancelledError):
         pass  # the client has disconnected, or the stub is stopping
     finally:
@@ -80,10 +80,10 @@ class Stub(threading.Thread):
         self.join()
 
 
-def planned(program: str, ports: list[int]) -> tuple[SlotRange, ...]:
+def planned(binary: str, ports: list[int]) -> tuple[SlotRange, ...]:
     """Return the ranges that valkey-cli plans for one primary at each port, in its order."""
     addresses = [f"127.0.0.1:{port}" for port in ports]
-    command = [program, "--cluster", "create", *addresses, "--cluster-replicas", "0"]
+    command = [binary, "--cluster", "create", *addresses, "--cluster-replicas", "0"]
     # With fewer than three primaries, valkey-cli asks another question before it shows the plan.
     answers = "yes\nno\n" if len(ports) < 3 else "no\n"
     run = subprocess.run(command, input=answers, capture_output=True, text=True, timeout=60, check=False)

@@ -11,10 +11,10 @@ import re
 import pytest
 
 import valkey_bootstrap
-from tests.support.asking import Line, nodes_known_to
+from tests.support.asking import ClusterNodesLine, nodes_known_to
 from tests.support.commands.real import Command
-from tests.support.engine.containers import Containers, image_of
-from tests.support.server_logs import TROUBLE
+from tests.support.engine.containers import ContainerRig, image_of
+from tests.support.server_logs import FORBIDDEN_LOG_PATTERN
 from valkey_bootstrap.planning.slots import format_ranges
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
@@ -23,7 +23,7 @@ COUNT = int(os.environ.get("VALKEY_BOOTSTRAP_SOAK", "3"))
 CONTAINER_COUNT = int(os.environ.get("VALKEY_BOOTSTRAP_SOAK", "2"))
 SECONDS = 60
 FLAGGED = re.compile(r"as failing|FAIL message|state changed: fail|failover", re.IGNORECASE)
-FORBIDDEN = (TROUBLE, FLAGGED) if "VALKEY_BOOTSTRAP_SOAK" in os.environ else (TROUBLE,)
+FORBIDDEN = (FORBIDDEN_LOG_PATTERN, FLAGGED) if "VALKEY_BOOTSTRAP_SOAK" in os.environ else (FORBIDDEN_LOG_PATTERN,)
 
 
 @pytest.mark.thorough
@@ -47,7 +47,7 @@ async def test_formations_in_a_row(command: Command) -> None:
 @pytest.mark.thorough
 @pytest.mark.docker
 @pytest.mark.timeout(120 + 30 * CONTAINER_COUNT)
-async def test_formations_in_a_row_in_containers(containers: Containers) -> None:
+async def test_formations_in_a_row_in_containers(containers: ContainerRig) -> None:
     took = []
     for _ in range(CONTAINER_COUNT):
         timeline = valkey_bootstrap.Timeline()
@@ -80,11 +80,11 @@ def assert_every_view_is_the_plan(cluster: valkey_bootstrap.Cluster) -> None:
     for port in name_of:
         known = nodes_known_to(port)
         names = {line.id: name_of[line.port] for line in known.values()}
-        assert {names[line.id]: shape(line, names) for line in known.values()} == planned
+        assert {names[line.id]: describe_node(line, names) for line in known.values()} == planned
         assert [line.flags - {"myself", "master", "slave"} for line in known.values()] == [frozenset()] * len(planned)
 
 
-def shape(line: Line, names: dict[str, str]) -> tuple[str, str, str | None]:
+def describe_node(line: ClusterNodesLine, names: dict[str, str]) -> tuple[str, str, str | None]:
     role = "primary" if "master" in line.flags else "replica"
     return role, ",".join(line.slots), names.get(line.primary)
 

@@ -8,14 +8,14 @@ from typing import get_args
 import pytest
 
 from tests.support.needs import VERSIONS, find_server
-from tests.support.soak.scenarios import Kind, Scenario, Start, draw
+from tests.support.soak.scenarios import InitialState, Scenario, SoakFaultKind, generate_scenario
 from tests.support.soak.soaking import soak
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 
 SEED = 3673
 COUNT = 10
-RUNS = [draw(SEED, number, VERSIONS, most=9) for number in range(COUNT)]
+RUNS = [generate_scenario(SEED, number, VERSIONS, most=9) for number in range(COUNT)]
 
 
 @pytest.mark.sampled("[2-", "[4-")
@@ -27,5 +27,5 @@ def test_it_is_ready_or_names_the_right_node(scenario: Scenario, tmp_path: Path)
 
 
 def test_every_start_and_every_kind_of_fault_is_among_them() -> None:
-    assert {scenario.start for scenario in RUNS} == set(get_args(Start))
-    assert {fault.kind for each in RUNS for faults in each.faults for fault in faults} == set(get_args(Kind))
+    assert {scenario.start for scenario in RUNS} == set(get_args(InitialState))
+    assert {fault.kind for each in RUNS for faults in each.faults for fault in faults} == set(get_args(SoakFaultKind))

@@ -9,7 +9,7 @@ from tests.support.asking import ask, nodes_known_to
 from tests.support.clients.checker import Checker
 from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.rigs import KEYS, every_mode, has_keys, write_keys
-from tests.support.external_servers import Servers
+from tests.support.external_servers import ExternalServers
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 
@@ -61,7 +61,7 @@ def test_a_clean_stop_and_start_keeps_the_primary(processes, stopped, appendonly
 @pytest.mark.docker
 @pytest.mark.sampled("standalone")
 @every_mode
-def test_a_failover_outlasts_a_stop_and_removed_containers(containers):
+def test_a_failover_survives_a_stop_and_removed_containers(containers):
     rig = containers
     rig.ok(*PAIR)
     if rig.mode == "cluster":
@@ -95,7 +95,7 @@ def test_stop_lets_a_replica_catch_up(processes):
         ask(replica, "CLIENT", "UNPAUSE")
         _, errors = stopping.communicate()
     assert stopping.returncode == 0, errors
-    shutil.rmtree(rig.folder / rig.node(0))
+    shutil.rmtree(rig.directory / rig.node(0))
     rig.ok("start")
     assert [ask(port, "KEYS", "*") for port in (primary, replica)] == [["late"], ["late"]]
 
@@ -117,15 +117,15 @@ def test_restart_keeps_keys_that_are_only_in_memory(processes):
 @pytest.mark.sampled("process-cluster", "process-sentinel")
 @pytest.mark.slow
 @every_mode
-def test_clients_go_on_while_all_servers_restart(cluster, mode):
+def test_clients_continue_while_all_servers_restart(cluster, mode):
     with Checker([address.port for address in cluster.endpoints()], mode=mode) as checker:
         assert cluster.restart().healthy
         verdict = checker.verdict()
     assert verdict.clean, verdict
 
 
-def test_a_server_that_was_given_up_takes_nothing_back(tmp_path):
-    with closing(Servers(tmp_path)) as servers:
+def test_a_server_that_was_given_up_reclaims_nothing(tmp_path):
+    with closing(ExternalServers(tmp_path)) as servers:
         # The others forget it for a minute by default, which would take too long here.
         short = ("cluster-blacklist-ttl", "1", "cluster-node-timeout", str(FAILOVER_TIMEOUT))
         first, _, last = started = [servers.start(*short) for _ in range(3)]

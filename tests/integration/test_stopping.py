@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from tests.support.asking import ask, setting
-from tests.support.commands.rigs import KEYS, every_mode, opened
+from tests.support.commands.rigs import KEYS, every_mode, open_rig
 from tests.support.needs import require_root
 
 pytestmark = pytest.mark.servers
@@ -31,8 +31,8 @@ def fill_up(disk):
 @pytest.mark.root
 @pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
 @every_mode
-def test_a_full_disk_is_named_at_once(small_disk, version, mode):
-    with opened("process", small_disk / "state", version, mode) as rig:
+def test_a_full_disk_is_named_immediately(small_disk, version, mode):
+    with open_rig("process", small_disk / "state", version, mode) as rig:
         rig.ok("--nodes", 1)
         rig.fill()
         servers = rig.running()

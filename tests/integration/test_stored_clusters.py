@@ -16,14 +16,14 @@ import redis
 from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import port_of
-from tests.support.engine.containers import Containers, ready_engine, remove
+from tests.support.engine.containers import ContainerRig, ready_engine, remove_container_rig
 from tests.support.needs import THOROUGH, find_server
 from tests.support.stored_clusters import (
-    FOLDER,
+    CLUSTERS_DIR,
     KEYS,
-    MADE_IN,
     NAME,
     NEW_PASSWORD,
+    ORIGINAL_ROOT,
     PASSWORD,
     READER,
     SAVED,
@@ -40,20 +40,20 @@ pytestmark = pytest.mark.servers
 
 def stored(*patterns: str, record_format: int = 1) -> pytest.MarkDecorator:
     """Run a test with each stored cluster whose name fits."""
-    found = []
-    for archive in sorted(archive for pattern in patterns for archive in FOLDER.glob(f"{pattern}.*")):
+    params = []
+    for archive in sorted(archive for pattern in patterns for archive in CLUSTERS_DIR.glob(f"{pattern}.*")):
         name = archive.name.partition(".")[0]
         # Clusters of one kind use the same ports, and all containers the same names.
         kind = "containers" if has_containers(archive) else name.partition("-")[2]
         marks = [pytest.mark.docker, pytest.mark.slow] if kind == "containers" else []
         marks.append(pytest.mark.xdist_group(f"stored-{kind}"))
-        found.append(pytest.param((archive, record_format), id=name, marks=marks))
-    assert found, f"no stored cluster fits {patterns}"
-    return pytest.mark.parametrize("cluster", found, indirect=True)
+        params.append(pytest.param((archive, record_format), id=name, marks=marks))
+    assert params, f"no stored cluster fits {patterns}"
+    return pytest.mark.parametrize("cluster", params, indirect=True)
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest, command: Command) -> Iterator[Command | Containers]:
+def cluster(request: pytest.FixtureRequest, command: Command) -> Iterator[Command | ContainerRig]:
     """The command line, with a stored cluster as its default."""
     archive, record_format = request.param
     path = f"{Path(find_server('valkey-9.1')).parent}{os.pathsep}{os.environ['PATH']}"
@@ -63,36 +63,36 @@ def cluster(request: pytest.FixtureRequest, command: Command) -> Iterator[Comman
         yield replace(command, environment=environment)
         return
     command = replace(command, environment={**environment, "VALKEY_BOOTSTRAP_RUNTIME": "docker"})
-    containers = Containers(command, NAME, ready_engine())
+    containers = ContainerRig(command, NAME, ready_engine())
     try:
         restore(archive, command.root, record_format=record_format)
         yield containers
     finally:
-        remove(containers)
+        remove_container_rig(containers)
 
 
-def keys_of(cluster: Command | Containers, **login: str) -> dict[str, bytes]:
+def keys_of(cluster: Command | ContainerRig, **credentials: str) -> dict[str, bytes]:
     """Return the stored cluster's keys, read with these credentials or else with the stored ones."""
-    runtime, root = ("docker", cluster.command.root) if isinstance(cluster, Containers) else ("process", cluster.root)
-    with blocking.attach(NAME, runtime=runtime, state_root=str(root)).client(**login) as client:
+    runtime, root = ("docker", cluster.command.root) if isinstance(cluster, ContainerRig) else ("process", cluster.root)
+    with blocking.attach(NAME, runtime=runtime, state_root=str(root)).client(**credentials) as client:
         values = {key: client.get(key) for key in KEYS}
     return {key: value for key, value in values.items() if value is not None}
 
 
-def unpack_saved(release: str, folder: Path) -> Path:
-    unpack(SAVED / f"{release}.tar.xz", folder)
-    return folder
+def unpack_saved(release: str, directory: Path) -> Path:
+    unpack(SAVED / f"{release}.tar.xz", directory)
+    return directory
 
 
 @pytest.mark.sampled("6cdf782-plain", "f1dcc97-protected", "e9f1d8c-containers", "e9f1d8c-tls", "a099fa3-protected")
 @stored("*-plain", "*-protected", "*-containers", "*-tls", "*-acl-file")
-def test_a_cluster_of_an_earlier_version_opens_whole(cluster: Command | Containers) -> None:
-    (listed,) = [each for each in cluster.json("list")["clusters"] if each["name"] == NAME]
+def test_a_cluster_of_an_earlier_version_opens_intact(cluster: Command | ContainerRig) -> None:
+    (listed,) = [entry for entry in cluster.json("list")["clusters"] if entry["name"] == NAME]
     assert listed["running"] == 0
     assert "is stopped" in cluster.ok("status")
     grow = f"scale --nodes {len(listed['nodes']) + 1}"
     # Containers keep their files as processes do, and take much longer to start.
-    again = () if isinstance(cluster, Containers) and not THOROUGH else ("stop", "start")
+    again = () if isinstance(cluster, ContainerRig) and not THOROUGH else ("stop", "start")
     for step in ("start", *again, grow):
         answer = cluster.json(*step.split())
         if step != "stop":
@@ -126,8 +126,8 @@ def test_a_certificate_only_for_servers_is_refused_for_a_second_node(cluster: Co
 def test_a_password_file_with_a_byte_order_mark_stays_right(cluster: Command, tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_text(f"{PASSWORD}\r\n", encoding="utf-8-sig")
-    for verb in ("create", "wait", "add-node"):
-        assert cluster.json(verb, "--password-file", file)["health"] == "ok"
+    for subcommand in ("create", "wait", "add-node"):
+        assert cluster.json(subcommand, "--password-file", file)["health"] == "ok"
     assert keys_of(cluster, password=f"\N{BYTE ORDER MARK}{PASSWORD}") == KEYS
 
 
@@ -159,7 +159,7 @@ def test_both_passwords_work_until_the_old_one_is_retired(cluster: Command, tmp_
 
 
 @stored("*-lasting-fault")
-def test_a_lasting_fault_is_known_and_healed(cluster: Command) -> None:
+def test_an_active_fault_is_known_and_healed(cluster: Command) -> None:
     killed, full = cluster.json("status")["faults"]
     assert killed.startswith("stored0: stopped by `kill`")
     assert full.startswith("stored1: out of memory by `fill-memory`")
@@ -205,7 +205,7 @@ def test_half_loaded_data_is_known_and_completed(cluster: Command, tmp_path: Pat
 
 @stored("a099fa3-half-loaded")
 def test_half_loaded_commands_are_known_by_their_source_and_reset(cluster: Command, tmp_path: Path) -> None:
-    assert f"--from={MADE_IN / 'commands'}" in cluster.json("status")["unfinished"]
+    assert f"--from={ORIGINAL_ROOT / 'commands'}" in cluster.json("status")["unfinished"]
     cluster.ok("reset", NAME, "--from", unpack_saved("a099fa3", tmp_path / "saved"))
     assert cluster.json("status")["unfinished"] is None
     assert keys_of(cluster) == KEYS
@@ -219,7 +219,7 @@ def test_reset_loads_the_recorded_seed_data(cluster: Command) -> None:
     assert keys_of(cluster) == KEYS
 
 
-def assert_whole_under(primary: str, status: dict, cluster: Command | Containers) -> None:
+def assert_intact_with_primary(primary: str, status: dict, cluster: Command | ContainerRig) -> None:
     """Check a deployment without cluster mode: it has this primary, and both servers have all keys."""
     assert (status["health"], status["faults"]) == ("ok", [])
     assert [node["name"] for node in status["nodes"] if node["role"] == "primary"] == [primary]
@@ -233,8 +233,8 @@ def test_the_promoted_replica_is_still_the_primary(cluster: Command) -> None:
     """The files of the old primary have only half of the keys. They look newer, as they may in a copy."""
     for file in (cluster.root / NAME / "stored0").rglob("*"):
         file.touch()
-    assert_whole_under("stored1", cluster.json("start"), cluster)
-    assert_whole_under("stored0", cluster.json("failover", 0), cluster)
+    assert_intact_with_primary("stored1", cluster.json("start"), cluster)
+    assert_intact_with_primary("stored0", cluster.json("failover", 0), cluster)
     cluster.ok("delete")
     cluster.assert_nothing_left()
 
@@ -242,7 +242,7 @@ def test_the_promoted_replica_is_still_the_primary(cluster: Command) -> None:
 @stored("*-sentinel-auth")
 def test_sentinels_keep_their_credentials_certificates_and_primary_name(cluster: Command) -> None:
     status = cluster.json("start")
-    assert_whole_under("stored0", status, cluster)
+    assert_intact_with_primary("stored0", status, cluster)
     address = {"port": port_of(status["nodes"][-1]), "ssl": True, "ssl_ca_certs": status["tls"]["ca_file"]}
     with redis.Redis(**address, password=PASSWORD) as sentinel:
         assert sentinel.sentinel_master("jobs")["num-other-sentinels"] == 2
@@ -251,16 +251,16 @@ def test_sentinels_keep_their_credentials_certificates_and_primary_name(cluster:
 
 
 @stored("*-sentinel-docker")
-def test_a_killed_primary_in_a_container_is_known_and_healed(cluster: Containers) -> None:
+def test_a_killed_primary_in_a_container_is_known_and_healed(cluster: ContainerRig) -> None:
     (fault,) = cluster.json("status")["faults"]
     assert fault.startswith("stored0: stopped by `kill`")
-    assert_whole_under("stored0", cluster.json("heal"), cluster)
+    assert_intact_with_primary("stored0", cluster.json("heal"), cluster)
     cluster.ok("delete")
     cluster.assert_nothing_left()
 
 
 @pytest.mark.parametrize("release", sorted(path.name.partition(".")[0] for path in SAVED.iterdir()))
-def test_a_saved_folder_of_an_earlier_version_loads_whole(processes, release: str, tmp_path: Path) -> None:
+def test_a_saved_directory_of_an_earlier_version_loads_intact(processes, release: str, tmp_path: Path) -> None:
     processes.ok("create", NAME, "--nodes", 2, "--from", unpack_saved(release, tmp_path / "saved"))
     assert keys_of(processes.command) == KEYS
 
@@ -274,22 +274,22 @@ COMMANDS = (
 NEWER = "cannot be read: a newer valkey-bootstrap wrote it"
 
 
-def state(cluster: Command | Containers) -> object:
-    if isinstance(cluster, Containers):
-        return cluster.left(), [(each.id, each.status) for each in cluster.containers()]
+def state(cluster: Command | ContainerRig) -> object:
+    if isinstance(cluster, ContainerRig):
+        return cluster.left(), [(container.id, container.status) for container in cluster.containers()]
     return {path: path.read_bytes() for path in cluster.root.rglob("*") if path.is_file()}
 
 
 @pytest.mark.sampled("plain")
 @stored("f1dcc97-plain", "f1dcc97-protected", "f1dcc97-containers", record_format=4)
-def test_a_cluster_of_a_newer_version_is_refused_and_stays(cluster: Command | Containers) -> None:
+def test_a_cluster_of_a_newer_version_is_refused_and_stays(cluster: Command | ContainerRig) -> None:
     before = state(cluster)
     for line in COMMANDS:
         assert NEWER in cluster.fails(4, *line.split()), line
     assert NEWER in cluster("list").stderr
-    told = cluster.fails(4, "delete")
-    assert NEWER in told
+    stderr = cluster.fails(4, "delete")
+    assert NEWER in stderr
     assert state(cluster) == before
     # The hint has a command that removes the cluster nevertheless.
-    subprocess.run(told.split("`")[1], shell=True, check=True)
+    subprocess.run(stderr.split("`")[1], shell=True, check=True)
     assert NEWER not in cluster("list").stderr

@@ -9,7 +9,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from tests.support.commands.rigs import every_mode, opened
+from tests.support.commands.rigs import every_mode, open_rig
 from tests.support.needs import VERSIONS
 from valkey_bootstrap import blocking
 
@@ -32,7 +32,7 @@ def connect(port, user=None):
     return redis.Redis(port=port, username=user, password=password, protocol=2, retry=Retry(NoBackoff(), 0))
 
 
-def logins(rig, user=None):
+def count_accepting_nodes(rig, user=None):
     """Return how many nodes accept this user. None stands for an unauthenticated client."""
     count = 0
     for port in rig.ports():
@@ -49,7 +49,7 @@ def running_servers(rig):
     return {name: pid for name, pid in rig.running().items() if "sentinel" not in name}
 
 
-def add_by_hand(rig, user, *flags):
+def add_user_manually(rig, user, *flags):
     rig.ok("call", *flags, "ACL", "SETUSER", user, "on", f">{user}-secret", "~*", "+@all")
 
 
@@ -66,7 +66,11 @@ def test_users_that_are_set_later_persist(rig, acl):
     rig.ok(*PAIR, "--generate-password")
     servers = running_servers(rig)
     rig.ok("set", "--acl-file", acl("# Comment", APP, "user intern on >intern-secret +ping"))
-    assert (logins(rig, "app"), logins(rig, "intern"), logins(rig)) == (2, 2, 0)
+    assert (count_accepting_nodes(rig, "app"), count_accepting_nodes(rig, "intern"), count_accepting_nodes(rig)) == (
+        2,
+        2,
+        0,
+    )
     assert running_servers(rig) == servers
     assert "secret" not in rig.ok("set") + rig.ok("set", "-o", "json")
 
@@ -78,7 +82,11 @@ def test_users_that_are_set_later_persist(rig, acl):
     rig.ok("start")
     assert "by hand" not in rig.stderr("restart")
     rig.start_empty_replica()
-    assert (logins(rig, "app"), logins(rig, "intern"), logins(rig)) == (3 if rig.mode == "cluster" else 2, 0, 0)
+    assert (count_accepting_nodes(rig, "app"), count_accepting_nodes(rig, "intern"), count_accepting_nodes(rig)) == (
+        3 if rig.mode == "cluster" else 2,
+        0,
+        0,
+    )
     rig.ok("create", "--acl-file", acl(APP))
     assert "set" in rig.error(4, "login-differs", "create", "--acl-file", acl("user other on"))
 
@@ -87,7 +95,7 @@ def test_users_that_are_set_later_persist(rig, acl):
 @pytest.mark.parametrize("version", VERSIONS)
 @every_mode
 def test_the_deployment_gets_another_user_of_its_own(tmp_path, acl, version, mode):
-    with opened("process", tmp_path / "state", version, mode) as rig:
+    with open_rig("process", tmp_path / "state", version, mode) as rig:
         rig.ok(*PAIR, "--generate-password")
         for line, words in {
             "user default off": "is switched off",
@@ -95,12 +103,12 @@ def test_the_deployment_gets_another_user_of_its_own(tmp_path, acl, version, mod
             "user default on nopass ~* &* +@all": "does not have the cluster's password",
         }.items():
             assert words in rig.error(2, "locks-out", "set", "--acl-file", acl(APP, line))
-        password = (rig.folder / "secrets/password").read_text()
+        password = (rig.directory / "secrets/password").read_text()
         weak = acl(f"user admin on >{password} ~* +@all -psync")
         assert "may not run PSYNC" in rig.error(2, "locks-out", "set", "--acl-file", weak, "--user", "admin")
-        told = rig.error(2, "bad-acl-file", "set", "--acl-file", acl(APP, "user b on needle"))
-        assert "line 2" in told
-        assert "needle" not in told
+        stderr = rig.error(2, "bad-acl-file", "set", "--acl-file", acl(APP, "user b on needle"))
+        assert "line 2" in stderr
+        assert "needle" not in stderr
         assert [user["name"] for user in rig.json("set")["users"]] == ["default"]
 
         for user in ("admin", "ops", "default"):
@@ -108,19 +116,19 @@ def test_the_deployment_gets_another_user_of_its_own(tmp_path, acl, version, mod
             assert rig.json("doctor")["login"]["user"] == user
             assert {each["name"] for each in rig.json("set")["users"] if each["enabled"]} == {"app", user}
             assert "by hand" not in rig.stderr("restart", "--node", 1)
-        assert (logins(rig, "app"), logins(rig)) == (2, 0)
+        assert (count_accepting_nodes(rig, "app"), count_accepting_nodes(rig)) == (2, 0)
 
 
 @pytest.mark.sampled("standalone")
 @every_mode
 def test_permissions_are_stored_as_they_are_written(tmp_path, acl, mode):
-    with opened("process", tmp_path / "state", "redis-7.0", mode) as rig:
+    with open_rig("process", tmp_path / "state", "redis-7.0", mode) as rig:
         rig.ok("--nodes", 1, "--generate-password")
         rig.ok("set", "--acl-file", acl("user\tapp on >app-secret ~* +@read +@write -@dangerous"))
-        add_by_hand(rig, "other")
+        add_user_manually(rig, "other")
         rig.ok("set", "--keep-users")
         rig.ok("set", "--generate-password")
-        stored = (rig.folder / "valkey0/users.acl").read_text()
+        stored = (rig.directory / "valkey0/users.acl").read_text()
         assert " ~* +@read +@write -@dangerous\n" in stored
         assert "app-secret" not in stored
 
@@ -129,12 +137,12 @@ def test_permissions_are_stored_as_they_are_written(tmp_path, acl, mode):
 @every_mode
 def test_changes_of_several_nodes_come_back_together(processes, acl):
     processes.ok(*PAIR)
-    add_by_hand(processes, "one", "--node", 0)
-    add_by_hand(processes, "two", "--node", 1)
-    told = processes.stderr("set", "--acl-file", acl(APP))
-    assert "one was added by hand, two was added by hand" in told
-    assert "warning" not in run_advice(processes, told, "--acl-file")
-    assert [logins(processes, user) for user in ("one", "two", "app")] == [2, 2, 0]
+    add_user_manually(processes, "one", "--node", 0)
+    add_user_manually(processes, "two", "--node", 1)
+    stderr = processes.stderr("set", "--acl-file", acl(APP))
+    assert "one was added by hand, two was added by hand" in stderr
+    assert "warning" not in run_advice(processes, stderr, "--acl-file")
+    assert [count_accepting_nodes(processes, user) for user in ("one", "two", "app")] == [2, 2, 0]
 
 
 @pytest.mark.sampled("sentinel")
@@ -145,7 +153,7 @@ def test_a_default_user_that_has_lost_its_password_is_named(processes):
     assert "anyone can connect to every node" in processes.ok("status")
     processes.ok("stop")
     processes.ok("start")
-    assert logins(processes) == 0
+    assert count_accepting_nodes(processes) == 0
 
 
 @pytest.mark.sampled("cluster", "sentinel")
@@ -158,55 +166,55 @@ def test_users_of_a_stopped_deployment_without_a_password(processes, acl):
     processes.ok("set", "--acl-file", acl(APP))
     assert not processes.running()
     assert "warning" not in processes.stderr("start")
-    assert (logins(processes, "app"), logins(processes), processes.kept()) == (2, 2, True)
+    assert (count_accepting_nodes(processes, "app"), count_accepting_nodes(processes), processes.kept()) == (2, 2, True)
     processes.ok("set", "--generate-password")
     assert "by hand" not in processes.stderr("restart")
-    assert (logins(processes, "app"), logins(processes)) == (2, 0)
+    assert (count_accepting_nodes(processes, "app"), count_accepting_nodes(processes)) == (2, 0)
 
 
 @pytest.mark.sampled("process-cluster", "docker-standalone")
 @every_mode
-def test_changes_by_hand_are_named_and_can_be_kept(rig):
+def test_manual_changes_are_named_and_can_be_kept(rig):
     rig.ok(*PAIR, "--generate-password")
-    add_by_hand(rig, "billing")
+    add_user_manually(rig, "billing")
     assert rig.json("set")["users"][0]["by_hand"] == {rig.node(0): "added", rig.node(1): "added"}
-    told = rig.stderr("restart")
-    assert "billing was added by hand" in told
-    assert f"{rig.name} --keep-users`" in told
-    assert logins(rig, "billing") == 0
-    assert "--acl-file" in run_advice(rig, told, "--keep-users")
-    run_advice(rig, told, "--acl-file")
-    assert logins(rig, "billing") == 2
+    stderr = rig.stderr("restart")
+    assert "billing was added by hand" in stderr
+    assert f"{rig.name} --keep-users`" in stderr
+    assert count_accepting_nodes(rig, "billing") == 0
+    assert "--acl-file" in run_advice(rig, stderr, "--keep-users")
+    run_advice(rig, stderr, "--acl-file")
+    assert count_accepting_nodes(rig, "billing") == 2
 
     rig.ok("call", "ACL", "DELUSER", "billing")
-    add_by_hand(rig, "reports")
+    add_user_manually(rig, "reports")
     if rig.mode == "cluster":
         rig.ok("add-node")
     servers = 3 if rig.mode == "cluster" else 2
-    assert (logins(rig, "billing"), logins(rig, "reports")) == (0, servers)
+    assert (count_accepting_nodes(rig, "billing"), count_accepting_nodes(rig, "reports")) == (0, servers)
     assert "warning" not in rig.stderr("set", "--keep-users")
     assert "by hand" not in rig.stderr("stop")
     rig.ok("start")
-    assert (logins(rig, "billing"), logins(rig, "reports")) == (0, servers)
+    assert (count_accepting_nodes(rig, "billing"), count_accepting_nodes(rig, "reports")) == (0, servers)
 
 
 @pytest.mark.sampled("cluster", "standalone")
 @every_mode
 def test_users_that_differ_between_nodes(processes):
     processes.ok("--nodes", 3)
-    add_by_hand(processes, "everywhere")
-    add_by_hand(processes, "odd", "--node", 0)
+    add_user_manually(processes, "everywhere")
+    add_user_manually(processes, "odd", "--node", 0)
     (finding,) = processes.json("doctor")["findings"]
     assert (finding["cause"], finding["level"]) == ("users-differ", "warning")
     assert finding["evidence"] == ["odd is missing on valkey1, valkey2"]
-    told = processes.stderr("set", "--keep-users")
-    assert "differ in them: odd" in told
+    stderr = processes.stderr("set", "--keep-users")
+    assert "differ in them: odd" in stderr
     assert [user["name"] for user in processes.json("set")["users"] if user["by_hand"]] == ["odd"]
-    run_advice(processes, told, "--node")
-    assert logins(processes, "odd") == 3
+    run_advice(processes, stderr, "--node")
+    assert count_accepting_nodes(processes, "odd") == 3
     processes.ok("call", "--node", 0, "ACL", "SETUSER", "odd", "off")
     run_advice(processes, processes.ok("doctor"), "--node")
-    assert (logins(processes, "odd"), processes.json("doctor")["findings"]) == (3, [])
+    assert (count_accepting_nodes(processes, "odd"), processes.json("doctor")["findings"]) == (3, [])
 
 
 @pytest.mark.sampled("process-cluster", "docker-standalone")
@@ -220,7 +228,7 @@ def test_a_saved_deletion_holds_for_new_and_wiped_nodes(rig, acl):
     if rig.mode == "cluster":
         rig.ok("add-node")
     assert "by hand" not in rig.stderr("restart", "--node", len(rig.ports()) - 1)
-    assert logins(rig, "app") == 0
+    assert count_accepting_nodes(rig, "app") == 0
 
 
 @pytest.mark.sampled("cluster-default", "standalone-app", "sentinel-ops")
@@ -230,7 +238,7 @@ def test_a_file_that_does_not_name_default_leaves_it_closed(processes, acl, tmp_
     (tmp_path / "password").write_text("app-secret")
     flags = ("--nodes", 1, "--user", user, "--password-file", tmp_path / "password", "--acl-file", acl(APP))
     assert "without a password" not in processes.stderr(*flags)
-    assert (logins(processes, "app"), logins(processes)) == (1, 0)
+    assert (count_accepting_nodes(processes, "app"), count_accepting_nodes(processes)) == (1, 0)
     processes.ok(*flags)
 
 
@@ -254,15 +262,15 @@ def test_an_open_default_user_causes_warnings(processes, acl):
 def test_lines_of_a_seed_file_reach_replicas(processes, tmp_path):
     seed = tmp_path / "seed.txt"
     seed.write_text('acl setuser app on >app-secret ~* +@all\nCONFIG SET timeout 77\nSCRIPT LOAD "return 7"\nSET a b\n')
-    told = processes.stderr(*PAIR, "--from", seed)
+    stderr = processes.stderr(*PAIR, "--from", seed)
     for kind, line in (("ACL", 1), ("CONFIG", 2), ("SCRIPT", 3)):
-        assert f"a restart undoes the {kind} line {line} of" in told
+        assert f"a restart undoes the {kind} line {line} of" in stderr
     processes.ok("failover", 1)
     with connect(processes.ports()[1], "app") as client:
         assert client.evalsha(hashlib.sha1(b"return 7", usedforsecurity=False).hexdigest(), 0) == 7
         assert client.config_get("timeout") == {"timeout": "77"}
-    run_advice(processes, told, "--keep-users")
-    run_advice(processes, told, "timeout=77")
+    run_advice(processes, stderr, "--keep-users")
+    run_advice(processes, stderr, "timeout=77")
     assert "by hand" not in processes.stderr("stop", "--node", 0)
     assert "valkey0 lacks the ACL, CONFIG and SCRIPT lines" in processes.stderr("load", seed)
 
@@ -276,7 +284,7 @@ def test_secrets_in_settings_reach_only_the_servers(rig):
     printed += rig.error(4, "spec-differs", "create", "--set", f"{key}=other needle")
     assert "first needle" in rig.ok("call", "CONFIG", "GET", key)
     printed += rig.ok("set", f"{key}=second needle") + rig.ok("set", "-o", "json")
-    told = rig.stderr("restart")
-    assert "by hand" not in told
+    stderr = rig.stderr("restart")
+    assert "by hand" not in stderr
     assert "second needle" in rig.ok("call", "CONFIG", "GET", key)
-    assert "needle" not in printed + told + str(blocking.clusters(**rig.where))
+    assert "needle" not in printed + stderr + str(blocking.clusters(**rig.where))

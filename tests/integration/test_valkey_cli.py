@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.support.asking import Line, ask, nodes_known_to, setting
+from tests.support.asking import ClusterNodesLine, ask, nodes_known_to, setting
 from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
-from tests.support.external_servers import Server, Servers
+from tests.support.external_servers import ExternalServer, ExternalServers
 from tests.support.paths import PROJECT
 from tests.support.waiting import until
 
@@ -37,29 +37,29 @@ ROWS = read_rows()
 
 
 @dataclass
-class Witness:
+class CliHarness:
     """Servers for the addresses of the page, and valkey-cli, which checks the results."""
 
     command: Command
-    servers: Servers
+    servers: ExternalServers
     cli: str
-    there: dict[str, Server] = field(default_factory=dict)
+    there: dict[str, ExternalServer] = field(default_factory=dict)
 
-    def server(self, port: str | int) -> Server:
+    def server(self, port: str | int) -> ExternalServer:
         """The server for a port of the page."""
         if str(port) not in self.there:
             self.there[str(port)] = self.servers.start("repl-diskless-sync-delay", "0")
         return self.there[str(port)]
 
-    def placed(self, text: str) -> str:
+    def with_real_addresses(self, text: str) -> str:
         """Replace the addresses of the page by those of running servers."""
         text = text.replace("FOLDER", str(self.command.root.parent / "saved"))
-        return re.sub(r"127\.0\.0\.1:(70\d\d)", lambda found: self.server(found[1]).address, text)
+        return re.sub(r"127\.0\.0\.1:(70\d\d)", lambda match: self.server(match[1]).address, text)
 
     def run(self, row: str) -> list[subprocess.CompletedProcess[str]]:
         """Run the commands of a row as they are printed."""
         assert all(line.startswith(PROGRAM) for line in ROWS[row]), ROWS[row]
-        done = [self.command(*shlex.split(self.placed(line))[1:]) for line in ROWS[row]]
+        done = [self.command(*shlex.split(self.with_real_addresses(line))[1:]) for line in ROWS[row]]
         for each in done:
             assert "Traceback" not in each.stderr, each.stderr
         return done
@@ -70,20 +70,20 @@ class Witness:
         assert [each.returncode for each in done] == [0] * len(done), [each.stderr for each in done]
         return [each.stdout for each in done]
 
-    def ask(self, *words: str) -> str:
+    def ask(self, *args: str) -> str:
         """Run a command of `valkey-cli --cluster`, and return its output."""
         return subprocess.run(
-            [self.cli, "--cluster", words[0], self.server(7001).address, *words[1:]],
+            [self.cli, "--cluster", args[0], self.server(7001).address, *args[1:]],
             capture_output=True, text=True, timeout=60, check=False,
         ).stdout  # fmt: skip
 
     def check(self) -> str:
         """Run `valkey-cli --cluster check`, which must find no error. Return its output."""
-        said = self.ask("check")
-        assert "[OK] All nodes agree about slots configuration." in said, said
-        assert "[OK] All 16384 slots covered." in said, said
-        assert "[WARNING]" not in said, said
-        return said
+        output = self.ask("check")
+        assert "[OK] All nodes agree about slots configuration." in output, output
+        assert "[OK] All 16384 slots covered." in output, output
+        assert "[WARNING]" not in output, output
+        return output
 
     def owned(self, port: str | int) -> int:
         """The number of slots that the first server shows for a server."""
@@ -94,30 +94,30 @@ class Witness:
         pairs = (text.partition("-") for text in self.line(port).slots)
         return {slot for first, _, last in pairs for slot in range(int(first), int(last or first) + 1)}
 
-    def line(self, port: str | int) -> Line:
+    def line(self, port: str | int) -> ClusterNodesLine:
         """The server's line in the first one's CLUSTER NODES."""
         there = self.server(port).port
-        (found,) = [line for line in nodes_known_to(self.server(7001).port).values() if line.port == there]
-        return found
+        (entry,) = [line for line in nodes_known_to(self.server(7001).port).values() if line.port == there]
+        return entry
 
 
 @pytest.fixture(scope="module")
-def world(shared_command: Command, tmp_path_factory: pytest.TempPathFactory, valkey_cli: str) -> Iterator[Witness]:
+def world(shared_command: Command, tmp_path_factory: pytest.TempPathFactory, valkey_cli: str) -> Iterator[CliHarness]:
     """The cluster of the row about `create`, with some keys."""
-    servers = Servers(tmp_path_factory.mktemp("servers"))
+    servers = ExternalServers(tmp_path_factory.mktemp("servers"))
     try:
-        found = Witness(shared_command, servers, valkey_cli)
-        found.ok("create --cluster-replicas")
-        with redis.RedisCluster(port=found.server(7001).port, host="127.0.0.1") as client:
+        harness = CliHarness(shared_command, servers, valkey_cli)
+        harness.ok("create --cluster-replicas")
+        with redis.RedisCluster(port=harness.server(7001).port, host="127.0.0.1") as client:
             for number in range(KEYS):
                 client.set(f"key{number}", number)
-        yield found
+        yield harness
     finally:
         servers.close()
 
 
 @pytest.fixture
-def cluster(world: Witness) -> Iterator[Witness]:
+def cluster(world: CliHarness) -> Iterator[CliHarness]:
     """The same cluster. Before and after each test it must be healthy, and keep all its keys."""
     world.check()
     yield world
@@ -128,13 +128,13 @@ def cluster(world: Witness) -> Iterator[Witness]:
 
 def test_the_table_has_every_command_and_option_and_no_other(valkey_cli: str) -> None:
     done = subprocess.run([valkey_cli, "--cluster", "help"], capture_output=True, text=True, check=False)
-    told, command = set(), ""
+    in_help, command = set(), ""
     for line in done.stdout.partition("\n\n")[0].splitlines()[1:]:
-        if found := re.match(r"  (\S+)", line):
-            told.add(command := found[1])
-        elif found := re.match(r"\s+(--\S+)", line):
-            told.add(f"{command} {found[1]}")
-    assert set(ROWS) == told
+        if match := re.match(r"  (\S+)", line):
+            in_help.add(command := match[1])
+        elif match := re.match(r"\s+(--\S+)", line):
+            in_help.add(f"{command} {match[1]}")
+    assert set(ROWS) == in_help
 
 
 def test_every_row_with_a_command_is_run_below() -> None:
@@ -142,7 +142,7 @@ def test_every_row_with_a_command_is_run_below() -> None:
     assert [row for row, commands in ROWS.items() if commands and f'ok("{row}")' not in source] == []
 
 
-def test_create(cluster: Witness) -> None:
+def test_create(cluster: CliHarness) -> None:
     cluster.ok("create")
     three = [cluster.server(port) for port in (7011, 7012, 7013)]
     lines = {line.port: line.slots for line in nodes_known_to(three[0].port).values()}
@@ -157,9 +157,9 @@ def test_import_and_backup(cluster):
     assert len(list((cluster.command.root.parent / "saved").glob("*.rdb"))) == 3
 
 
-def test_check_and_info(cluster: Witness) -> None:
-    told, _ = cluster.ok("check")
-    assert "6 of 6 nodes answered" in told
+def test_check_and_info(cluster: CliHarness) -> None:
+    stdout, _ = cluster.ok("check")
+    assert "6 of 6 nodes answered" in stdout
     # test_doctor.py covers their output for slots with two owners.
     assert "slots-twice" not in cluster.ok("check --cluster-search-multiple-owners")[0]
     assert "slots-twice" not in cluster.ok("fix --cluster-search-multiple-owners")[0]
@@ -168,7 +168,7 @@ def test_check_and_info(cluster: Witness) -> None:
     assert f"[OK] {KEYS} keys in 3 primaries." in cluster.ask("info")
 
 
-def test_fix_finishes_what_is_half_moved(cluster: Witness) -> None:
+def test_fix_finishes_what_is_half_moved(cluster: CliHarness) -> None:
     slot = ask(cluster.server(7001).port, "CLUSTER", "KEYSLOT", "key1")
     (owner,) = [port for port in (7001, 7002, 7003) if slot in cluster.slots(port)]
     target = next(port for port in (7001, 7002, 7003) if port != owner)
@@ -179,7 +179,7 @@ def test_fix_finishes_what_is_half_moved(cluster: Witness) -> None:
     assert slot in cluster.slots(target)
 
 
-def test_reshard(cluster: Witness) -> None:
+def test_reshard(cluster: CliHarness) -> None:
     before = cluster.owned(7002)
     cluster.ok("reshard")
     assert cluster.owned(7002) == before + 100
@@ -196,7 +196,7 @@ def test_reshard(cluster: Witness) -> None:
     assert slots <= cluster.slots(7001)
 
 
-def test_rebalance(cluster: Witness) -> None:
+def test_rebalance(cluster: CliHarness) -> None:
     cluster.ok("rebalance --cluster-weight")
     owned = [cluster.owned(port) for port in (7001, 7002, 7003)]
     assert [round(number / 16384 * 3.5, 2) for number in owned] == [2, 0.5, 1]
@@ -211,7 +211,7 @@ def test_rebalance(cluster: Witness) -> None:
     assert max(shares) - min(shares) <= 1
 
 
-def test_nodes_come_and_go(cluster: Witness) -> None:
+def test_nodes_are_added_and_removed(cluster: CliHarness) -> None:
     cluster.ok("add-node")
     assert "[OK] 200 keys in 4 primaries." in cluster.ask("info")
     assert abs(cluster.owned(7007) - 4096) <= 1
@@ -228,7 +228,7 @@ def test_nodes_come_and_go(cluster: Witness) -> None:
         assert ask(cluster.server(port).port, "DBSIZE") == 0
 
 
-def test_an_empty_primary_gets_its_share(cluster: Witness) -> None:
+def test_an_empty_primary_gets_its_share(cluster: CliHarness) -> None:
     """valkey-cli's `add-node` adds such a primary without slots."""
     done = subprocess.run(
         [cluster.cli, "--cluster", "add-node", cluster.server(7010).address, cluster.server(7001).address],
@@ -244,7 +244,7 @@ def test_an_empty_primary_gets_its_share(cluster: Witness) -> None:
     cluster.command.ok("remove-node", "-c", cluster.server(7001).address, cluster.server(7010).address)
 
 
-def test_call_and_settings(cluster: Witness) -> None:
+def test_call_and_settings(cluster: CliHarness) -> None:
     assert cluster.ok("call")[0].count("PONG") == 6
     assert cluster.ok("call --cluster-only-primaries")[0].count("master") == 3
     assert cluster.ok("call --cluster-only-replicas")[0].count("slave") == 3
@@ -252,12 +252,12 @@ def test_call_and_settings(cluster: Witness) -> None:
     assert {setting(cluster.server(port).port, "cluster-node-timeout") for port in range(7001, 7007)} == {"5000"}
 
 
-def test_help(cluster: Witness) -> None:
-    (told,) = cluster.ok("help")
-    assert "add-node" in told
+def test_help(cluster: CliHarness) -> None:
+    (stdout,) = cluster.ok("help")
+    assert "add-node" in stdout
 
 
-def test_a_primary_that_is_gone_is_given_up_last(world: Witness) -> None:
+def test_a_primary_that_is_gone_is_given_up_last(world: CliHarness) -> None:
     """This test destroys the shared cluster, so it runs last."""
     (replica,) = [port for port in (7004, 7005, 7006) if world.line(port).primary == world.line(7003).id]
     world.command.ok("remove-node", "-c", world.server(7001).address, world.server(replica).address, "--fewer-replicas")

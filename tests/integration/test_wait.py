@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.asking import ask
 from tests.support.commands.rigs import port_of
-from tests.support.waiting import errors_until
+from tests.support.waiting import read_stderr_until
 
 pytestmark = pytest.mark.servers
 
@@ -25,9 +25,9 @@ def replica(processes, tmp_path) -> int:
     return port
 
 
-def test_another_program_repairs_the_cause(processes, replica):
+def test_another_process_repairs_the_cause(processes, replica):
     waiting = processes.command.start("wait", "--timeout", 300)
-    errors_until(waiting, f"warning: waiting alone will probably not help: {CAUSE}")
+    read_stderr_until(waiting, f"warning: waiting alone will probably not help: {CAUSE}")
     ask(replica, "CONFIG", "SET", "masterauth", PASSWORD, password=PASSWORD)
     output, errors = waiting.communicate(timeout=120)
     assert waiting.returncode == 0, errors

@@ -19,9 +19,9 @@ def password(tmp_path):
 def test_create_fails_early_if_its_user_may_not_run_info(processes, tmp_path, password):
     (tmp_path / "acl").write_text("user app on >secret ~* &* +@all -info\n")
     exit_code = 5 if processes.mode == "cluster" else 6
-    told = processes.fails(exit_code, *PAIR, *password, "--acl-file", tmp_path / "acl", "--user", "app")
-    assert "NOPERM" in told
-    assert "not ready after" not in told
+    stderr = processes.fails(exit_code, *PAIR, *password, "--acl-file", tmp_path / "acl", "--user", "app")
+    assert "NOPERM" in stderr
+    assert "not ready after" not in stderr
 
 
 @pytest.mark.sampled("sentinel")
@@ -31,9 +31,9 @@ def test_start_fails_early_if_a_replica_cannot_authenticate(processes, password)
     rig.ok(*PAIR, *password)
     rig.ok("call", "--node", 1, "CONFIG", "SET", "masterauth", "wrong")
     rig.ok("call", "--node", 0, "CLIENT", "KILL", "TYPE", "replica")
-    told = rig.error(6, "not-converged", "start")
-    assert f"cannot become ready: {rig.node(1)}: cannot log in" in told
-    assert "CONFIG SET masterauth" in told
+    stderr = rig.error(6, "not-converged", "start")
+    assert f"cannot become ready: {rig.node(1)}: cannot log in" in stderr
+    assert "CONFIG SET masterauth" in stderr
 
 
 @pytest.mark.sampled("heal-cluster", "start-cluster")
@@ -44,9 +44,9 @@ def test_commands_fail_early_if_a_started_replica_may_not_sync(processes, line):
     rig.ok(*PAIR)
     rig.ok("stop", "--node", 1)
     rig.ok("call", "--node", 0, "ACL", "SETUSER", "default", "-psync", "-sync")
-    told = rig.error(6, "not-converged", *line.split())
-    assert "cannot become ready" in told
-    assert "psync" in told.lower()
+    stderr = rig.error(6, "not-converged", *line.split())
+    assert "cannot become ready" in stderr
+    assert "psync" in stderr.lower()
 
 
 def test_a_node_joins_although_another_replica_cannot_sync(processes, password):

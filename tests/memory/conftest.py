@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.testing import FAKE_SERVER, FakeServers
 
 
 @pytest.fixture
-def in_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[ServerInfo], Memory]:
+def in_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[ServerInfo], InMemoryCli]:
     """Return a factory for a CLI whose in-memory servers report the given server software."""
     for name in list(os.environ):
         if name.startswith("VALKEY_"):
@@ -27,17 +27,17 @@ def in_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[Serv
     monkeypatch.setattr(sys, "argv", ["valkey-bootstrap"])
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # logs that are kept before a rollback
 
-    def make(server: ServerInfo) -> Memory:
-        made = Memory(FakeServers(server))
-        monkeypatch.setattr("valkey_bootstrap.runtimes.runtime_for", lambda *_, **__: made.runtime)
-        monkeypatch.setattr("valkey_bootstrap.reconcile.client.connector", made.connector)
-        return made
+    def make(server: ServerInfo) -> InMemoryCli:
+        cli = InMemoryCli(FakeServers(server))
+        monkeypatch.setattr("valkey_bootstrap.runtimes.runtime_for", lambda *_, **__: cli.runtime)
+        monkeypatch.setattr("valkey_bootstrap.reconcile.client.connector", cli.connector)
+        return cli
 
     return make
 
 
 @pytest.fixture
-def command(in_memory: Callable[[ServerInfo], Memory]) -> Memory:
+def command(in_memory: Callable[[ServerInfo], InMemoryCli]) -> InMemoryCli:
     """A command line whose servers are Valkey 9.1 in memory."""
     return in_memory(FAKE_SERVER)
 
@@ -47,4 +47,4 @@ def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the doctor re-query unhealthy servers immediately. In memory, all transient states have already passed."""
     monkeypatch.setattr("valkey_bootstrap.doctor.gather.SETTLE_SECONDS", 0)
     monkeypatch.setattr("valkey_bootstrap.doctor.gather.GOSSIP_SECONDS", {"unknown": 0, "belief": 0})
-    monkeypatch.setattr("valkey_bootstrap.doctor.watch_full_sync.LOOK_SECONDS", 0)
+    monkeypatch.setattr("valkey_bootstrap.doctor.watch_full_sync.SAMPLE_INTERVAL", 0)

@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
-from valkey_bootstrap.reconcile.rules.next_steps import MESH_UP_TO, Goal, next_steps, soon
+from valkey_bootstrap.reconcile.rules.next_steps import MAX_MESH_NODES, Goal, early_replicate_steps, next_steps
 from valkey_bootstrap.testing.simulation import Simulation
 
 STEPS = ["SET-CONFIG-EPOCH", "ADDSLOTSRANGE", "MEET", "REPLICATE"]
@@ -30,7 +30,7 @@ def sent(command):
 
 
 @pytest.mark.parametrize("created", [True, False])
-@pytest.mark.parametrize(("nodes", "replicas"), [(1, 0), (2, 1), (3, 0), (5, 1), (12, 3), (MESH_UP_TO + 2, 1)])
+@pytest.mark.parametrize(("nodes", "replicas"), [(1, 0), (2, 1), (3, 0), (5, 1), (12, 3), (MAX_MESH_NODES + 2, 1)])
 def test_the_loop_would_send_the_same_commands(nodes, replicas, created):
     plan = plan_of(nodes, replicas)
     goal = Goal(plan.nodes)
@@ -45,7 +45,7 @@ def test_the_loop_would_send_the_same_commands(nodes, replicas, created):
     node_ids = {name: view.id for name, view in views.items()}
     assert missing_epochs_and_slots(plan.nodes, views) == []
     assert tuple(meet_commands(plan.nodes)) == next_steps(goal, views).steps
-    assert tuple(replicate_commands(plan.nodes, node_ids)) == soon(goal, views)
+    assert tuple(replicate_commands(plan.nodes, node_ids)) == early_replicate_steps(goal, views)
 
 
 def test_a_server_with_keys_is_not_reset():
@@ -67,11 +67,11 @@ def test_all_commands_are_sent_before_the_loop_runs(command, monkeypatch, operat
     sent_before_loop = []
     run = ReconcileLoop.run
 
-    async def note_and_run(loop, goal):
+    async def record_and_run(loop, goal):
         sent_before_loop.append(sent(command))
         return await run(loop, goal)
 
-    monkeypatch.setattr(ReconcileLoop, "run", note_and_run)
+    monkeypatch.setattr(ReconcileLoop, "run", record_and_run)
     command.ok(*arguments)
     assert [sent(command).count(step) for step in STEPS] == [5, 2, 10, 3]
     assert sent(command)[-13:] == ["MEET"] * 10 + ["REPLICATE"] * 3

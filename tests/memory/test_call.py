@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 
 
-def test_the_node_that_has_the_key_answers(command: Memory) -> None:
+def test_the_node_that_has_the_key_responds(command: InMemoryCli) -> None:
     command.ok("--nodes", 5, "--replicas", 1)
     assert command.ok("call", "SET", "foo", 1).split() == ["valkey1", "primary", "OK"]
     assert command.ok("call", "GET", "foo").split() == ["valkey1", "primary", "1"]
@@ -17,7 +17,7 @@ def test_the_node_that_has_the_key_answers(command: Memory) -> None:
     assert command("call", "GET", "foo").stdout.split()[0] == "valkey1"
 
 
-def test_an_address_before_the_command_needs_its_flag(command: Memory) -> None:
+def test_an_address_before_the_command_needs_its_flag(command: InMemoryCli) -> None:
     command.ok("--nodes", 3)
-    told = command.fails(2, "call", "127.0.0.1:6379", "DBSIZE")
-    assert "use `valkey-bootstrap call -c 127.0.0.1:6379 DBSIZE`" in told
+    stderr = command.fails(2, "call", "127.0.0.1:6379", "DBSIZE")
+    assert "use `valkey-bootstrap call -c 127.0.0.1:6379 DBSIZE`" in stderr

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap.cli.commands.serve import serve
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
@@ -35,7 +35,7 @@ LINES = [
 ]
 
 
-def test_clusters_and_nodes_are_named_alike_in_every_command(command: Memory) -> None:
+def test_clusters_and_nodes_are_named_alike_in_every_command(command: InMemoryCli) -> None:
     for server in THEIRS:
         command.servers.add(server, Address.parse(server))
     command.ok("form", *THEIRS)
@@ -50,27 +50,27 @@ SHOP = "127.0.0.1:6379"
 """The first node of "shop"."""
 
 
-def test_a_stopped_cluster_is_found_by_its_address_if_no_other_server_answers_there(
-    command: Memory, monkeypatch: pytest.MonkeyPatch
+def test_a_stopped_cluster_is_found_by_its_address_if_no_other_server_responds_there(
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def answer(outcome: ProbeOutcome) -> None:
-        async def dial(*_: object, **__: object) -> ProbeResult:
+    def set_probe_outcome(outcome: ProbeOutcome) -> None:
+        async def probe(*_: object, **__: object) -> ProbeResult:
             return ProbeResult(outcome)
 
-        monkeypatch.setattr(LocalOrigin, "dial", dial)
+        monkeypatch.setattr(LocalOrigin, "dial", probe)
 
     command.ok("create", "shop", "--nodes", 1)
     command.ok("stop")
-    answer("open")
+    set_probe_outcome("open")
     # The command does not connect to the other server, which may require authentication.
     assert "this tool did not start these servers" in command.fails(2, "start", SHOP)
-    answer("refused")
+    set_probe_outcome("refused")
     assert "no cluster that this tool created runs at 127.0.0.1:6379" in command.fails(2, "rm", SHOP)
     assert 'Cluster "shop" is healthy' in command.ok("start", SHOP)
 
 
 @pytest.fixture
-def two(command: Memory) -> Memory:
+def two(command: InMemoryCli) -> InMemoryCli:
     """Two clusters: shop and blog."""
     command.ok("create", "shop", "--nodes", 4, "--replicas", 1)
     command.ok("create", "blog", "--nodes", 1, "--replicas", 0)
@@ -89,7 +89,7 @@ def two(command: Memory) -> Memory:
         "rebalance --weight shop0=2 --dry-run", "delete shop", f"rm {SHOP}", "run -c shop true",
     ],
 )  # fmt: skip
-def test_the_cluster_is_named_in_any_way(two: Memory, line: str) -> None:
+def test_the_cluster_is_named_in_any_way(two: InMemoryCli, line: str) -> None:
     two.ok(*shlex.split(line))
     assert two.servers.running("blog0")
 
@@ -209,14 +209,14 @@ MISTAKES = {
 }  # fmt: skip
 
 
-def test_mistakes_are_answered_with_the_right_command(two: Memory) -> None:
+def test_mistakes_suggest_the_right_command(two: InMemoryCli) -> None:
     sent = len(two.changed())
-    told = {line: two.fails(2, *shlex.split(line)) for line in MISTAKES}
-    assert told == {line: f"error: {message}\n\nhint: {hint}\n" for line, (message, hint) in MISTAKES.items()}
+    errors = {line: two.fails(2, *shlex.split(line)) for line in MISTAKES}
+    assert errors == {line: f"error: {message}\n\nhint: {hint}\n" for line, (message, hint) in MISTAKES.items()}
     assert len(two.changed()) == sent
 
 
-def test_the_commands_in_the_hints_work(two: Memory) -> None:
+def test_the_commands_in_the_hints_work(two: InMemoryCli) -> None:
     for _, hint in MISTAKES.values():
         for command in re.findall(r"`valkey-bootstrap ([^`]*)`", hint):
             line = command.replace("NAME", "shop").replace("--nodes N", "--nodes 4").replace(" -f", "")
@@ -224,7 +224,7 @@ def test_the_commands_in_the_hints_work(two: Memory) -> None:
                 assert two(*shlex.split(line)).returncode == 0, line
 
 
-def test_a_cluster_that_is_gone_is_no_error(two: Memory) -> None:
+def test_a_cluster_that_is_gone_is_not_an_error(two: InMemoryCli) -> None:
     done = two("delete", "news")
     assert (done.returncode, done.stdout) == (0, "")
     assert done.stderr == 'There is no cluster "news": nothing to delete (existing clusters: blog, shop)\n'
@@ -236,15 +236,17 @@ def test_a_cluster_that_is_gone_is_no_error(two: Memory) -> None:
 
 
 @pytest.mark.parametrize("line", ["delete --all", "rm blog shop"])
-def test_the_other_clusters_are_deleted_if_one_cannot_be(two: Memory, line: str) -> None:
+def test_the_other_clusters_are_deleted_if_one_cannot_be(two: InMemoryCli, line: str) -> None:
     two.runtime.leftovers = ["volume blog0-data"]
-    told = two.fails(5, *line.split())
-    assert 'Deleted cluster "shop"' in told
-    assert 'parts of "blog" could not be removed: volume blog0-data (left-behind)' in told
+    stderr = two.fails(5, *line.split())
+    assert 'Deleted cluster "shop"' in stderr
+    assert 'parts of "blog" could not be removed: volume blog0-data (left-behind)' in stderr
     assert two.ok("ls", "-q") == "blog\n"
 
 
-def test_a_runtime_that_cannot_be_asked_may_have_clusters(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_runtime_that_cannot_be_queried_may_have_clusters(
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise RuntimeUnavailable("the state folder cannot be read")
 
@@ -254,38 +256,38 @@ def test_a_runtime_that_cannot_be_asked_may_have_clusters(command: Memory, monke
     assert (done.returncode, done.stdout, done.stderr) == (0, "", warning * 2)
 
 
-def test_a_cluster_whose_record_cannot_be_read_is_still_one(two: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cluster_whose_record_cannot_be_read_still_counts(two: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
     inventory = two.runtime.inventory
 
-    async def damaged(name: str | None = None) -> list[Record]:
+    async def corrupt_inventory(name: str | None = None) -> list[Record]:
         errors = {"blog": Conflict("the record is damaged")}
         return [replace(record, error=errors.get(record.name)) for record in await inventory(name)]
 
-    monkeypatch.setattr(two.runtime, "inventory", damaged)
+    monkeypatch.setattr(two.runtime, "inventory", corrupt_inventory)
     done = two("list", "-q")
     assert (done.stdout, done.stderr) == ("shop\n", "warning: the record is damaged\n")
     # Otherwise this would delete the only other one.
     assert "there are 2 clusters: blog, shop" in two.fails(2, "delete")
 
 
-def test_json_progress_has_no_other_lines(two: Memory, tmp_path: Path) -> None:
+def test_json_progress_has_no_other_lines(two: InMemoryCli, tmp_path: Path) -> None:
     for line in (f"logs -c shop --export {tmp_path}", "delete shop blog news", "list"):
-        for told in two(*line.split(), "--progress", "json").stderr.splitlines():
-            assert json.loads(told), line
+        for event_line in two(*line.split(), "--progress", "json").stderr.splitlines():
+            assert json.loads(event_line), line
 
 
-def test_a_compose_file_is_also_printed_as_json(command: Memory) -> None:
+def test_a_compose_file_is_also_printed_as_json(command: InMemoryCli) -> None:
     export = ("export", "shop", "--format", "compose")
     assert command.json(*export)["compose"] == command.ok(*export)
 
 
-def test_a_dry_run_knows_how_clients_will_connect(command: Memory) -> None:
+def test_a_dry_run_knows_how_clients_will_connect(command: InMemoryCli) -> None:
     variables = command.ok("--nodes", 3, "--tls", "--generate-password", "--dry-run", "-o", "env")
     assert "VALKEY_URL=rediss://127.0.0.1:6379" in variables
     assert "VALKEY_USERNAME=default" in variables
 
 
-def test_arguments_override_the_environment(two: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arguments_override_the_environment(two: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "blog")
     assert two.json("status")["name"] == "blog"
     assert two.json("status", "shop")["name"] == "shop"
@@ -293,20 +295,20 @@ def test_arguments_override_the_environment(two: Memory, monkeypatch: pytest.Mon
     assert two.ok("logs", "shop0") == two.ok("logs", "0", "-c", "shop")
 
 
-def test_every_flag_of_a_cluster_has_a_variable(two: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert {each.name for each in serve.params if not each.envvar} == {"words", "quiet", "verbose"}
+def test_every_flag_of_a_cluster_has_a_variable(two: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert {param.name for param in serve.params if not param.envvar} == {"words", "quiet", "verbose"}
     monkeypatch.setenv("VALKEY_BOOTSTRAP_TLS", "1")
     assert two.json("status", "shop")["tls"] is None, "its record says that it has none"
     two.servers.add(THEIRS[0], Address.parse(THEIRS[0]))
     assert two.json("status", THEIRS[0])["tls"] is not None
 
 
-def test_aliases_are_no_commands_of_their_own(command: Memory) -> None:
+def test_aliases_are_not_separate_commands(command: InMemoryCli) -> None:
     commands = command.ok("--help").partition("Commands:\n")[2]
     assert not re.search(r"^  (ls|rm) ", commands, re.MULTILINE)
 
 
-def test_the_list_fits_in_80_columns(command: Memory) -> None:
+def test_the_list_fits_in_80_columns(command: InMemoryCli) -> None:
     command.ok("create", "shopping-cart", "--nodes", 10, "--base-port", 21101)
     heading, line = command.ok("list").splitlines()
     assert heading.split() == ["NAME", "RUNTIME", "RUNNING", "PORTS", "SERVER", "CREATED"]
@@ -315,7 +317,7 @@ def test_the_list_fits_in_80_columns(command: Memory) -> None:
 
 
 @pytest.mark.parametrize("flags", [(), ("--zones", "a,b")])
-def test_the_status_fits_in_80_columns(command: Memory, flags: tuple[str, ...]) -> None:
+def test_the_status_fits_in_80_columns(command: InMemoryCli, flags: tuple[str, ...]) -> None:
     command.ok("--nodes", 6, *flags)
     command.servers.simulation.set_up("valkey4", up=False)
     text = command.ok("status")
@@ -335,11 +337,11 @@ def test_the_status_fits_in_80_columns(command: Memory, flags: tuple[str, ...]) 
 @pytest.mark.parametrize(
     "line", ["create --image=valkey/valkey:9.1", "create --set=logfile-name=a:b", "--cluster backup --image redis:8"]
 )
-def test_a_valid_line_is_not_taken_for_one_of_valkey_cli(command: Memory, line: str) -> None:
+def test_a_valid_line_is_not_mistaken_for_one_of_valkey_cli(command: InMemoryCli, line: str) -> None:
     assert "Nothing was changed" in command.ok(*line.split(), "--runtime", "docker", "--dry-run")
 
 
-def test_call_sends_words_that_look_like_options_of_valkey_cli(command: Memory) -> None:
+def test_call_sends_arguments_that_look_like_options_of_valkey_cli(command: InMemoryCli) -> None:
     command.ok("--nodes", 1)
     command("call", "--", "ECHO", "--cluster-enabled")
     assert ("valkey0", ("ECHO", "--cluster-enabled")) in command.servers.journal
@@ -355,9 +357,9 @@ def test_call_sends_words_that_look_like_options_of_valkey_cli(command: Memory) 
         ("call A:1 DBSIZE --cluster-only-masters", "call -c A:1 --primaries DBSIZE"),
     ],
 )
-def test_a_line_for_valkey_cli_is_answered_with_the_one_that_works(command: Memory, line: str, right: str) -> None:
+def test_a_line_for_valkey_cli_suggests_the_one_that_works(command: InMemoryCli, line: str, right: str) -> None:
     assert f"here use `valkey-bootstrap {right}`" in command.fails(2, *line.split())
 
 
-def test_a_line_without_words_of_its_own_is_a_usage_error(command):
+def test_a_line_without_arguments_of_its_own_is_a_usage_error(command):
     assert "(usage)" in command.fails(2, "--", "--zz")

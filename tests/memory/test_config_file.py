@@ -22,9 +22,9 @@ def names(command):
 
 
 def test_every_command_that_takes_a_cluster_takes_the_file():
-    for verb in COMMANDS:
-        flags = {flag for each in cli.get_command(click.Context(cli), verb).params for flag in each.opts}
-        assert ("--config" in flags) == ("--cluster" in flags), verb
+    for subcommand in COMMANDS:
+        flags = {flag for param in cli.get_command(click.Context(cli), subcommand).params for flag in param.opts}
+        assert ("--config" in flags) == ("--cluster" in flags), subcommand
 
 
 def test_the_file_says_which_cluster_and_which_data(command, file):
@@ -71,22 +71,22 @@ def test_servers_among_the_sources_stay_as_they_are(file):
 
 
 @pytest.mark.parametrize("value", ["1", '""', '["a", 2]', "{ a = 1 }"])
-def test_from_has_to_be_text(command, file, value):
+def test_from_must_be_a_string(command, file, value):
     file.write_text(f"from = {value}\n")
     assert "(bad-config)" in command.fails(2, "create", "--config", file)
 
 
-def test_an_exported_file_follows_it_and_says_what_it_leaves_out(command, file):
+def test_an_exported_file_follows_it_and_says_what_it_omits(command, file):
     done = command("export", "--format", "compose", "--config", file)
     assert "  shop:" in done.stdout
     assert "NODES: 3" in done.stdout
     assert "have no effect here: from" in done.stderr
 
 
-def test_under_run_the_file_leads_to_no_other_cluster(command, file, monkeypatch):
+def test_under_run_the_file_selects_no_other_cluster(command, file, monkeypatch):
     command.ok("create", "--config", file)
     command.ok("create", "tests", "--config", file)
-    (variable,) = RunCluster("tests", "process", "/", "").as_variable().items()
+    (variable,) = RunCluster("tests", "process", "/", "").as_env().items()
     monkeypatch.setenv(*variable)
     assert '`run` has the cluster "tests"' in command.fails(2, "reset", "--config", file)
     file.write_text("nodes = 3\n")

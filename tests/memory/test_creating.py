@@ -15,50 +15,50 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap.errors import PortTaken
 from valkey_bootstrap.operations.context import Deadline
 from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
-from valkey_bootstrap.planning.ports import ENDED, taken_error
+from valkey_bootstrap.planning.ports import TIME_WAIT_HOLDER, port_taken_error
 from valkey_bootstrap.testing import FakeRuntime
 
 CREATE = ("create", "c", "--nodes", "6", "--replicas", "1", "--set", "maxclients=500")
 
 
-def assert_ready(command: Memory) -> None:
+def assert_ready(command: InMemoryCli) -> None:
     assert command("status", "--exit-code").returncode == 0
     for server in command.servers:
         settings = server.known_settings()
         assert (settings["cluster-require-full-coverage"], settings["cluster-node-timeout"]) == ("yes", "5000")
 
 
-def test_notes_and_warnings_that_need_no_decision_are_left_out(command: Memory) -> None:
+def test_notes_and_warnings_that_need_no_decision_are_omitted(command: InMemoryCli) -> None:
     command.runtime.taken_ports[6379] = "redis-server"
 
-    def told(name: str, *flags: str) -> list[str]:
+    def notices(name: str, *flags: str) -> list[str]:
         first, *lines = command("--nodes", 2, "--name", name, *flags).stderr.splitlines()
         assert first.startswith((f'Creating cluster "{name}": 2 nodes', f'Checking cluster "{name}": 2 nodes'))
         return [line.partition(":")[0] for line in lines if line.startswith(("note:", "warning:"))]
 
     # 2 primaries have no automatic failover. That the ports do not start at 6379 is a note.
-    assert told("shop") == ["warning"]
-    assert told("blog", "-v") == ["note", "warning"]
-    assert told("news", "--output", "json") == ["note", "warning"]
+    assert notices("shop") == ["warning"]
+    assert notices("blog", "-v") == ["note", "warning"]
+    assert notices("news", "--output", "json") == ["note", "warning"]
     # Nothing is decided about a cluster that exists.
-    assert told("shop") == []
+    assert notices("shop") == []
 
 
-def test_printed_commands_repeat_the_state_folder(command: Memory) -> None:
+def test_printed_commands_repeat_the_state_directory(command: InMemoryCli) -> None:
     command.runtime.deaths["shop0"] = "Bad directive"
-    told = command.fails(5, "create", "shop", "--retain", "--state-root", "/data/v")
-    assert "was kept; delete it: `valkey-bootstrap delete --state-root /data/v shop`" in told
+    stderr = command.fails(5, "create", "shop", "--retain", "--state-root", "/data/v")
+    assert "was kept; delete it: `valkey-bootstrap delete --state-root /data/v shop`" in stderr
     command.ok("delete", "shop")
-    told = command("list", "--state-root", "/data/v").stderr
-    assert told.endswith("Create one: `valkey-bootstrap --state-root /data/v --nodes 6 --replicas 1`\n")
+    stderr = command("list", "--state-root", "/data/v").stderr
+    assert stderr.endswith("Create one: `valkey-bootstrap --state-root /data/v --nodes 6 --replicas 1`\n")
 
 
-def test_a_survey_says_that_a_cluster_exists(command: Memory) -> None:
+def test_a_survey_says_that_a_cluster_exists(command: InMemoryCli) -> None:
     command.ok("create", "shop", "--nodes", 2)
     survey = ("create", "shop", "--dry-run", "--survey")
     text = command.ok(*survey, "-v", "--state-root", "/data/v")
@@ -70,31 +70,33 @@ def test_a_survey_says_that_a_cluster_exists(command: Memory) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "counts"), [(6, [1, 1, 1]), (7, [1, 1, 2])])
-def test_replicas_that_moved_stay_until_scale_moves_them_back(command: Memory, nodes: int, counts: list[int]) -> None:
-    def following() -> list[str | None]:
-        found = command.json("status", "shop", "--exit-code")["nodes"]
-        return [node["primary"] for node in found]
+def test_replicas_that_moved_stay_until_scale_moves_them_back(
+    command: InMemoryCli, nodes: int, counts: list[int]
+) -> None:
+    def primaries_of_nodes() -> list[str | None]:
+        members = command.json("status", "shop", "--exit-code")["nodes"]
+        return [node["primary"] for node in members]
 
     command.ok("create", "shop", "--nodes", nodes)
     command.fill()
     primary = command.json("status", "shop")["nodes"][1]["id"]
     for index in range(3, nodes):
         command.servers.simulation.replicate(f"shop{index}", primary)
-    moved = following()
+    moved = primaries_of_nodes()
     scale = f"valkey-bootstrap scale shop --nodes {nodes} --replicas 1"
     warning = f"warning: shop0, shop2 have no replica; to get the planned shape back, run `{scale}`"
-    for verb in ("create", "stop", "start"):
-        done = command(verb, "shop")
+    for subcommand in ("create", "stop", "start"):
+        done = command(subcommand, "shop")
         assert done.returncode == 0, done.stderr
-        assert re.findall("warning: .*", done.stderr) == ([] if verb == "stop" else [warning])
-    assert following() == moved == [None] * 3 + ["shop1"] * (nodes - 3)
+        assert re.findall("warning: .*", done.stderr) == ([] if subcommand == "stop" else [warning])
+    assert primaries_of_nodes() == moved == [None] * 3 + ["shop1"] * (nodes - 3)
     command.ok(*scale.split()[1:])
     assert "warning: " not in command("create", "shop").stderr
-    assert sorted(following().count(f"shop{index}") for index in range(3)) == counts
+    assert sorted(primaries_of_nodes().count(f"shop{index}") for index in range(3)) == counts
     assert command.kept()
 
 
-def test_a_refused_creation_names_the_command_that_changes_the_cluster(command: Memory) -> None:
+def test_a_refused_creation_names_the_command_that_changes_the_cluster(command: InMemoryCli) -> None:
     command.ok("create", "shop", "--nodes", 6, "--replicas", 1)
     three = ("create", "shop", "--nodes", 3)
     scale = re.search("change it: `valkey-bootstrap (.*?)`", command.fails(4, *three))
@@ -104,7 +106,7 @@ def test_a_refused_creation_names_the_command_that_changes_the_cluster(command: 
     assert [node["role"] for node in command.json("status")["nodes"]] == ["primary"] * 3
 
 
-def test_settings_that_the_user_chose_were_not_left_by_a_killed_command(command: Memory) -> None:
+def test_settings_that_the_user_chose_were_not_left_by_a_killed_command(command: InMemoryCli) -> None:
     command.ok("create", "shop", "--nodes", 6)
     command.ok("call", "CONFIG", "SET", "cluster-require-full-coverage", "no")
     command.ok("call", "CONFIG", "SET", "cluster-node-timeout", 15000)
@@ -113,34 +115,34 @@ def test_settings_that_the_user_chose_were_not_left_by_a_killed_command(command:
 
 
 @pytest.mark.usefixtures("no_pause")
-def test_the_doctor_names_the_command_that_finishes_a_killed_creation(command: Memory) -> None:
+def test_the_doctor_names_the_command_that_finishes_a_killed_creation(command: InMemoryCli) -> None:
     assert command.killed_after(0, *CREATE)
-    told = command("doctor").stdout
-    assert "✗ the creation of this cluster was interrupted (unfinished)" in told
-    assert "finish it: `valkey-bootstrap start c`" in told
-    assert told.count("✗") == 1
+    stdout = command("doctor").stdout
+    assert "✗ the creation of this cluster was interrupted (unfinished)" in stdout
+    assert "finish it: `valkey-bootstrap start c`" in stdout
+    assert stdout.count("✗") == 1
     assert "`valkey-bootstrap start c`" in json.loads(command("doctor", "-o", "json").stdout)["unfinished"]
 
 
-def test_status_does_not_advise_a_start_that_is_refused(command: Memory) -> None:
+def test_status_does_not_advise_a_start_that_is_refused(command: InMemoryCli) -> None:
     command.ok("create", "shop", "--nodes", 6)
     assert command.killed_after(3, "scale", "shop", "--nodes", 9)
     command.ok("stop", "--node", "shop8")
-    told = command("status", "shop").stdout
-    assert "✗ stopped" in told
-    assert re.findall("`valkey-bootstrap (.*?)`", told) == ["scale --nodes 9 -c shop"]
+    stdout = command("status", "shop").stdout
+    assert "✗ stopped" in stdout
+    assert re.findall("`valkey-bootstrap (.*?)`", stdout) == ["scale --nodes 9 -c shop"]
 
 
 @pytest.mark.parametrize("changes", range(0, 70, 17))
-def test_a_killed_creation_is_finished_by_the_command_that_status_names(command: Memory, changes: int) -> None:
+def test_a_killed_creation_is_finished_by_the_command_that_status_names(command: InMemoryCli, changes: int) -> None:
     if not command.killed_after(changes, *CREATE):
         assert_ready(command)
         return
-    told = command("status").stdout
-    found = re.search(r"warning: a change of this cluster is not finished; .*: `valkey-bootstrap (.*)`", told)
-    assert found, told
-    assert found[1] == "start c"
-    done = command(*shlex.split(found[1]))
+    stdout = command("status").stdout
+    match = re.search(r"warning: a change of this cluster is not finished; .*: `valkey-bootstrap (.*)`", stdout)
+    assert match, stdout
+    assert match[1] == "start c"
+    done = command(*shlex.split(match[1]))
     assert done.returncode == 0, done.stderr
     assert_ready(command)
 
@@ -148,19 +150,19 @@ def test_a_killed_creation_is_finished_by_the_command_that_status_names(command:
 @pytest.mark.parametrize("flag", ["--tls", "--generate-password"])
 @pytest.mark.parametrize("again", [("start", "c"), CREATE], ids=lambda again: again[0])
 def test_a_creation_that_was_killed_before_it_stored_its_secrets_is_finished(
-    command: Memory, flag: str, again: tuple[str, ...]
+    command: InMemoryCli, flag: str, again: tuple[str, ...]
 ) -> None:
     assert command.killed_after(0, *CREATE, flag)
     assert not list(command.servers)
     assert "is running, finish it: `valkey-bootstrap start c`" in command("status").stdout
     command.ok(*again, *([flag] if again == CREATE else []))
     assert_ready(command)
-    made = command.json("status")
-    assert (bool(made["login"]), bool(made["tls"])) == (flag != "--tls", flag == "--tls")
+    status = command.json("status")
+    assert (bool(status["login"]), bool(status["tls"])) == (flag != "--tls", flag == "--tls")
 
 
 @pytest.mark.parametrize("changes", range(7))
-def test_the_only_node_keeps_no_temporary_setting_without_a_warning(command: Memory, changes: int) -> None:
+def test_the_only_node_keeps_no_temporary_setting_without_a_warning(command: InMemoryCli, changes: int) -> None:
     command.killed_after(changes, "create", "c", "--nodes", 1)
     if command.json("status")["unfinished"]:
         command.ok("start")
@@ -168,13 +170,15 @@ def test_the_only_node_keeps_no_temporary_setting_without_a_warning(command: Mem
 
 
 @pytest.fixture
-def advice(command: Memory, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Callable[..., str]:
+def advice(
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> Callable[..., str]:
     """Interrupt a command twice before its servers start, and return what it then advises."""
 
     class Exited(BaseException):
         """Simulates the exit of the process."""
 
-    def leave(code: int) -> None:
+    def fake_exit(code: int) -> None:
         raise Exited(code)
 
     async def interrupt_twice(_: Plan) -> SymbolValues:
@@ -182,27 +186,29 @@ def advice(command: Memory, monkeypatch: pytest.MonkeyPatch, capfd: pytest.Captu
         signal.raise_signal(signal.SIGINT)
         return SymbolValues({})
 
-    def advice(*words: str) -> str:
+    def advice(*args: str) -> str:
         with monkeypatch.context() as patched:
-            patched.setattr(os, "_exit", leave)
+            patched.setattr(os, "_exit", fake_exit)
             patched.setattr(command.runtime, "prepare", interrupt_twice)
             with pytest.raises(Exited):
-                command(*words)
+                command(*args)
         return capfd.readouterr().err.partition("\nStopped")[2].strip()
 
     return advice
 
 
-@pytest.mark.parametrize("verb", [("create", "shop"), ("run", "--name", "shop", "true")], ids=lambda verb: verb[0])
+@pytest.mark.parametrize(
+    "verb", [("create", "shop"), ("run", "--name", "shop", "true")], ids=lambda subcommand: subcommand[0]
+)
 def test_a_second_interrupt_advises_deleting_only_a_new_cluster(
-    command: Memory, verb: tuple[str, ...], advice: Callable[..., str]
+    command: InMemoryCli, verb: tuple[str, ...], advice: Callable[..., str]
 ) -> None:
     assert advice(*verb) == "without cleaning up; delete the cluster: `valkey-bootstrap delete shop`"
     command.ok("create", "shop")
     assert advice(*verb) == "without cleaning up; run the same command again to continue"
 
 
-def test_a_second_interrupt_of_serve_advises_nothing_if_its_container_ends(
+def test_a_second_interrupt_of_serve_advises_nothing_if_its_container_exits(
     advice: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert advice("serve", "shop") == "without cleaning up; stop the servers: `valkey-bootstrap stop shop`"
@@ -210,7 +216,7 @@ def test_a_second_interrupt_of_serve_advises_nothing_if_its_container_ends(
     assert advice("serve", "shop") == ""
 
 
-def test_a_configuration_file_may_be_a_pipe(command: Memory) -> None:
+def test_a_configuration_file_may_be_a_pipe(command: InMemoryCli) -> None:
     def create(config: str, *flags: str) -> CompletedProcess[str]:
         reading, writing = os.pipe()
         os.write(writing, config.encode())
@@ -225,7 +231,7 @@ def test_a_configuration_file_may_be_a_pipe(command: Memory) -> None:
     assert "with --nodes 2, not 3" in create("nodes = 3").stderr
 
 
-def test_the_configuration_file_of_a_server(command: Memory, tmp_path: Path) -> None:
+def test_the_configuration_file_of_a_server(command: InMemoryCli, tmp_path: Path) -> None:
     file = tmp_path / "valkey.conf"
     file.write_text("port 7000\nmaxclients 500\ndatabases 16\n")
     done = command("--nodes", 3, "--config", file, "--quiet")
@@ -236,22 +242,22 @@ def test_the_configuration_file_of_a_server(command: Memory, tmp_path: Path) -> 
     assert [server.known_settings()["maxclients"] for server in command.servers] == ["500"] * 3
 
 
-def test_a_mistyped_variable_is_mentioned(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mistyped_variable_is_mentioned(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VALKEY_BOOTSTRAP_NODE", "3")
     assert "warning: the variable VALKEY_BOOTSTRAP_NODE has no effect" in command("list").stderr
     event = json.loads(command("list", "--progress", "json").stderr)
     assert event["event"] == "warning.raised"
 
 
-def test_a_server_waits_for_a_port_that_only_an_ended_connection_holds(
-    command: Memory, monkeypatch: pytest.MonkeyPatch
+def test_a_server_waits_for_a_port_that_only_a_closed_connection_holds(
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start = FakeRuntime.start
     refused: list[PortTaken] = []
 
     async def start_later(runtime: FakeRuntime, name: str, node: PlannedNode, *args: Any, **options: Any) -> None:
         if node.name == "valkey1" and len(refused) < 2:
-            refused.append(taken_error({16380: ENDED}))
+            refused.append(port_taken_error({16380: TIME_WAIT_HOLDER}))
             raise refused[-1]
         await start(runtime, name, node, *args, **options)
 
@@ -261,24 +267,26 @@ def test_a_server_waits_for_a_port_that_only_an_ended_connection_holds(
 
 
 @pytest.mark.parametrize("causes", ["found", "late"])
-def test_a_timeout_says_what_the_nodes_report(command: Memory, monkeypatch: pytest.MonkeyPatch, causes: str) -> None:
+def test_a_timeout_says_what_the_nodes_report(
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch, causes: str
+) -> None:
     # Nodes that disagree must not be polled for as long as the doctor would poll them.
     monkeypatch.setattr("valkey_bootstrap.doctor.gather.GOSSIP_SECONDS", {"belief": 600})
     monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.SETTLE_SECONDS", 0)
     if causes == "late":
         monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.EVIDENCE_SECONDS", 1)
         monkeypatch.setattr(
-            "valkey_bootstrap.operations.observe.timeout_causes.gather", lambda *_: anyio.sleep_forever()
+            "valkey_bootstrap.operations.observe.timeout_causes.gather_evidence", lambda *_: anyio.sleep_forever()
         )
     command.ok("--nodes", 6)
     command.servers.hold_gossip(looks=10**9)
     command.ok("call", "--node", "valkey3", "CLUSTER", "FAILOVER", "TAKEOVER")
-    told = command.fails(6, "start", "--timeout", 0.5)
-    assert "shows valkey3 as a replica of valkey" in told
-    assert "does not answer" not in told
+    stderr = command.fails(6, "start", "--timeout", 0.5)
+    assert "shows valkey3 as a replica of valkey" in stderr
+    assert "does not answer" not in stderr
 
 
-def test_a_creation_that_ran_out_of_time_asks_for_more(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_creation_that_ran_out_of_time_asks_for_more(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.SETTLE_SECONDS", 0)
 
     async def form_too_late(ctx):
@@ -286,7 +294,7 @@ def test_a_creation_that_ran_out_of_time_asks_for_more(command: Memory, monkeypa
         return await form_cluster(ctx)
 
     monkeypatch.setattr("valkey_bootstrap.operations.drivers.cluster.driver.form_cluster", form_too_late)
-    told = command.fails(6, "--nodes", 6)
-    assert "was not ready after 2 s: 0/6 nodes know all 6" in told
-    assert "hint: allow more time with --timeout" in told
-    assert "CLUSTER INFO" not in told
+    stderr = command.fails(6, "--nodes", 6)
+    assert "was not ready after 2 s: 0/6 nodes know all 6" in stderr
+    assert "hint: allow more time with --timeout" in stderr
+    assert "CLUSTER INFO" not in stderr

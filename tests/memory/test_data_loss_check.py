@@ -30,13 +30,13 @@ def test_a_shard_that_has_become_empty_is_an_error(command, monkeypatch):
     command.ok(*SIX)
     command.fill()
     during_the_restart(monkeypatch, lambda: command.servers.simulation.flush("valkey1"))
-    told = command.fails(5, "restart")
-    assert re.search(r"valkey1 had \d+ keys and is empty now, although no client has deleted any \(keys-lost\)", told)
+    stderr = command.fails(5, "restart")
+    assert re.search(r"valkey1 had \d+ keys and is empty now, although no client has deleted any \(keys-lost\)", stderr)
     # The command has stopped immediately.
     assert sum(server.restarts for server in command.servers) == 0
 
 
-def test_a_shard_that_clients_have_emptied_is_none(command, monkeypatch):
+def test_a_shard_that_clients_have_emptied_is_not_an_error(command, monkeypatch):
     command.ok(*SIX)
     command.fill()
     during_the_restart(monkeypatch, lambda: command.servers.answer(command.servers["valkey1"], ("FLUSHALL",)))
@@ -45,17 +45,17 @@ def test_a_shard_that_clients_have_emptied_is_none(command, monkeypatch):
     assert all(server.restarts == 1 for server in command.servers)
 
 
-def test_rows_without_the_proof_are_rows_of_the_table():
-    assert table.WITHOUT_KEY_PROOF.keys() <= table.TABLE.keys()
+def test_rows_without_the_data_loss_check_are_rows_of_the_table():
+    assert table.SKIP_DATA_LOSS_CHECK.keys() <= table.POLICY_TABLE.keys()
 
 
-def test_a_smaller_cache_says_how_many_keys_went(command):
+def test_a_smaller_cache_says_how_many_keys_were_evicted(command):
     command.ok("--nodes", 1, *CACHE)
     command.fill()
-    told = command("set", f"maxmemory={USED_MEMORY + 1000}").stderr
+    stderr = command("set", f"maxmemory={USED_MEMORY + 1000}").stderr
     left = len(command.servers.simulation.nodes["valkey0"].data["db0"])
     assert left > 0
-    assert f"valkey0 evicted {100 - left} keys" in told
+    assert f"valkey0 evicted {100 - left} keys" in stderr
 
 
 @pytest.mark.parametrize("stopped", [False, True])
@@ -78,7 +78,7 @@ def test_a_limit_that_evicts_everything_is_refused(command, given, request_, sto
     assert command.kept()
 
 
-def test_a_policy_that_was_set_by_hand_counts(command):
+def test_a_policy_that_was_set_manually_counts(command):
     command.ok("--nodes", 3)
     command.fill()
     command.ok("call", "--node", 2, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
@@ -141,7 +141,7 @@ def test_a_command_says_first_that_clients_cannot_write(command, words, when):
     assert f"warning: clients cannot write {when}" in command(*words.split()).stderr
 
 
-def test_a_fault_says_first_that_no_replica_will_take_over(command):
+def test_a_fault_says_first_that_no_replica_will_be_promoted(command):
     command.ok(*SIX, "--set", "cluster-replica-no-failover=yes")
     assert "valkey4 will not take over" in command("kill", 0, "--no-wait").stderr
 

@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from tests.support.paths import PROJECT
 from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import RuntimeUnavailable
@@ -21,7 +21,7 @@ TIME = re.compile(r"\d+\.\ds|\d{4}-\d\d-\d\d \d\d:\d\d")
 
 
 @pytest.fixture
-def shell(command: Memory, monkeypatch: pytest.MonkeyPatch) -> Memory:
+def shell(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> InMemoryCli:
     """A command line on a machine without a container engine."""
 
     def runtime_for(_: object, kind: str, **__: object) -> object:
@@ -38,12 +38,12 @@ def shell(command: Memory, monkeypatch: pytest.MonkeyPatch) -> Memory:
 @pytest.mark.parametrize(
     ("before", "examples"),
     [
-        pytest.param(*found.groups(""), id=f"{page.name}: {found[2].splitlines()[0]}")
+        pytest.param(*match.groups(""), id=f"{page.name}: {match[2].splitlines()[0]}")
         for page in PAGES
-        for found in BLOCK.finditer(page.read_text())
+        for match in BLOCK.finditer(page.read_text())
     ],
 )
-def test_documented_commands(shell: Memory, before: str, examples: str) -> None:
+def test_documented_commands(shell: InMemoryCli, before: str, examples: str) -> None:
     for server in sorted(set(re.findall(r"127\.0\.0\.1:70\d\d", before + examples))):
         shell.servers.add(server, Address.parse(server))
     for line in filter(None, before.split("; ")):

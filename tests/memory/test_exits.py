@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from valkey_bootstrap.cli.app import COMMANDS, cli
-from valkey_bootstrap.exports.text import quoted
+from valkey_bootstrap.exports.text import string_literal
 
 URL = "redis://app:needle@127.0.0.1:1/0"
 ESCAPE = "x\x1b[2J\x9b\ry"
@@ -16,19 +16,19 @@ NOT_TRIED = ("--state-root", "--export", "--user")
 """The first two write into the working directory. `export` writes a user name into its snippet."""
 
 
-def command_lines(verb, word):
+def command_lines(subcommand, value):
     """Yield the command lines that have the value as a positional argument, or as the value of one flag."""
-    yield [verb, word]
-    yield [word, verb]
-    for option in cli.get_command(click.Context(cli), verb).params:
+    yield [subcommand, value]
+    yield [value, subcommand]
+    for option in cli.get_command(click.Context(cli), subcommand).params:
         if isinstance(option, click.Option) and not (option.is_flag or option.count or option.opts[0] in NOT_TRIED):
-            yield [verb, option.opts[0], word]
-    yield [verb, f"hz={word}"]
-    yield [verb, "--set", f"hz={word}"]
+            yield [subcommand, option.opts[0], value]
+    yield [subcommand, f"hz={value}"]
+    yield [subcommand, "--set", f"hz={value}"]
 
 
-@pytest.mark.parametrize("verb", [verb for verb in COMMANDS if verb not in NOT_IN_MEMORY])
-def test_words_of_the_user(command, verb, monkeypatch, tmp_path, no_pause):
+@pytest.mark.parametrize("verb", [subcommand for subcommand in COMMANDS if subcommand not in NOT_IN_MEMORY])
+def test_user_arguments_are_sanitized(command, verb, monkeypatch, tmp_path, no_pause):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("VALKEY_BOOTSTRAP_TIMEOUT", "0.2")
     command.ok("--nodes", 1, "--timeout", 10)
@@ -38,7 +38,7 @@ def test_words_of_the_user(command, verb, monkeypatch, tmp_path, no_pause):
             printed = done.stdout + done.stderr
             assert done.returncode != 1, (line, printed)
             assert not [each for each in ("needle", "\x1b", "\x9b", "\r") if each in printed], (line, printed)
-    assert "needle" not in str(command.runtime._kept and command.runtime._kept["valkey"].record)
+    assert "needle" not in str(command.runtime._clusters and command.runtime._clusters["valkey"].record)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_passwords_in_the_wrong_place(command, monkeypatch, line, output):
     assert "needle" not in done.stdout + done.stderr
 
 
-def test_a_traceback_is_guarded(command, monkeypatch):
+def test_a_traceback_is_redacted(command, monkeypatch):
     def fail(*_, **__):
         raise ValueError(URL + ESCAPE)
 
@@ -90,10 +90,10 @@ def test_code_and_rules_in_results_stay_as_they_are(command):
     assert "~token=* ~mail:a@b:1" in command.ok("set")
 
 
-def test_a_hint_says_that_a_secret_is_left_out(command):
+def test_a_hint_says_that_a_secret_is_omitted(command):
     command.ok("--nodes", 1)
-    told = command.fails(2, "call", "valkey", "ACL", "SETUSER", "app", ">needle")
-    assert "'>***'`, with your secret in place of ***" in told
+    stderr = command.fails(2, "call", "valkey", "ACL", "SETUSER", "app", ">needle")
+    assert "'>***'`, with your secret in place of ***" in stderr
 
 
 def test_replies_stay_as_they_are(command):
@@ -104,7 +104,7 @@ def test_replies_stay_as_they_are(command):
 
 
 @pytest.mark.parametrize("name", ["no", "null", "123", "1e3", "0x1f", "2026-01-01", "1"])
-def test_names_stay_text_in_compose_files(command, name):
+def test_names_stay_strings_in_compose_files(command, name):
     flags = ("export", name, "--format", "compose", "--audience", "network")
     one = yaml.safe_load(command.ok(*flags))
     assert one["services"][name]["environment"]["VALKEY_BOOTSTRAP_ANNOUNCE_HOST"] == name
@@ -115,7 +115,7 @@ def test_names_stay_text_in_compose_files(command, name):
     assert several["services"]["form"]["command"] == f"{node}:1030"
 
 
-def test_literals_of_programs_are_one_printable_line():
+def test_literals_of_snippets_are_one_printable_line():
     text = 'a"\\\n\x1b\x7f\x85\u2028ü'
-    assert quoted(text).isprintable()
-    assert eval(quoted(text)) == text
+    assert string_literal(text).isprintable()
+    assert eval(string_literal(text)) == text

@@ -9,7 +9,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import ServerInfo
 
@@ -17,12 +17,12 @@ MACHINES = [f"10.0.0.{number}:6379" for number in (1, 2, 3)]
 HERE = "127.0.0.1:6379"
 
 
-def start(command: Memory, *servers: str) -> None:
+def start(command: InMemoryCli, *servers: str) -> None:
     for where in servers:
         command.servers.add(where, Address.parse(where))
 
 
-def test_a_loopback_address_is_refused_if_other_nodes_have_others(command: Memory) -> None:
+def test_a_loopback_address_is_refused_if_other_nodes_have_others(command: InMemoryCli) -> None:
     start(command, *MACHINES, HERE)
     refused = f"{HERE} is at 127.0.0.1, which leads other machines to themselves (loopback-address)"
     assert refused in command.fails(4, "form", *MACHINES, HERE)
@@ -30,7 +30,7 @@ def test_a_loopback_address_is_refused_if_other_nodes_have_others(command: Memor
     assert refused in command.fails(4, "add-node", HERE, "-c", MACHINES[0])
 
 
-def test_servers_that_still_load_their_data_are_waited_for(command: Memory) -> None:
+def test_servers_that_still_load_their_data_are_waited_for(command: InMemoryCli) -> None:
     start(command, *MACHINES)
     command.ok("form", *MACHINES)
     command.servers[MACHINES[1]].refuse(("FUNCTION", "LIST"), "LOADING Valkey is loading the dataset", times=5)
@@ -40,7 +40,7 @@ def test_servers_that_still_load_their_data_are_waited_for(command: Memory) -> N
 
 
 def test_keys_are_sent_to_the_address_by_which_other_machines_know_a_node(
-    in_memory: Callable[[ServerInfo], Memory],
+    in_memory: Callable[[ServerInfo], InMemoryCli],
 ) -> None:
     command = in_memory(ServerInfo("valkey", (8, 1, 8), "fake-valkey-server"))
     start(command, *MACHINES)
@@ -55,8 +55,8 @@ def test_keys_are_sent_to_the_address_by_which_other_machines_know_a_node(
 @pytest.mark.parametrize(
     ("name", "six", "four"), [("localhost", "::1", "127.0.0.1"), ("db", "fd00::1", "10.0.0.1"), ("me", "", "127.0.1.1")]
 )
-def test_a_name_stands_for_its_ipv4_address_and_a_warning_says_if_only_this_machine_can_use_it(
-    command: Memory, monkeypatch: pytest.MonkeyPatch, name: str, six: str, four: str
+def test_a_name_resolves_to_its_ipv4_address_and_a_warning_says_if_only_this_machine_can_use_it(
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch, name: str, six: str, four: str
 ) -> None:
     async def both(*_: object, **__: object) -> list[Any]:
         return [(0, socket.SOCK_STREAM, 0, "", (ip, 0)) for ip in (six, four) if ip]
@@ -69,7 +69,7 @@ def test_a_name_stands_for_its_ipv4_address_and_a_warning_says_if_only_this_mach
     assert ("me is 127.0.1.1 on this machine, so clients on other machines" in done.stderr) == (name == "me")
 
 
-def test_only_empty_servers_of_no_other_cluster_can_be_added(command: Memory) -> None:
+def test_only_empty_servers_of_no_other_cluster_can_be_added(command: InMemoryCli) -> None:
     full, taken, *others = (f"10.0.0.{number}:6379" for number in range(4, 9))
     start(command, *MACHINES, full, taken, *others)
     command.ok("form", *MACHINES)
@@ -81,15 +81,15 @@ def test_only_empty_servers_of_no_other_cluster_can_be_added(command: Memory) ->
     assert command.servers.simulation.nodes[full].data["db0"] == {"key": "value"}
 
 
-def test_wait_outlasts_a_server_that_is_not_in_cluster_mode_yet(command: Memory) -> None:
+def test_wait_tolerates_a_server_that_is_not_in_cluster_mode_yet(command: InMemoryCli) -> None:
     start(command, HERE)
     command.servers[HERE].cluster_mode = False
-    told = command.fails(5, "wait", HERE, "--timeout", 1)
-    assert told.count(f"warning: waiting alone will probably not help: {HERE} is not in cluster mode") == 1
-    assert "(no-cluster-mode)" in told
+    stderr = command.fails(5, "wait", HERE, "--timeout", 1)
+    assert stderr.count(f"warning: waiting alone will probably not help: {HERE} is not in cluster mode") == 1
+    assert "(no-cluster-mode)" in stderr
 
 
-def test_the_old_flag_for_an_address_can_be_repeated(command: Memory) -> None:
+def test_the_old_flag_for_an_address_can_be_repeated(command: InMemoryCli) -> None:
     start(command, *MACHINES)
     command.ok("form", *MACHINES)
     assert command.ok("call", "--address", MACHINES[0], "--address=10.0.0.9:6379", "PING").count("PONG") == 3

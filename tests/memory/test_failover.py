@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import valkey_bootstrap
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import Cluster, Conflict, Event, Status, UsageError
 
 START = "to bring shop0 back, run `valkey-bootstrap start shop`"
@@ -13,7 +13,7 @@ LOADING = (("FUNCTION", "LIST"), "LOADING Valkey is loading the dataset in memor
 """The result of polling a server that is loading its data."""
 
 
-async def shop(memory: Memory, nodes: int = 6, replicas: int = 1) -> Cluster:
+async def shop(memory: InMemoryCli, nodes: int = 6, replicas: int = 1) -> Cluster:
     cluster = await valkey_bootstrap.create(name="shop", nodes=nodes, replicas=replicas, runtime="process")
     memory.fill()
     return cluster
@@ -34,13 +34,13 @@ def primaries(status: Status) -> set[str]:
     return {node.name for node in status.nodes if node.slots}
 
 
-def failovers(memory: Memory) -> list[tuple[str, str]]:
+def failovers(memory: InMemoryCli) -> list[tuple[str, str]]:
     return [(node, " ".join(words[2:])) for node, words in memory.changed() if words[:2] == ("CLUSTER", "FAILOVER")]
 
 
 @pytest.mark.parametrize("by", ["primary", "replica"])
 @pytest.mark.parametrize(("nodes", "how"), [(6, "FORCE"), (4, "TAKEOVER"), (2, "TAKEOVER")])
-async def test_a_replica_of_a_dead_primary_takes_over(command: Memory, nodes: int, how: str, by: str) -> None:
+async def test_a_replica_of_a_dead_primary_is_promoted(command: InMemoryCli, nodes: int, how: str, by: str) -> None:
     cluster = await shop(command, nodes)
     replica = next(node.name for node in (await cluster.status()).nodes if node.primary == "shop0")
     await cluster.stop("shop0")
@@ -58,7 +58,7 @@ async def test_a_replica_of_a_dead_primary_takes_over(command: Memory, nodes: in
     assert command.kept()
 
 
-async def test_the_replica_with_the_most_data_takes_over_and_the_others_follow_it(command: Memory) -> None:
+async def test_the_replica_with_the_most_data_is_promoted_and_the_others_replicate_it(command: InMemoryCli) -> None:
     cluster = await shop(command, 9, 2)
     one, other = (node.name for node in (await cluster.status()).nodes if node.primary == "shop0")
     await cluster.stop("shop0")
@@ -68,7 +68,7 @@ async def test_the_replica_with_the_most_data_takes_over_and_the_others_follow_i
     assert next(node.primary for node in status.nodes if node.name == one) == other
 
 
-async def test_a_dead_primary_whose_replica_took_over_needs_no_failover(command: Memory) -> None:
+async def test_a_dead_primary_whose_replica_was_promoted_needs_no_failover(command: InMemoryCli) -> None:
     cluster = await shop(command)
     replica = next(node.name for node in (await cluster.status()).nodes if node.primary == "shop0")
     await cluster.stop("shop0")
@@ -79,7 +79,7 @@ async def test_a_dead_primary_whose_replica_took_over_needs_no_failover(command:
     assert warnings == [f"shop0 does not answer, but owns no slots, so no replica has to take over; {START}"]
 
 
-async def test_a_dead_primary_without_a_replica_has_to_be_started(command: Memory) -> None:
+async def test_a_dead_primary_without_a_replica_has_to_be_started(command: InMemoryCli) -> None:
     cluster = await shop(command, 3, 0)
     await cluster.stop("shop0")
     with pytest.raises(UsageError) as caught:
@@ -89,7 +89,7 @@ async def test_a_dead_primary_without_a_replica_has_to_be_started(command: Memor
 
 
 @pytest.mark.parametrize("also", ["another primary", "a replica", "open slots", "missing slots", "a busy node"])
-async def test_a_failover_is_refused_if_anything_else_is_wrong(command: Memory, also: str) -> None:
+async def test_a_failover_is_refused_if_anything_else_is_wrong(command: InMemoryCli, also: str) -> None:
     cluster = await shop(command)
     await cluster.stop("shop0")
     simulation = command.servers.simulation
@@ -111,7 +111,7 @@ async def test_a_failover_is_refused_if_anything_else_is_wrong(command: Memory, 
     assert failovers(command) == []
 
 
-async def test_a_primary_that_loads_its_data_is_not_dead(command: Memory) -> None:
+async def test_a_primary_that_loads_its_data_is_not_dead(command: InMemoryCli) -> None:
     cluster = await shop(command)
     command.servers["shop0"].refuse(*LOADING)
     with pytest.raises(Conflict) as caught:
@@ -121,7 +121,7 @@ async def test_a_primary_that_loads_its_data_is_not_dead(command: Memory) -> Non
     assert failovers(command) == []
 
 
-async def test_one_command_at_a_time_changes_a_cluster(command: Memory) -> None:
+async def test_one_command_at_a_time_changes_a_cluster(command: InMemoryCli) -> None:
     cluster = await shop(command)
     async with command.runtime.claim("shop"):
         with pytest.raises(Conflict) as caught:
@@ -133,5 +133,5 @@ async def test_one_command_at_a_time_changes_a_cluster(command: Memory) -> None:
 
 def test_a_primary_without_replicas_stays(command):
     command.ok("--nodes", 2, "--replicas", 0)
-    told = command.fails(2, "failover", "valkey0")
-    assert "valkey0 is a primary without a replica, so no node can take over (no-replica)" in told
+    stderr = command.fails(2, "failover", "valkey0")
+    assert "valkey0 is a primary without a replica, so no node can take over (no-replica)" in stderr

@@ -6,8 +6,8 @@ import pytest
 
 import valkey_bootstrap
 from valkey_bootstrap import NodeFailed, NotConverged
-from valkey_bootstrap.operations.drivers.cluster.faults import missing_effect
-from valkey_bootstrap.operations.maintain.heal import layout_before
+from valkey_bootstrap.operations.drivers.cluster.faults import describe_pending_failover
+from valkey_bootstrap.operations.maintain.heal import layout_before_faults
 from valkey_bootstrap.planning.layout import Shard, make_layout
 from valkey_bootstrap.reconcile.rules.views import PollFailure
 
@@ -69,7 +69,7 @@ def test_a_refused_fault_changes_nothing(command, nodes, replicas, words, exit_c
     assert (status["health"], status["faults"]) == ("ok", [])
 
 
-def test_a_replica_without_a_link_is_no_successor(command):
+def test_a_replica_without_a_link_is_not_a_successor(command):
     command.ok("--nodes", 6)
     command.servers.simulation.views()
     command.servers.simulation.held = True
@@ -77,7 +77,7 @@ def test_a_replica_without_a_link_is_no_successor(command):
     assert "(no-successor)" in command.fails(4, "kill", PRIMARY, "--timeout", 1)
 
 
-def test_without_waiting_a_fault_needs_no_successor_and_is_not_caused_twice(command):
+def test_without_waiting_a_fault_needs_no_successor_and_is_not_injected_twice(command):
     command.ok("--nodes", 2)
     assert command.json("kill", "--key", KEY, "--no-wait")["successors"] == {}
     assert not command.servers.running(PRIMARY)
@@ -93,7 +93,7 @@ def test_a_cluster_whose_change_is_unfinished_gets_no_fault(command):
 
 
 async def test_a_fault_begins_when_the_replicas_have_the_last_writes(command, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.operations.maintain.faults.COPY_SECONDS", 600)
+    monkeypatch.setattr("valkey_bootstrap.operations.maintain.faults.CATCH_UP_SECONDS", 600)
     cluster, simulation = await create(), command.servers.simulation
     simulation.held = True
     simulation.put(PRIMARY, KEY, "last")
@@ -103,7 +103,7 @@ async def test_a_fault_begins_when_the_replicas_have_the_last_writes(command, mo
 
 
 async def test_a_fault_that_waits_for_no_successor_waits_for_the_last_writes(command, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.operations.maintain.faults.COPY_SECONDS", 600)
+    monkeypatch.setattr("valkey_bootstrap.operations.maintain.faults.CATCH_UP_SECONDS", 600)
     cluster, simulation = await create(), command.servers.simulation
     simulation.held = True
     simulation.put(PRIMARY, KEY, "last")
@@ -118,14 +118,14 @@ def test_writes_that_no_replica_has_are_a_warning(command):
     assert UNCONFIRMED in command("kill", PRIMARY, "--no-wait").stderr
 
 
-def test_a_replica_that_does_not_answer_confirms_nothing(command):
+def test_a_replica_that_does_not_respond_confirms_nothing(command):
     command.ok("--nodes", 6)
     command.ok("freeze", REPLICA, "--no-wait")
     assert UNCONFIRMED in command("kill", PRIMARY, "--no-wait").stderr
 
 
 @pytest.mark.parametrize("replicas", [0, 1])
-def test_a_silent_node_of_another_shard_is_no_reason_to_warn(command, replicas):
+def test_an_unresponsive_node_of_another_shard_is_no_reason_to_warn(command, replicas):
     command.ok("--nodes", 6, "--replicas", replicas)
     command.servers["valkey1"].paused = True
     done = command("kill", PRIMARY, "--no-wait")
@@ -133,7 +133,7 @@ def test_a_silent_node_of_another_shard_is_no_reason_to_warn(command, replicas):
 
 
 async def test_a_replica_that_stays_behind_does_not_prevent_a_fault(command, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.operations.maintain.faults.COPY_SECONDS", 0.01)
+    monkeypatch.setattr("valkey_bootstrap.operations.maintain.faults.CATCH_UP_SECONDS", 0.01)
     cluster, simulation = await create(), command.servers.simulation
     simulation.held = True
     simulation.put(PRIMARY, KEY, "last")
@@ -160,7 +160,7 @@ async def test_the_effect_is_there_when_all_others_serve_and_the_lost_node_does_
     after = {name: view for name, view in simulation.views().items() if name != PRIMARY}
 
     def missing(**views):
-        return missing_effect({PRIMARY: before[PRIMARY].id}, after | views)
+        return describe_pending_failover({PRIMARY: before[PRIMARY].id}, after | views)
 
     assert missing() == ""
     assert missing(valkey5=before["valkey5"]) == "no replica has taken over from valkey0 yet, as far as valkey5 knows"
@@ -236,7 +236,7 @@ LOW, HIGH = ((0, 99),), ((100, 16383),)
 def test_earlier_roles_get_the_present_slots():
     now = make_layout([Shard("b", LOW, ("a",)), Shard("c", HIGH, ("d",))])
     earlier = make_layout([Shard("a", LOW, ("b",)), Shard("c", HIGH, ("d",))])
-    assert layout_before({"a": ["b"], "c": ["d"]}, now) == earlier
+    assert layout_before_faults({"a": ["b"], "c": ["d"]}, now) == earlier
 
 
 @pytest.mark.parametrize(
@@ -252,4 +252,4 @@ def test_earlier_roles_get_the_present_slots():
 )
 def test_roles_stay_if_the_shards_have_changed(earlier):
     now = make_layout([Shard("b", LOW, ("a",)), Shard("c", HIGH, ("d",))])
-    assert layout_before(earlier, now) == now
+    assert layout_before_faults(earlier, now) == now

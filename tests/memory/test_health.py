@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 import valkey_bootstrap
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import Event, Finding
 from valkey_bootstrap.reconcile.rules.views import NodeView, View
 from valkey_bootstrap.testing import FakeClient
@@ -26,20 +26,20 @@ def change_views(monkeypatch: pytest.MonkeyPatch, change: Callable[[NodeView], N
     monkeypatch.setattr(FakeClient, "poll", poll)
 
 
-def test_a_cluster_whose_new_replicas_copy_data_is_healthy_but_not_ready(
-    command: Memory, monkeypatch: pytest.MonkeyPatch
+def test_a_cluster_whose_new_replicas_are_syncing_is_healthy_but_not_ready(
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command.ok("--nodes", 6, "--replicas", 1)
     assert command.json("wait")["health"] == "ok"
     change_views(monkeypatch, lambda view: replace(view, link=view.link and "down"))
     assert command.json("status")["health"] == "ok"
-    told = command.fails(6, "wait", "--timeout", 1)
-    assert "link down" in told
-    assert "valkey3, valkey4, valkey5: replication link is down" in told
+    stderr = command.fails(6, "wait", "--timeout", 1)
+    assert "link down" in stderr
+    assert "valkey3, valkey4, valkey5: replication link is down" in stderr
 
 
 def test_a_cluster_that_sends_clients_to_loopback_is_not_healthy(
-    command: Memory, monkeypatch: pytest.MonkeyPatch
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each node sends clients to 127.0.0.1 for itself, and to 10.0.0.1 for the others."""
 
@@ -53,7 +53,7 @@ def test_a_cluster_that_sends_clients_to_loopback_is_not_healthy(
     assert "instead of 10.0.0.1:6379" in command.fails(6, "wait", "--timeout", 1)
 
 
-async def test_an_interrupted_change_is_named_until_it_is_finished(command: Memory) -> None:
+async def test_an_interrupted_change_is_named_until_it_is_finished(command: InMemoryCli) -> None:
     """The interrupted command has restored all settings, so only the cluster's record shows the change."""
     cluster = await valkey_bootstrap.create(name="shop", runtime="process")
 
@@ -68,8 +68,8 @@ async def test_an_interrupted_change_is_named_until_it_is_finished(command: Memo
     assert not (await cluster.status()).unfinished
 
 
-def test_the_error_of_wait_has_the_lasting_cause_and_its_repair(command: Memory, monkeypatch) -> None:
-    async def lasting_findings(*_):
+def test_the_error_of_wait_has_the_permanent_cause_and_its_repair(command: InMemoryCli, monkeypatch) -> None:
+    async def permanent_findings(*_):
         return [
             Finding("valkey1", "replica-login", "cannot log in", "correct it"),
             Finding("valkey0", "replica-login", "was repaired meanwhile", "do nothing"),
@@ -78,8 +78,10 @@ def test_the_error_of_wait_has_the_lasting_cause_and_its_repair(command: Memory,
 
     command.ok("--nodes", 2, "--replicas", 1)
     change_views(monkeypatch, lambda view: replace(view, link="down") if view.link else view)
-    monkeypatch.setattr("valkey_bootstrap.operations.observe.timeout_causes.lasting_findings", lasting_findings)
-    monkeypatch.setattr("valkey_bootstrap.operations.observe.wait.look_seconds", lambda _: 0.001)
+    monkeypatch.setattr(
+        "valkey_bootstrap.operations.observe.timeout_causes.wait_for_permanent_findings", permanent_findings
+    )
+    monkeypatch.setattr("valkey_bootstrap.operations.observe.wait.diagnosis_interval", lambda _: 0.001)
     monkeypatch.setattr("valkey_bootstrap.reconcile.stalls.stall_seconds", lambda _: 0.001)
     warnings, _, error = command.fails(6, "wait", "--timeout", 1).partition("error: ")
     assert warnings.count("valkey1: cannot log in; correct it") == 1

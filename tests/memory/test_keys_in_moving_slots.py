@@ -11,13 +11,13 @@ SLOT = 3300
 @pytest.fixture
 def command(in_memory):
     """Two primaries that cannot move whole ranges."""
-    made = in_memory(ServerInfo("valkey", (8, 1, 0), "fake-valkey-server"))
-    made.ok("--nodes", 2)
-    return made
+    memory = in_memory(ServerInfo("valkey", (8, 1, 0), "fake-valkey-server"))
+    memory.ok("--nodes", 2)
+    return memory
 
 
 def test_a_slot_with_more_keys_than_one_listing_moves_completely(command, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.reconcile.move_by_key.MOST_KEYS", 2)
+    monkeypatch.setattr("valkey_bootstrap.reconcile.move_by_key.MAX_BATCH_KEYS", 2)
     simulation, keys = command.servers.simulation, {f"{{b}}{number}": "1" for number in range(5)}
     for key, value in keys.items():
         simulation.put("valkey0", key, value)

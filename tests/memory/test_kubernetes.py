@@ -8,7 +8,7 @@ import shlex
 import pytest
 import yaml
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from tests.support.paths import PROJECT
 
 EXPORT = ("export", "--format", "kubernetes")
@@ -18,7 +18,7 @@ def objects(text: str, kind: str) -> dict[str, dict]:
     return {each["metadata"]["name"]: each for each in yaml.safe_load_all(text) if each["kind"] == kind}
 
 
-def test_the_first_command_prints_the_same_file(command: Memory) -> None:
+def test_the_first_command_prints_the_same_file(command: InMemoryCli) -> None:
     flags = ("shop", "--set", "save=900 1", "--set", "hz=20", "--tls", "--single-machine", "--storage", "5Gi")
     text = command.ok(*EXPORT, *flags)
     _, _, *words, _, file = shlex.split(text.splitlines()[1])
@@ -26,7 +26,7 @@ def test_the_first_command_prints_the_same_file(command: Memory) -> None:
     assert command.json(*words) == {"format_version": 1, "name": "shop", "kubernetes": text}
 
 
-def test_extra_replicas_are_a_smaller_copy(command: Memory) -> None:
+def test_extra_replicas_are_a_smaller_copy(command: InMemoryCli) -> None:
     text = command.ok(*EXPORT, "--nodes", 7)
     sizes = {name: each["spec"]["replicas"] for name, each in objects(text, "StatefulSet").items()}
     assert sizes == {"valkey-a": 3, "valkey-b": 3, "valkey-c": 1}
@@ -35,24 +35,24 @@ def test_extra_replicas_are_a_smaller_copy(command: Memory) -> None:
     assert "--nodes 5 --replicas 1 >" in text
 
 
-def test_a_value_stays_text(command: Memory) -> None:
+def test_a_value_stays_a_string(command: InMemoryCli) -> None:
     text = command.ok(*EXPORT, "--set", r'proc-title-template={title} "a\b" #: {{ x }} $(NAMESPACE)')
     files = next(iter(objects(text, "ConfigMap").values()))["data"]
     assert r'proc-title-template "{title} \"a\\b\" #: {{ x }} $(NAMESPACE)"' in files["valkey.conf"].splitlines()
 
 
-def test_only_the_flag_leaves_out_the_password(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_flag_omits_the_password(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
     # The image of this tool sets this variable.
     monkeypatch.setenv("VALKEY_BOOTSTRAP_INSECURE", "1")
     assert "--requirepass" in command.ok(*EXPORT)
     assert "secret" not in command.ok(*EXPORT, "--insecure")
 
 
-def test_an_image_of_redis_has_other_programs(command: Memory) -> None:
+def test_an_image_of_redis_has_other_binaries(command: InMemoryCli) -> None:
     assert not re.search("valkey-(server|cli)", command.ok(*EXPORT, "--image", "registry.test/library/redis"))
 
 
-def test_too_few_primaries_cause_a_warning(command: Memory) -> None:
+def test_too_few_primaries_cause_a_warning(command: InMemoryCli) -> None:
     assert "no automatic failover" in command(*EXPORT, "--nodes", 4, "--replicas", 1).stderr
 
 
@@ -69,11 +69,11 @@ def test_too_few_primaries_cause_a_warning(command: Memory) -> None:
         (("export", "--format", "compose", "--storage", "1Gi"), "--format kubernetes"),
     ],
 )
-def test_refusals(command: Memory, words: tuple[str, ...], text: str) -> None:
+def test_refusals(command: InMemoryCli, words: tuple[str, ...], text: str) -> None:
     assert text in command.fails(2, *words)
 
 
-def test_the_flag_for_openshift_leaves_out_all_user_ids(command: Memory) -> None:
+def test_the_flag_for_openshift_omits_all_user_ids(command: InMemoryCli) -> None:
     ids = "runAsUser|runAsGroup|fsGroup"
     assert re.search(ids, command.ok(*EXPORT))
     text = command.ok(*EXPORT, "--openshift")
@@ -82,7 +82,7 @@ def test_the_flag_for_openshift_leaves_out_all_user_ids(command: Memory) -> None
 
 
 @pytest.mark.parametrize("file", sorted(PROJECT.glob("tests/released/kubernetes/*")), ids=lambda file: file.stem)
-def test_what_kubernetes_cannot_change_is_as_in_the_file_of_an_earlier_version(command: Memory, file) -> None:
+def test_what_kubernetes_cannot_change_is_as_in_the_file_of_an_earlier_version(command: InMemoryCli, file) -> None:
     old = file.read_text()
     _, _, *words, _, _ = shlex.split(old.splitlines()[1])
     new = command.ok(*words)

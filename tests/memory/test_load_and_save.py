@@ -48,19 +48,19 @@ def seed(tmp_path):
     return path
 
 
-def folder_with(folder, files):
-    folder.mkdir()
+def folder_with(directory, files):
+    directory.mkdir()
     for name, content in files.items():
-        (folder / name).write_bytes(content)
-    return folder
+        (directory / name).write_bytes(content)
+    return directory
 
 
 @pytest.mark.parametrize("reason", BAD_SOURCES)
 def test_one_bad_source_keeps_all_from_being_loaded(command, seed, tmp_path, reason):
     command.ok("--nodes", 1, "--set", "proto-max-bulk-len=1mb")
-    told = command.fails(2, "load", seed, folder_with(tmp_path / "source", BAD_SOURCES[reason]))
-    assert reason in told
-    assert "(bad-source)" in told
+    stderr = command.fails(2, "load", seed, folder_with(tmp_path / "source", BAD_SOURCES[reason]))
+    assert reason in stderr
+    assert "(bad-source)" in stderr
     assert command.kept(0)
 
 
@@ -71,30 +71,30 @@ def test_every_primary_must_be_able_to_take_a_snapshot(command, tmp_path):
     assert "cluster-databases=2" in command.fails(2, "load", source)
 
 
-def test_a_folder_is_loaded_in_the_order_of_its_names_without_other_files(command, tmp_path):
+def test_a_directory_is_loaded_in_the_order_of_its_names_without_other_files(command, tmp_path):
     command.ok("--nodes", 1)
     files = {"2.VALKEY.gz": gzip.compress(b"SET key0 0"), "1.redis": b"SET key0 first", ".3.txt": b"SET a 1"}
     files |= {"4.md": b"SET b 1", "1.redis.gz": gzip.compress(b"SET b 1")}
-    folder = folder_with(tmp_path / "source", files)
-    done = command("load", folder, "-o", "json")
+    directory = folder_with(tmp_path / "source", files)
+    done = command("load", directory, "-o", "json")
     assert json.loads(done.stdout)["commands"] == 2
-    assert f"not loaded from `{folder}`: 1.redis.gz, 4.md;" in done.stderr
+    assert f"not loaded from `{directory}`: 1.redis.gz, 4.md;" in done.stderr
     assert command.kept(1)
 
 
 def test_all_sources_that_cannot_be_read_are_named(command, tmp_path):
     command.ok("--nodes", 1)
     (tmp_path / "loop").symlink_to(tmp_path / "loop")
-    told = command.fails(2, "load", "backup-2026-12-26T08:00", tmp_path / "loop", "x" * 300)
-    assert told.count("cannot be read") == 3
+    stderr = command.fails(2, "load", "backup-2026-12-26T08:00", tmp_path / "loop", "x" * 300)
+    assert stderr.count("cannot be read") == 3
 
 
-def test_a_full_temporary_folder_is_named(command, seed, monkeypatch):
+def test_a_full_temporary_directory_is_named(command, seed, monkeypatch):
     command.ok("--nodes", 1)
     monkeypatch.setattr("valkey_bootstrap.data.file_types.TemporaryFile", partial(open, "/dev/full", "wb"))
-    told = command.fails(2, "load", seed)
-    assert "No space left on device" in told
-    assert "TMPDIR" in told
+    stderr = command.fails(2, "load", seed)
+    assert "No space left on device" in stderr
+    assert "TMPDIR" in stderr
 
 
 def test_a_command_goes_to_the_primary_of_its_key_and_one_without_a_key_to_all(command, seed):
@@ -132,13 +132,13 @@ def test_each_slot_needs_exactly_one_primary(command, seed, tmp_path, verb, faul
     assert not (tmp_path / "saved").exists()
 
 
-def test_save_leaves_a_folder_with_files_alone(command, tmp_path):
+def test_save_leaves_a_directory_with_files_alone(command, tmp_path):
     command.ok("--nodes", 1)
-    folder = folder_with(tmp_path / "saved", {"valkey0.rdb": b"older"})
-    assert "(folder-taken)" in command.fails(4, "save", folder)
-    assert [file.read_bytes() for file in folder.iterdir()] == [b"older"]
+    directory = folder_with(tmp_path / "saved", {"valkey0.rdb": b"older"})
+    assert "(folder-taken)" in command.fails(4, "save", directory)
+    assert [file.read_bytes() for file in directory.iterdir()] == [b"older"]
 
 
-def test_save_names_a_folder_that_cannot_be_created(command, seed):
+def test_save_names_a_directory_that_cannot_be_created(command, seed):
     command.ok("--nodes", 1)
     assert "(bad-folder)" in command.fails(2, "save", seed / "saved")

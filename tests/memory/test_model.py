@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
-from tests.support.commands.cluster_model import NAME, ClusterModel, Stage
+from tests.support.commands.cluster_model import NAME, ClusterModel, ModelContext
 from tests.support.commands.model_world import NEW
 from tests.support.hypothesis_examples import examples
 from tests.support.jumping_clock import JumpingLoop
@@ -32,16 +32,16 @@ STEPS = [
 """Command lines, and what `ClusterModel.take` does besides."""
 
 
-def halfway(has_it):
+def halfway(is_applied):
     """Kill a command once its change has reached three servers."""
-    return lambda world: sum(map(has_it, world.servers)) >= 3
+    return lambda world: sum(map(is_applied, world.servers)) >= 3
 
 
 def slots_move(world):
     return bool(world.servers.simulation.jobs)
 
 
-TROUBLES = {
+PENDING_STATES = {
     "nothing": [],
     "half-loaded": [],
     "reshaping": [("scale --nodes 4", slots_move)],
@@ -64,49 +64,49 @@ effects = st.none() | st.integers(1, 12) | st.integers(12, 150)
 @pytest.fixture
 def stage(command, monkeypatch, tmp_path):
     del command  # It sets up the environment.
-    stage = Stage(tmp_path)
+    stage = ModelContext(tmp_path)
     monkeypatch.setattr("valkey_bootstrap.runtimes.runtime_for", stage.runtime_for)
     monkeypatch.setattr("valkey_bootstrap.reconcile.client.connector", stage.connector)
     # Each poll costs CPU time, but a longer pause does not.
-    monkeypatch.setattr("valkey_bootstrap.reconcile.loop.FASTEST_POLL", 0.5)
+    monkeypatch.setattr("valkey_bootstrap.reconcile.loop.MIN_POLL_SECONDS", 0.5)
     monkeypatch.setattr(asyncio.events, "new_event_loop", lambda: JumpingLoop(stage.world.pass_time))
     return stage
 
 
-def in_trouble(stage, trouble):
+def model_in_state(stage, state):
     """Return the model of a cluster with pending state."""
-    model = ClusterModel.create(stage, half_loaded=trouble == "half-loaded")
-    for step, killed in TROUBLES[trouble]:
+    model = ClusterModel.create(stage, half_loaded=state == "half-loaded")
+    for step, killed in PENDING_STATES[state]:
         model.take(step, killed)
     status = model.world.json("status", NAME)
-    if trouble not in ("nothing", "two-passwords", "cache", "only-snapshots"):
+    if state not in ("nothing", "two-passwords", "cache", "only-snapshots"):
         assert status["unfinished"] or status["faults"], "the steps do not lead to this trouble any more"
     return model
 
 
-@pytest.mark.parametrize("trouble", TROUBLES)
+@pytest.mark.parametrize("trouble", PENDING_STATES)
 def test_any_sequence_of_steps(stage, trouble):
-    begin = in_trouble(stage, trouble)
+    begin = model_in_state(stage, trouble)
     begin.check()
 
     # A failure prints its history. Shrinking it would take minutes.
     @given(st.lists(st.tuples(st.sampled_from(STEPS), effects), min_size=4, max_size=8))
     @settings(examples(16), suppress_health_check=list(HealthCheck), phases=[Phase.generate])
-    def keeps_the_promises(steps):
+    def check_invariants(steps):
         model = begin.copy()
         for step, killed in steps:
             model.take(step, killed)
             model.check()
 
     if not THOROUGH:
-        keeps_the_promises = seed(trouble)(keeps_the_promises)  # different sequences for each state
-    keeps_the_promises()
+        check_invariants = seed(trouble)(check_invariants)  # different sequences for each state
+    check_invariants()
 
 
 @pytest.mark.sampled("half-loaded", "upgrading", "protecting", "memory-full", "nodes-lost", "cache")
-@pytest.mark.parametrize("trouble", TROUBLES)
-def test_each_step_in_each_trouble(stage, trouble):
-    begin = in_trouble(stage, trouble)
+@pytest.mark.parametrize("trouble", PENDING_STATES)
+def test_each_step_in_each_pending_state(stage, trouble):
+    begin = model_in_state(stage, trouble)
     for step in STEPS:
         model = begin.copy()
         # A refusal changes nothing, so there is nothing new to check.
@@ -115,8 +115,8 @@ def test_each_step_in_each_trouble(stage, trouble):
 
 
 def test_without_its_refusal_a_reset_would_record_the_old_server_for_upgraded_nodes(stage, monkeypatch):
-    monkeypatch.setitem(table.TABLE, "reset", (table.GO,) * len(table.Condition))
-    model = in_trouble(stage, "upgrading")
+    monkeypatch.setitem(table.POLICY_TABLE, "reset", (table.GO,) * len(table.Condition))
+    model = model_in_state(stage, "upgrading")
     for step in ("reset", "stop", "start"):
         assert model.take(step) == "done"
     assert model.world.runtime.downgrades

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.testing import FAKE_SERVER
 from valkey_bootstrap.testing.simulation import slot_of
@@ -16,7 +16,7 @@ BUNDLE = replace(FAKE_SERVER, modules=(JSON, SEARCH))
 """A server in an image that loads these modules by itself."""
 
 
-def test_new_nodes_load_the_same_modules(in_memory: Callable[[ServerInfo], Memory]) -> None:
+def test_new_nodes_load_the_same_modules(in_memory: Callable[[ServerInfo], InMemoryCli]) -> None:
     command = in_memory(BUNDLE)
     command.ok("--nodes", 3, "--module", "/x.so one 'two words'", "--module", f"{SEARCH} --use-coordinator")
     command.fill()
@@ -29,7 +29,7 @@ def test_new_nodes_load_the_same_modules(in_memory: Callable[[ServerInfo], Memor
         assert server.modules == [[JSON], [SEARCH, "--use-coordinator"], ["/x.so", "one", "two words"]]
 
 
-def test_slots_stay_if_keys_in_another_database_would_be_lost(in_memory: Callable[[ServerInfo], Memory]) -> None:
+def test_slots_stay_if_keys_in_another_database_would_be_lost(in_memory: Callable[[ServerInfo], InMemoryCli]) -> None:
     """Servers count and list only the keys of one database in a slot, and delete those of all databases."""
     command = in_memory(BUNDLE)
     command.ok("--nodes", 3)
@@ -47,22 +47,22 @@ def test_slots_stay_if_keys_in_another_database_would_be_lost(in_memory: Callabl
     assert source.data["db1"] == {key: "1"}
 
 
-def test_a_module_that_is_missing_is_named_with_its_node(command: Memory) -> None:
+def test_a_module_that_is_missing_is_named_with_its_node(command: InMemoryCli) -> None:
     command.ok("--nodes", 3, "--module", "/x.so")
     command.ok("call", "--node", 1, "MODULE", "UNLOAD", "x")
-    told = command.fails(5, "start")
-    assert "error: valkey1 has not loaded the module /x.so (module-missing)" in told
-    assert "`valkey-bootstrap restart valkey`" in told.partition("hint: ")[2]
+    stderr = command.fails(5, "start")
+    assert "error: valkey1 has not loaded the module /x.so (module-missing)" in stderr
+    assert "`valkey-bootstrap restart valkey`" in stderr.partition("hint: ")[2]
     command.ok("restart", "valkey")
     command.ok("start")
 
 
-def test_nodes_without_modules_are_not_asked_for_them(command: Memory) -> None:
+def test_nodes_without_modules_are_not_queried_for_them(command: InMemoryCli) -> None:
     command.ok("--nodes", 3)
     assert not [words for _, words in command.servers.journal if words[0] == "MODULE"]
 
 
-def test_modules_are_compared_only_if_they_are_given(command: Memory) -> None:
+def test_modules_are_compared_only_if_they_are_given(command: InMemoryCli) -> None:
     command.ok("--nodes", 3, "--module", "/x.so")
     command.ok("create")
     assert "with --module /x.so, not /y.so (spec-differs)" in command.fails(4, "create", "--module", "/y.so")

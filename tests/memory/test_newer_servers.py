@@ -2,7 +2,7 @@
 
 import pytest
 
-from valkey_bootstrap.planning.server_versions import BUS_PROTECTION, ask_for_settings, can_share_a_bus
+from valkey_bootstrap.planning.server_versions import BUS_PROTECTION, is_bus_compatible, probe_optional_settings
 from valkey_bootstrap.planning.site import ServerInfo
 
 
@@ -18,15 +18,15 @@ def test_the_bus_is_opened_where_a_server_demands_that(in_memory, name, value):
 
 
 def test_a_patch_release_that_knows_the_setting_gets_it():
-    assert BUS_PROTECTION in ask_for_settings(server("redis 8.4.7"), lambda _: True)
-    assert BUS_PROTECTION not in ask_for_settings(server("redis 8.4.0"), lambda _: False)
+    assert BUS_PROTECTION in probe_optional_settings(server("redis 8.4.7"), lambda _: True)
+    assert BUS_PROTECTION not in probe_optional_settings(server("redis 8.4.0"), lambda _: False)
 
 
 def test_releases_that_were_tested_are_not_run_for_their_settings():
-    assert ask_for_settings(server("valkey 9.1.3"), pytest.fail)
+    assert probe_optional_settings(server("valkey 9.1.3"), pytest.fail)
 
 
-def test_valkey_9_2_does_not_go_back_to_9_1(in_memory):
+def test_valkey_9_2_is_not_downgraded_to_9_1(in_memory):
     command = in_memory(server("valkey 9.2.0"))
     command.ok("--nodes", 2)
     command.fill()
@@ -45,8 +45,8 @@ def test_valkey_9_2_does_not_go_back_to_9_1(in_memory):
         ("valkey 9.1.0", "redis 7.4.0", True),
     ],
 )
-def test_who_may_share_a_bus(one, other, allowed):
-    assert can_share_a_bus(server(one), server(other)) == can_share_a_bus(server(other), server(one)) == allowed
+def test_which_servers_may_share_a_bus(one, other, allowed):
+    assert is_bus_compatible(server(one), server(other)) == is_bus_compatible(server(other), server(one)) == allowed
 
 
 def test_another_cluster_protocol_is_refused_with_the_reason(command):

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 import valkey_bootstrap
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import api, blocking
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.rules.views import Peer
@@ -20,7 +20,7 @@ from valkey_bootstrap.testing import FakeClient
 
 
 @pytest.fixture
-def cluster(command: Memory) -> blocking.Cluster:
+def cluster(command: InMemoryCli) -> blocking.Cluster:
     return blocking.create(name="shop", nodes=6, runtime="process")
 
 
@@ -31,7 +31,7 @@ def test_a_status_is_a_frozen_value(cluster):
     assert len({status, after_takeover}) == 2
 
 
-def test_a_status_with_doubts_becomes_json(cluster, monkeypatch):
+def test_a_status_with_issues_becomes_json(cluster, monkeypatch):
     met = Peer("f" * 40, Address("127.0.0.1", 1), 10001, frozenset({"handshake"}), None, connected=False, epoch=0)
     poll = FakeClient.poll
 

@@ -9,22 +9,22 @@ import pytest
 import valkey_bootstrap
 from tests.support.snapshots import snapshot
 from valkey_bootstrap import blocking
-from valkey_bootstrap.api import access_with
+from valkey_bootstrap.api import make_access
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions
 from valkey_bootstrap.operations.lifecycle.delete import delete_orphan
-from valkey_bootstrap.operations.serve import served, watch
+from valkey_bootstrap.operations.serve import monitor_cluster, serve_cluster
 from valkey_bootstrap.operations.state import table
 
 SIX = ("--nodes", 6, "--replicas", 1)
 
 
 def record_format(command):
-    return json.loads(command.runtime._kept["valkey"].record)["format_version"]
+    return json.loads(command.runtime._clusters["valkey"].record)["format_version"]
 
 
 def allow(monkeypatch, row):
     """Let a command proceed in every state, to show what its refusal prevents."""
-    monkeypatch.setitem(table.TABLE, row, (table.GO,) * len(table.Condition))
+    monkeypatch.setitem(table.POLICY_TABLE, row, (table.GO,) * len(table.Condition))
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def half_loaded(command, seed):
 
 
 @pytest.mark.parametrize("verb", ["start", "create"])
-def test_half_of_the_data_is_not_called_ready(half_loaded, seed, verb):
+def test_partly_loaded_data_is_not_reported_as_ready(half_loaded, seed, verb):
     half_loaded.ok("stop")
     done = half_loaded(verb, "--progress", "json", "--output", "json")
     events = [json.loads(line) for line in done.stderr.splitlines()]
@@ -70,9 +70,9 @@ def test_only_its_own_sources_complete_a_creation(half_loaded, seed, tmp_path, m
 def test_a_creation_from_other_sources_does_not_complete_the_first(half_loaded, seed, tmp_path):
     other = tmp_path / "other.rdb"
     other.write_bytes(snapshot())
-    told = half_loaded("create", "--from", other).stderr
-    assert "not loaded completely" in told
-    assert "is ready" not in told
+    stderr = half_loaded("create", "--from", other).stderr
+    assert "not loaded completely" in stderr
+    assert "is ready" not in stderr
     assert f"--from={seed}" in half_loaded.json("status")["unfinished"]
 
 
@@ -82,16 +82,16 @@ def test_wait_and_the_doctor_name_the_missing_data(half_loaded, seed):
     assert f"--from={seed}" in repairs["unfinished"]
 
 
-async def test_a_reset_loads_its_data_under_the_claim(command, seed):
+async def test_a_reset_loads_its_data_under_the_lock(command, seed):
     cluster = await valkey_bootstrap.create(name="valkey", nodes=1, from_=seed)
-    claimed = []
+    locked = []
 
     def observe(event):
         if event.name == "phase.finished" and event.fields["phase"] == "run":
-            claimed.append("valkey" in command.runtime._claimed)
+            locked.append("valkey" in command.runtime._locked)
 
     await cluster.reset(observer=observe)
-    assert claimed == [True]
+    assert locked == [True]
 
 
 # Faults.
@@ -119,9 +119,9 @@ def test_a_fault_ends_with_the_removal_of_its_node(command):
 def test_the_memory_settings_are_refused_while_the_memory_is_filled(command, setting):
     command.ok("--nodes", 3)
     command.ok("fill-memory", 0)
-    told = command.fails(4, "set", setting)
-    assert "(fault-lasts)" in told
-    assert "`valkey-bootstrap heal valkey`" in told
+    stderr = command.fails(4, "set", setting)
+    assert "(fault-lasts)" in stderr
+    assert "`valkey-bootstrap heal valkey`" in stderr
     assert command.json("set", "timeout=300")["by_hand"] == {}
     assert command.json("status")["faults"]
 
@@ -135,7 +135,7 @@ def test_without_that_refusal_heal_would_undo_the_value(command, monkeypatch):
     assert command.servers["valkey0"].settings["maxmemory"] == "0"
 
 
-def test_heal_restores_the_policy_if_only_the_limit_was_raised_by_hand(command):
+def test_heal_restores_the_policy_if_only_the_limit_was_raised_manually(command):
     command.ok("--nodes", 1, "--set", "maxmemory-policy=allkeys-lru")
     command.ok("fill-memory", 0)
     command.ok("call", "CONFIG", "SET", "maxmemory", "0")
@@ -152,7 +152,7 @@ def test_a_stopped_node_starts_without_its_filled_memory(command):
     assert {server.settings["maxmemory"] for server in command.servers} == {"200mb"}
 
 
-def test_a_change_of_the_shape_says_that_it_undoes_filled_memory(command):
+def test_a_topology_change_says_that_it_undoes_filled_memory(command):
     command.ok("--nodes", 3)
     command.ok("fill-memory", 0)
     assert command.json("rebalance")["faults"], "it has nothing to do"
@@ -197,7 +197,7 @@ def test_a_blocking_block_that_is_interrupted_before_the_takeover_heals(command)
 # Settings and passwords.
 
 
-def test_a_killed_set_is_unfinished_and_not_taken_for_settings_by_hand(command):
+def test_a_killed_set_is_unfinished_and_not_mistaken_for_manual_settings(command):
     command.ok(*SIX)
     assert command.killed_after(5, "set", "timeout=300")
     assert {server.known_settings()["timeout"] for server in command.servers} == {"0", "300"}
@@ -220,7 +220,7 @@ def test_a_set_is_unfinished_from_its_trial_on_unless_that_fails(command):
     assert command.json("status")["unfinished"] is None
 
 
-def test_what_a_killed_creation_has_left_is_not_taken_for_settings_by_hand(command):
+def test_what_a_killed_creation_has_left_is_not_mistaken_for_manual_settings(command):
     assert command.killed_after(12, "--nodes", 3)
     assert "no" in [server.settings.get("cluster-require-full-coverage") for server in command.servers]
     assert command.json("set")["by_hand"] == {}
@@ -230,13 +230,13 @@ async def test_serve_follows_a_new_password(command, monkeypatch):
     monkeypatch.setattr("valkey_bootstrap.operations.serve.POLL_SECONDS", 0.01)
     spec = valkey_bootstrap.ClusterSpec(nodes=1, runtime="process")
     options = CreateOptions(login=valkey_bootstrap.Login("first"))
-    async with served(spec, access_with(), observer=None, options=options) as made:
+    async with serve_cluster(spec, make_access(), observer=None, options=options) as result:
         cluster = await valkey_bootstrap.attach(spec.name, runtime="process")
         await cluster.change_password("second")
         await cluster.retire_old_password()
         problems = []
         with anyio.CancelScope() as scope:
-            await watch(made.deployment, lambda poll: (problems.append(poll.problem), scope.cancel()))
+            await monitor_cluster(result.deployment, lambda poll: (problems.append(poll.problem), scope.cancel()))
     assert problems == [""]
     assert len(command.servers["valkey0"].passwords) == 1
 
@@ -258,7 +258,7 @@ def test_older_versions_are_kept_out_only_while_they_could_do_harm(command, begi
     assert record_format(command) == 1
 
 
-def test_older_versions_are_kept_from_half_of_the_data(half_loaded, seed):
+def test_older_versions_are_kept_from_partly_loaded_data(half_loaded, seed):
     assert record_format(half_loaded) == 2
     half_loaded.ok("load", seed)
     assert record_format(half_loaded) == 1
@@ -282,5 +282,5 @@ async def test_a_listed_orphan_stays_if_a_command_has_taken_it_over(command, mon
     await valkey_bootstrap.create(name="valkey", nodes=1)
     assert not await delete_orphan(command.runtime, "valkey")
     (record,) = await command.runtime.inventory("valkey")
-    monkeypatch.setattr(command.runtime, "_record", lambda _: replace(record, orphan=True))
+    monkeypatch.setattr(command.runtime, "_load_record", lambda _: replace(record, orphan=True))
     assert await delete_orphan(command.runtime, "valkey")

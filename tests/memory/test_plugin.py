@@ -12,9 +12,9 @@ from typing import Any, cast
 import pytest
 from filelock import FileLock, Timeout
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import BootstrapError, ClusterSpec, Login, NodeFailed, RuntimeUnavailable, blocking
-from valkey_bootstrap.pytest_plugin import Pool, Run, _error_text, _pool, _run, pytest_sessionfinish
+from valkey_bootstrap.pytest_plugin import _POOL_KEY, _RUN_KEY, Pool, Run, _format_error, pytest_sessionfinish
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def warned() -> list[str]:
 
 
 @pytest.fixture
-def pool(command: Memory, warned: list[str]) -> Pool:
+def pool(command: InMemoryCli, warned: list[str]) -> Pool:
     """The clusters of a worker, on servers in memory."""
 
     def record(kwargs: dict[str, Any]) -> None:
@@ -36,30 +36,30 @@ def pool(command: Memory, warned: list[str]) -> Pool:
 
 
 def test_a_worker_sets_up_the_shared_cluster_only_in_its_turn(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    make = Pool._make
+    make = Pool._create
 
     def make_in_turn(*args: Any) -> blocking.Cluster:
         with pytest.raises(Timeout):
-            FileLock(pool.run.folder / "turn.lock", timeout=0).acquire()
+            FileLock(pool.run.directory / "turn.lock", timeout=0).acquire()
         return make(*args)
 
-    monkeypatch.setattr(Pool, "_make", make_in_turn)
+    monkeypatch.setattr(Pool, "_create", make_in_turn)
     shared = pool.get_shared(ClusterSpec(nodes=3, runtime="process"), Login())
     assert len(shared.nodes) == 3
-    with pool.turn(shared), pytest.raises(Timeout):
-        FileLock(pool.run.folder / "turn.lock", timeout=0).acquire()
+    with pool.lock_if_shared(shared), pytest.raises(Timeout):
+        FileLock(pool.run.directory / "turn.lock", timeout=0).acquire()
 
 
-def test_a_worker_takes_over_the_shared_cluster_of_one_that_crashed(command: Memory, pool: Pool) -> None:
+def test_a_worker_adopts_the_shared_cluster_of_one_that_crashed(command: InMemoryCli, pool: Pool) -> None:
     spec = ClusterSpec(nodes=3, replicas=0, runtime="process")
     pool.get_shared(spec, Login()).scale(4)
     command.servers[f"{pool.clusters[0].name}0"].refuse(("CLUSTER", "MEET"), "crashed", times=1)
     with pytest.raises(NodeFailed, match="crashed"):
         pool.clusters[0].scale(5)
     next_pool = Pool(pool.config, replace(pool.run, worker="gw1"))
-    found = next_pool.get_shared(spec, Login())
-    assert found.name == pool.clusters[0].name
-    assert (len(found.nodes), found.status().healthy) == (3, True)
+    adopted = next_pool.get_shared(spec, Login())
+    assert adopted.name == pool.clusters[0].name
+    assert (len(adopted.nodes), adopted.status().healthy) == (3, True)
 
 
 def test_each_specification_has_a_shared_cluster_of_its_own(pool: Pool) -> None:
@@ -76,17 +76,17 @@ def test_a_test_that_runs_again_gets_a_new_cluster(pool: Pool) -> None:
     pool.close()
     assert pool.get(spec, Login()).status().healthy
     # Its fixtures may not be torn down again.
-    config = SimpleNamespace(stash={_run: replace(pool.run, worker=""), _pool: pool}, hook=pool.config.hook)
+    config = SimpleNamespace(stash={_RUN_KEY: replace(pool.run, worker=""), _POOL_KEY: pool}, hook=pool.config.hook)
     pytest_sessionfinish(cast(pytest.Session, SimpleNamespace(config=config)))
     assert blocking.clusters(runtime="process") == []
 
 
 def test_an_orphan_that_cannot_be_deleted_is_only_a_warning(
-    command: Memory, pool: Pool, warned: list[str], monkeypatch: pytest.MonkeyPatch
+    command: InMemoryCli, pool: Pool, warned: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command.ok("create", "pytest-oldx")
     records = blocking.clusters(runtime="process")
-    monkeypatch.setattr(blocking, "clusters", lambda **_: [replace(each, orphan=True) for each in records])
+    monkeypatch.setattr(blocking, "clusters", lambda **_: [replace(record, orphan=True) for record in records])
     command.runtime.leftovers = ["a folder"]
     assert pool.get(ClusterSpec(runtime="process"), Login()).status().healthy
     (warning,) = warned
@@ -98,13 +98,13 @@ def test_an_orphan_that_cannot_be_deleted_is_only_a_warning(
     ("hours", "runtime", "deleted"), [(23, "docker", False), (25, "docker", True), (25, "process", False)]
 )
 def test_a_run_in_another_container_counts_as_killed_after_a_day(
-    command: Memory, pool: Pool, monkeypatch: pytest.MonkeyPatch, hours: int, runtime: str, deleted: bool
+    command: InMemoryCli, pool: Pool, monkeypatch: pytest.MonkeyPatch, hours: int, runtime: str, deleted: bool
 ) -> None:
     command.ok("create", "pytest-oldx")
-    made = (datetime.now(UTC) - timedelta(hours=hours)).isoformat()
+    created_at = (datetime.now(UTC) - timedelta(hours=hours)).isoformat()
     owner = {"pid": 1, "started": "then", "machine": "another"}
     (record,) = blocking.clusters(runtime="process")
-    records = [replace(record, owner=owner, created_at=made, runtime=runtime)]
+    records = [replace(record, owner=owner, created_at=created_at, runtime=runtime)]
     with monkeypatch.context() as patched:
         patched.setattr(blocking, "clusters", lambda **_: records)
         made_now = pool.get(ClusterSpec(runtime="process"), Login()).name
@@ -112,14 +112,14 @@ def test_a_run_in_another_container_counts_as_killed_after_a_day(
     assert names == {made_now, *([] if deleted else ["pytest-oldx"])}
 
 
-def test_a_failed_deletion_does_not_keep_the_other_clusters(command: Memory, pool: Pool) -> None:
+def test_a_failed_deletion_does_not_keep_the_other_clusters(command: InMemoryCli, pool: Pool) -> None:
     first, _ = (pool.get(ClusterSpec(nodes=nodes, runtime="process"), Login()) for nodes in (3, 4))
     command.runtime.leftovers = ["a folder"]
     with pytest.raises(NodeFailed, match="a folder"):
         pool.close()
     assert [record.name for record in blocking.clusters(runtime="process")] == [first.name]
     # The main process tries it again.
-    assert [file.stem for file in pool.run.folder.glob("*.json")] == [first.name]
+    assert [file.stem for file in pool.run.directory.glob("*.json")] == [first.name]
 
 
 def test_a_failed_deletion_at_the_end_of_the_session_is_only_a_warning(
@@ -136,17 +136,19 @@ def test_a_failed_deletion_at_the_end_of_the_session_is_only_a_warning(
             raise error
 
     monkeypatch.setattr(blocking, "delete", delete)
-    pool.run.folder.mkdir()
+    pool.run.directory.mkdir()
     for name in errors:
-        (pool.run.folder / f"{name}.json").write_text(json.dumps({"name": name, "runtime": "auto", "state_root": None}))
-    config = SimpleNamespace(stash={_run: replace(pool.run, worker="")}, hook=pool.config.hook)
+        (pool.run.directory / f"{name}.json").write_text(
+            json.dumps({"name": name, "runtime": "auto", "state_root": None})
+        )
+    config = SimpleNamespace(stash={_RUN_KEY: replace(pool.run, worker="")}, hook=pool.config.hook)
     pytest_sessionfinish(cast(pytest.Session, SimpleNamespace(config=config)))
     assert tried == ["a", "b", "c"]
     assert warned == ["a cluster of this run was not deleted: b is left; delete it"]
-    assert not pool.run.folder.exists()
+    assert not pool.run.directory.exists()
 
 
 def test_hints_name_the_flags_of_the_plugin() -> None:
     error = RuntimeUnavailable("no engine", hint="use --runtime process, or allow more time with --timeout")
-    hint = _error_text(error).partition("hint: ")[2]
+    hint = _format_error(error).partition("hint: ")[2]
     assert hint == "use --valkey-runtime process, or allow more time with valkey_timeout in the ini file"

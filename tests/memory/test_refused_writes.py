@@ -7,30 +7,30 @@ import shlex
 
 import pytest
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 
 OOM = "OOM command not allowed when used memory > 'maxmemory'."
 
 
 @pytest.fixture
-def shop(command: Memory) -> Memory:
+def shop(command: InMemoryCli) -> InMemoryCli:
     """A healthy cluster of six nodes."""
     command.ok("create", "shop", "--nodes", 6, "--replicas", 1)
     return command
 
 
-def repair(shop: Memory, cause: str) -> list[str]:
+def repair(shop: InMemoryCli, cause: str) -> list[str]:
     """Return the arguments of the command that the doctor prints for a cause."""
     done = shop("doctor")
     printed = done.stdout
     assert f"is {'' if done.returncode == 0 else 'not '}healthy" in printed
-    found = re.search(rf"\({cause}\)\n(?:    .*\n)*?    repair .*`valkey-bootstrap (.*)`", printed)
-    assert found, printed
-    return shlex.split(found[1])
+    match = re.search(rf"\({cause}\)\n(?:    .*\n)*?    repair .*`valkey-bootstrap (.*)`", printed)
+    assert match, printed
+    return shlex.split(match[1])
 
 
 @pytest.mark.usefixtures("no_pause")
-def test_a_primary_that_refuses_writes_is_not_healthy(shop: Memory) -> None:
+def test_a_primary_that_refuses_writes_is_not_healthy(shop: InMemoryCli) -> None:
     shop.servers["shop1"].refuse(("SETRANGE",), OOM)
     done = shop("status", "--exit-code")
     assert done.returncode == 7
@@ -40,31 +40,31 @@ def test_a_primary_that_refuses_writes_is_not_healthy(shop: Memory) -> None:
     assert repair(shop, "memory-full") == ["set", "shop", "maxmemory=0"]
 
 
-def test_a_refusal_that_passes_is_no_finding(shop: Memory) -> None:
+def test_a_transient_refusal_is_not_a_finding(shop: InMemoryCli) -> None:
     shop.servers["shop1"].refuse(("SETRANGE",), "NOREPLICAS Not enough good replicas to write.", times=1)
     assert shop.ok("doctor") == 'Cluster "shop" is healthy: 6 nodes\n'
 
 
-def test_a_lost_replica_is_a_warning_and_the_printed_command_brings_it_back(shop: Memory) -> None:
+def test_a_lost_replica_is_a_warning_and_the_printed_command_brings_it_back(shop: InMemoryCli) -> None:
     nodes = {node["name"]: node for node in shop.json("status")["nodes"]}
     replica = next(node for node in nodes.values() if node["primary"] == "shop1")
     shop.ok("call", "--node", replica["name"], "CLUSTER", "REPLICATE", nodes["shop0"]["id"])
-    said = "shop1 has no replica, unlike other primaries"
-    assert shop.ok("status", "--exit-code").endswith(f"\n\nwarning: {said}\n")
-    assert shop.json("status")["warnings"] == [said]
+    message = "shop1 has no replica, unlike other primaries"
+    assert shop.ok("status", "--exit-code").endswith(f"\n\nwarning: {message}\n")
+    assert shop.json("status")["warnings"] == [message]
     shop.ok(*repair(shop, "redundancy"))
     assert shop.json("status")["warnings"] == []
     assert shop.ok("doctor") == 'Cluster "shop" is healthy: 6 nodes\n'
 
 
-def test_a_primary_that_never_had_a_replica_gets_one(shop: Memory) -> None:
+def test_a_primary_that_never_had_a_replica_gets_one(shop: InMemoryCli) -> None:
     shop.ok("add-node", "--primary", "-c", "shop")
     shop.ok(*repair(shop, "redundancy"))
     assert shop.json("status")["warnings"] == []
     assert len(shop.json("status")["nodes"]) == 8
 
 
-def test_waiting_until_clients_can_write_although_a_node_is_down(command: Memory) -> None:
+def test_waiting_until_clients_can_write_although_a_node_is_down(command: InMemoryCli) -> None:
     command.ok("create", "shop", "--nodes", 6, "--replicas", 1)
     command.servers.simulation.set_up("shop0", up=False)
     assert "clients cannot write to all slots" in command.fails(6, "wait", "--serving", "--timeout", 0.2)
@@ -76,7 +76,7 @@ def test_waiting_until_clients_can_write_although_a_node_is_down(command: Memory
     command.fails(6, "wait", "--timeout", 0.2)
 
 
-def test_a_stopped_cluster_is_one_line(command: Memory) -> None:
+def test_a_stopped_cluster_is_one_line(command: InMemoryCli) -> None:
     command.ok("create", "shop", "--nodes", 3)
     command.ok("stop", "shop")
     line = 'Cluster "shop" is stopped. Start it: `valkey-bootstrap start shop`\n'

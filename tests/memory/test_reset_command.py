@@ -15,7 +15,7 @@ def keys(command):
     return {key for node in nodes for key in node.data.get("db0", ())}
 
 
-def test_it_reads_the_sources_anew_from_any_folder(command, seed, monkeypatch):
+def test_it_reads_the_sources_again_from_any_directory(command, seed, monkeypatch):
     monkeypatch.chdir(seed.parent)
     command.ok("create", "shop", "--nodes", 3, "--from", "seed.txt")
     command.fill()
@@ -60,7 +60,7 @@ def test_only_its_name_says_which_cluster(command, monkeypatch, words):
     assert command.kept()
 
 
-def test_a_source_that_is_gone_costs_no_key(command, seed):
+def test_a_source_that_is_gone_loses_no_key(command, seed):
     command.ok("create", "shop", "--nodes", 3, "--from", seed)
     seed.unlink()
     error = command.fails(2, "reset", "shop")
@@ -79,7 +79,7 @@ def test_a_reset_that_is_killed_leaves_no_cluster_that_seems_ready(command, seed
     assert (keys(command), bool(command.json("status")["unfinished"])) == ({"seed"}, False)
 
 
-def test_commands_that_no_server_can_check_cost_no_key(command, seed):
+def test_commands_that_no_server_can_check_lose_no_key(command, seed):
     command.ok("create", "shop", "--nodes", 3, "--from", seed)
     for server in command.servers:
         server.refuse(("CLUSTER",), "NOPERM this user has no permissions")

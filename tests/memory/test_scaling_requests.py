@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 import valkey_bootstrap
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import Address, Change, SlotMove, blocking
 
 FOUR = ("--nodes", 4, "--replicas", 1, "--name", "shop")
@@ -16,9 +16,9 @@ HOME = {"shop0": 8192, "shop1": 8192, "shop2": "shop1", "shop3": "shop0"}
 @pytest.fixture
 async def shop(command):
     """Two primaries with a replica each. No test may lose their keys."""
-    made = await valkey_bootstrap.create(name="shop", nodes=4, replicas=1, runtime="process")
+    cluster = await valkey_bootstrap.create(name="shop", nodes=4, replicas=1, runtime="process")
     command.fill()
-    yield made
+    yield cluster
     assert command.kept()
 
 
@@ -28,12 +28,12 @@ def roles(status):
     return {node.name: node.primary or sum(last - first + 1 for first, last in node.slots) for node in status.nodes}
 
 
-def moved(made):
-    return sum(move.count for move in made.moves)
+def moved(result):
+    return sum(move.count for move in result.moves)
 
 
-def signs(made):
-    return [change.sign + change.node for change in made.changes]
+def signs(result):
+    return [change.sign + change.node for change in result.changes]
 
 
 class Phases(list):
@@ -53,30 +53,30 @@ class Phases(list):
 # What the methods return, and what becomes of the handle.
 
 
-async def test_replicas_come_and_go(shop):
+async def test_replicas_are_added_and_removed(shop):
     before, plan = shop.nodes, shop.plan
     planned = await shop.add_node(number=3, replica_of=[1, "shop0"], dry_run=True)
     assert (planned.changed, planned.status, shop.nodes, shop.plan) == (False, None, before, plan)
 
-    made = await shop.add_node(number=3, replica_of=[1, "shop0"], observer=(phases := Phases()))
-    assert (made.deployment.nodes, shop.plan) == (shop.nodes, None), "what it was made from is not what it is"
+    result = await shop.add_node(number=3, replica_of=[1, "shop0"], observer=(phases := Phases()))
+    assert (result.deployment.nodes, shop.plan) == (shop.nodes, None), "what it was made from is not what it is"
     new = {"shop4": "shop1", "shop5": "shop0", "shop6": "shop1"}
     addresses = {name: str(shop.node(name).addresses.host) for name in new}
-    assert made.changes == tuple(Change("+", name, f"replica of {new[name]}", addresses[name]) for name in new)
-    assert (made.changes, made.changed, made.moves) == (planned.changes, True, ())
-    assert made.seconds > 0
-    assert roles(made.status) == roles(await shop.status()) == HOME | new
+    assert result.changes == tuple(Change("+", name, f"replica of {new[name]}", addresses[name]) for name in new)
+    assert (result.changes, result.changed, result.moves) == (planned.changes, True, ())
+    assert result.seconds > 0
+    assert roles(result.status) == roles(await shop.status()) == HOME | new
     assert phases == ["settle", "start", "join", "replicas"]
 
     gone = await shop.remove_node("shop4", 5, addresses["shop6"], observer=(phases := Phases()))
     assert (signs(gone), phases, shop.nodes) == (["-shop4", "-shop5", "-shop6"], ["settle", "forget"], before)
 
 
-async def test_primaries_come_with_their_share_and_go(shop):
-    made = await shop.add_node(primary=True, observer=(phases := Phases()))
-    assert (signs(made), phases) == (["~shop0", "~shop1", "+shop4"], ["settle", "start", "join", "move"])
-    assert [(move.source, move.target) for move in made.moves] == [("shop0", "shop4"), ("shop1", "shop4")]
-    assert moved(made) == roles(made.status)["shop4"] == 5461
+async def test_primaries_are_added_with_their_share_and_removed(shop):
+    result = await shop.add_node(primary=True, observer=(phases := Phases()))
+    assert (signs(result), phases) == (["~shop0", "~shop1", "+shop4"], ["settle", "start", "join", "move"])
+    assert [(move.source, move.target) for move in result.moves] == [("shop0", "shop4"), ("shop1", "shop4")]
+    assert moved(result) == roles(result.status)["shop4"] == 5461
     gone = await shop.remove_node(4, observer=(phases := Phases()))
     assert (signs(gone), moved(gone), phases) == (["~shop0", "~shop1", "-shop4"], 5461, ["settle", "move", "forget"])
     await shop.rebalance(threshold=0)  # rounding has moved a slot
@@ -85,10 +85,10 @@ async def test_primaries_come_with_their_share_and_go(shop):
 
 
 async def test_the_cluster_is_scaled(shop):
-    made = await shop.scale(6)
-    assert signs(made) == ["~shop0", "~shop1", "+shop4", "+shop5"]
+    result = await shop.scale(6)
+    assert signs(result) == ["~shop0", "~shop1", "+shop4", "+shop5"]
     again = await shop.scale(nodes=6)
-    assert (again.changed, again.changes, again.moves, roles(again.status)) == (False, (), (), roles(made.status))
+    assert (again.changed, again.changes, again.moves, roles(again.status)) == (False, (), (), roles(result.status))
     assert set(roles((await shop.scale(6, 2)).status).values()) == {8192, "shop0", "shop1"}
     assert not (await shop.scale(6)).changed, "as many replicas as are asked for"
     fewer = await shop.scale(nodes=4, replicas=1)
@@ -99,18 +99,18 @@ async def test_weights_spread_slots(shop):
     plan = shop.plan
     assert not (await shop.rebalance()).changed
     assert shop.plan is plan
-    made = await shop.rebalance({0: 1.5, "shop1": 0.5}, observer=(phases := Phases()))
-    assert (made.moves, phases) == ((SlotMove("shop1", "shop0", ((12288, 16383),)),), ["settle", "move"])
-    assert (roles(made.status), shop.plan) == ({**HOME, "shop0": 12288, "shop1": 4096}, None)
+    result = await shop.rebalance({0: 1.5, "shop1": 0.5}, observer=(phases := Phases()))
+    assert (result.moves, phases) == ((SlotMove("shop1", "shop0", ((12288, 16383),)),), ["settle", "move"])
+    assert (roles(result.status), shop.plan) == ({**HOME, "shop0": 12288, "shop1": 4096}, None)
     assert not (await shop.rebalance({0: 3, 1: 1})).changed
 
 
 async def test_slots_move_by_range_and_by_count(shop):
-    made = await shop.reshard("shop1", slots=(slot for slot in range(8192) if slot % 4096 < 5))
-    assert made.moves == (SlotMove("shop0", "shop1", ((0, 4), (4096, 4100))),)
+    result = await shop.reshard("shop1", slots=(slot for slot in range(8192) if slot % 4096 < 5))
+    assert result.moves == (SlotMove("shop0", "shop1", ((0, 4), (4096, 4100))),)
     assert not (await shop.reshard(1, slots=[0, 4100])).changed, "they are there"
-    made = await shop.reshard(1, count=90, sources=["shop0"])
-    assert roles(made.status) == {**HOME, "shop0": 8092, "shop1": 8292}
+    result = await shop.reshard(1, count=90, sources=["shop0"])
+    assert roles(result.status) == {**HOME, "shop0": 8092, "shop1": 8292}
     assert not (await shop.rebalance()).changed, "100 of 8192 are less than 2 per cent"
     assert moved(await shop.rebalance(threshold=1)) == 100
 
@@ -129,13 +129,13 @@ async def test_the_json_form(shop):
         ],
         "moves": [{"source": "shop1", "target": "shop0", "slots": [[16377, 16383]]}],
     }  # fmt: skip
-    made, unchanged = (await shop.reshard(0, count=7, sources=[1])).as_dict(), (await shop.rebalance()).as_dict()
-    assert made.keys() == unchanged.keys() == {
+    result, unchanged = (await shop.reshard(0, count=7, sources=[1])).as_dict(), (await shop.rebalance()).as_dict()
+    assert result.keys() == unchanged.keys() == {
         "mode", "primary_name", "sentinel_auth",
         "format_version", "name", "runtime", "health", "serving", "login", "tls", "unfinished", "doubts", "warnings",
         "faults", "nodes", "changed", "seconds", "changes", "moves",
     }  # fmt: skip
-    assert (planned | {"changed": True, "health": "ok"}).items() <= made.items()
+    assert (planned | {"changed": True, "health": "ok"}).items() <= result.items()
     assert (unchanged["changed"], unchanged["changes"], unchanged["moves"]) == (False, [], [])
 
 
@@ -152,8 +152,8 @@ async def test_a_cancelled_change_is_continued_by_the_same_call(shop, command, p
         with pytest.raises(valkey_bootstrap.Conflict, match=f"scale --nodes {nodes}") as unfinished:
             await shop.rebalance()
         assert unfinished.value.code == "unfinished"
-    made = await shop.scale(nodes, observer=(phases := Phases()))
-    assert (made.changed, len(roles(made.status)), len(list(command.servers))) == (True, nodes, nodes)
+    result = await shop.scale(nodes, observer=(phases := Phases()))
+    assert (result.changed, len(roles(result.status)), len(list(command.servers))) == (True, nodes, nodes)
     assert ("start" in phases, "move" in phases) == (phase == "start", phase == "move"), "nothing is done twice"
 
 
@@ -170,15 +170,15 @@ async def test_external_servers_are_added_only_by_their_address(command):
     first, new = "127.0.0.1:7001", "127.0.0.1:7002"
     for address in first, new:
         command.servers.add(address, Address.parse(address))
-    found = await valkey_bootstrap.form(first)
-    for request in (found.scale(6), found.add_node(), found.add_node(number=2, primary=True)):
-        with pytest.raises(valkey_bootstrap.UsageError) as told:
+    attached = await valkey_bootstrap.form(first)
+    for request in (attached.scale(6), attached.add_node(), attached.add_node(number=2, primary=True)):
+        with pytest.raises(valkey_bootstrap.UsageError) as caught:
             await request
-        assert told.value.code == "not-ours"
-    assert moved(await found.add_node(f"{new}@elsewhere/z", primary=True)) == 8192
-    assert (len(found.nodes), found.node(new).host, found.node(new).zone) == (2, "elsewhere", "z")
-    await found.remove_node(new)
-    assert len(found.nodes) == 1
+        assert caught.value.code == "not-ours"
+    assert moved(await attached.add_node(f"{new}@elsewhere/z", primary=True)) == 8192
+    assert (len(attached.nodes), attached.node(new).host, attached.node(new).zone) == (2, "elsewhere", "z")
+    await attached.remove_node(new)
+    assert len(attached.nodes) == 1
 
 
 # Without an event loop. Observers are called in the thread of the call, which waits for them.
@@ -187,8 +187,8 @@ async def test_external_servers_are_added_only_by_their_address(command):
 def test_the_five_methods_block(command):
     with blocking.cluster(name="shop", nodes=2, replicas=1, runtime="process") as cluster:
         assert (cluster.scale(3, dry_run=True).changed, len(cluster.nodes)) == (False, 2)
-        made = cluster.scale(3, observer=(phases := Phases()))
-        assert (made.changed, len(cluster.nodes), cluster.plan, phases[-1]) == (True, 3, None, "replicas")
+        result = cluster.scale(3, observer=(phases := Phases()))
+        assert (result.changed, len(cluster.nodes), cluster.plan, phases[-1]) == (True, 3, None, "replicas")
         assert signs(cluster.remove_node(2)) == ["-shop2"]
         assert moved(cluster.add_node(primary=True)) == 8192
         assert roles(cluster.reshard(2, count=1192, sources=[0]).status)["shop2"] == 9384
@@ -269,23 +269,23 @@ async def refused(memory, request, kind):
 
 
 @pytest.mark.parametrize(("code", "request_"), USAGE, ids=lambda value: value if isinstance(value, str) else "")
-async def test_requests_that_make_no_sense(command: Memory, code: str, request_) -> None:
+async def test_invalid_requests(command: InMemoryCli, code: str, request_) -> None:
     assert (await refused(command, request_, valkey_bootstrap.UsageError)).code == code
 
 
 @pytest.mark.parametrize("request_", IMPOSSIBLE)
-async def test_numbers_that_make_no_cluster(command: Memory, request_) -> None:
+async def test_impossible_node_counts(command: InMemoryCli, request_) -> None:
     await refused(command, request_, valkey_bootstrap.SpecError)
 
 
 @pytest.mark.parametrize(("code", "request_"), CONFLICTS, ids=lambda value: value if isinstance(value, str) else "")
-async def test_requests_that_would_lose_slots_or_replicas(command: Memory, code: str, request_) -> None:
+async def test_requests_that_would_lose_slots_or_replicas(command: InMemoryCli, code: str, request_) -> None:
     error = await refused(command, request_, valkey_bootstrap.Conflict)
     assert error.code == code
     assert error.hint
 
 
-async def test_a_node_that_does_not_exist(command: Memory) -> None:
+async def test_a_node_that_does_not_exist(command: InMemoryCli) -> None:
     error = await refused(command, lambda shop: shop.remove_node("nobody", dry_run=True), valkey_bootstrap.UsageError)
     assert error.message == "no node 'nobody'"
     assert "shop0, shop1, shop2, shop3" in error.hint
@@ -302,21 +302,21 @@ async def test_a_node_that_does_not_exist(command: Memory) -> None:
         (("remove-node", 2), "would be left with 0 replicas, but each primary should have 1"),
     ],
 )
-def test_the_errors_of_refused_removals(command: Memory, args: tuple[str | int, ...], words: str) -> None:
+def test_the_errors_of_refused_removals(command: InMemoryCli, args: tuple[str | int, ...], words: str) -> None:
     command.ok(*FOUR)
     assert words in command.fails(4, *args)
 
 
 @pytest.mark.parametrize("args", [("remove-node", 5), ("scale", "--nodes", 5)])
 def test_a_dead_node_is_not_removed_while_other_slots_have_no_owner(
-    command: Memory, args: tuple[str | int, ...]
+    command: InMemoryCli, args: tuple[str | int, ...]
 ) -> None:
     command.ok("--nodes", 6)
     command.ok("stop", "--node", 5)
     command.servers.simulation.nodes["valkey0"].slots &= ~0b111
     command.servers.simulation.note_change()
-    told = command.fails(4, *args, "--dry-run")
-    assert 'the nodes of "valkey" do not agree: no primary has slots 0-2 (not-healthy)' in told
+    stderr = command.fails(4, *args, "--dry-run")
+    assert 'the nodes of "valkey" do not agree: no primary has slots 0-2 (not-healthy)' in stderr
 
 
 @pytest.mark.parametrize(
@@ -332,14 +332,14 @@ def test_a_dead_node_is_not_removed_while_other_slots_have_no_owner(
         (("reshard", "--to", 0, "--slots", "x"), "(bad-slots)"),
     ],
 )
-def test_arguments_that_make_no_sense(command: Memory, args: tuple[str | int, ...], words: str) -> None:
+def test_invalid_arguments(command: InMemoryCli, args: tuple[str | int, ...], words: str) -> None:
     command.ok(*FOUR)
     sent = len(command.changed())
     assert words in command.fails(2, *args)
     assert len(command.changed()) == sent
 
 
-def test_slots_that_the_given_source_does_not_own(command: Memory) -> None:
+def test_slots_that_the_given_source_does_not_own(command: InMemoryCli) -> None:
     command.ok("--nodes", 3, "--replicas", 0)
     assert "(bad-slots)" in command.fails(2, "reshard", "--to", 0, "--from", 1, "--slots", 16383)
 
@@ -353,10 +353,10 @@ def test_flags_reach_the_request(command):
     ]
     assert not command.json("rebalance")["changed"], "100 of 5461 are less than 2 per cent"
     assert command.json("rebalance", "--threshold", 1)["changed"]
-    made = command.json("rebalance", "--weight", "shop0=2", "--weight", "shop1=0.5", "--weight", "shop2=1.5")
-    assert [sum(b - a + 1 for a, b in node["slots"]) for node in made["nodes"]] == [8192, 2048, 6144]
+    result = command.json("rebalance", "--weight", "shop0=2", "--weight", "shop1=0.5", "--weight", "shop2=1.5")
+    assert [sum(b - a + 1 for a, b in node["slots"]) for node in result["nodes"]] == [8192, 2048, 6144]
     done = command("rebalance", "-q")
-    assert (done.stderr, done.stdout) == ("", ",".join(node["addresses"]["host"] for node in made["nodes"]) + "\n")
+    assert (done.stderr, done.stdout) == ("", ",".join(node["addresses"]["host"] for node in result["nodes"]) + "\n")
     last = command.fails(2, "remove-node", "nobody", "--progress", "json").splitlines()[-1]
     assert json.loads(last)["code"] == "no-such-node"
 

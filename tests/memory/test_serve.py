@@ -11,14 +11,14 @@ import anyio.lowlevel
 import pytest
 
 import valkey_bootstrap
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import ClusterSpec, Conflict, NodeFailed
-from valkey_bootstrap.api import access_with
-from valkey_bootstrap.cli.commands.serve import HealthyFile, _Foreground
+from valkey_bootstrap.api import make_access
+from valkey_bootstrap.cli.commands.serve import HealthyFile, _ForegroundMonitor
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.events import Event, Observer, Timeline
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, CreateResult
-from valkey_bootstrap.operations.serve import Poll, served, watch
+from valkey_bootstrap.operations.serve import ServeStatus, monitor_cluster, serve_cluster
 from valkey_bootstrap.planning.site import ServerInfo
 
 
@@ -26,24 +26,26 @@ def serving(
     observer: Observer | None = None, *, timeout: float = 10, **fields: Any
 ) -> AbstractAsyncContextManager[CreateResult]:
     spec = ClusterSpec(name="shop", runtime="process", **fields)
-    return served(spec, access_with(), observer=observer, options=CreateOptions(timeout, given=frozenset(fields)))
+    return serve_cluster(
+        spec, make_access(), observer=observer, options=CreateOptions(timeout, given=frozenset(fields))
+    )
 
 
-def running(memory: Memory) -> list[str]:
+def running(memory: InMemoryCli) -> list[str]:
     return [server.name for server in memory.servers if memory.servers.running(server.name)]
 
 
-async def test_servers_end_with_the_block_and_keep_their_data(command: Memory) -> None:
+async def test_servers_exit_with_the_block_and_keep_their_data(command: InMemoryCli) -> None:
     async with serving(nodes=8):
         assert len(running(command)) == 8
         command.fill()
     assert running(command) == []
-    async with serving() as made:
-        assert (len(running(command)), made.made) == (8, False)
+    async with serving() as result:
+        assert (len(running(command)), result.made) == (8, False)
         assert command.kept()
 
 
-async def test_each_start_has_its_own_settings_and_modules(command: Memory) -> None:
+async def test_each_start_has_its_own_settings_and_modules(command: InMemoryCli) -> None:
     async with serving(nodes=3, settings={"maxmemory": "64mb"}):
         assert command.servers["shop0"].settings["maxmemory"] == "64mb"
     async with serving(modules=("/x.so",)):
@@ -55,46 +57,46 @@ async def test_each_start_has_its_own_settings_and_modules(command: Memory) -> N
     assert "use the old values" in refused.value.hint
 
 
-async def test_a_container_starts_again_with_its_first_arguments(command: Memory) -> None:
-    told: list[str] = []
+async def test_a_container_starts_again_with_its_first_arguments(command: InMemoryCli) -> None:
+    messages: list[str] = []
 
     def observe(event: Event) -> None:
         if event.name == "warning.raised":
-            told.append(event.fields["message"])
+            messages.append(event.fields["message"])
 
     async with serving(nodes=3, replicas=0):
         await (await valkey_bootstrap.attach("shop", runtime="process")).scale(6, replicas=1)
-    async with serving(observe, nodes=3, replicas=0) as made:
+    async with serving(observe, nodes=3, replicas=0) as result:
         assert len(running(command)) == 6
-        assert made.status.healthy
-    assert told == ["the cluster keeps its 6 nodes: --nodes and --replicas counted only when it was created"]
+        assert result.status.healthy
+    assert messages == ["the cluster keeps its 6 nodes: --nodes and --replicas counted only when it was created"]
 
 
-async def test_the_other_servers_are_served_if_one_does_not_start(command: Memory) -> None:
+async def test_the_other_servers_are_served_if_one_does_not_start(command: InMemoryCli) -> None:
     async with serving(nodes=6):
         command.fill()
     command.runtime.deaths["shop1"] = "No space left on device"
-    async with serving(nodes=6) as made:
+    async with serving(nodes=6) as result:
         assert len(running(command)) == 5
-        assert not made.status.healthy
-        (warning,) = made.timeline.warnings
+        assert not result.status.healthy
+        (warning,) = result.timeline.warnings
         assert warning.startswith("shop1 stopped unexpectedly: the disk is full; see why: ")
         command.runtime.deaths.clear()
         assert (await (await valkey_bootstrap.attach("shop", runtime="process")).start()).healthy
     assert (running(command), command.kept()) == ([], True)
 
 
-async def test_servers_that_load_their_data_for_long_keep_running(command: Memory) -> None:
+async def test_servers_that_load_their_data_for_long_keep_running(command: InMemoryCli) -> None:
     async with serving(nodes=3):
         command.servers["shop1"].refuse(("PING",), "LOADING Valkey is loading the dataset in memory")
-    async with serving(timeout=0.2) as made:
+    async with serving(timeout=0.2) as result:
         assert len(running(command)) == 3
-        (warning,) = made.timeline.warnings
+        (warning,) = result.timeline.warnings
         assert warning.startswith("1 server did not answer within 0.2 s")
-        assert not made.proven
+        assert not result.proven
 
 
-async def test_settings_that_say_where_the_keys_are_stay(command: Memory) -> None:
+async def test_settings_that_say_where_the_keys_are_stay(command: InMemoryCli) -> None:
     async with serving(nodes=3, settings={"appendonly": "no"}):
         pass
     async with serving():
@@ -104,7 +106,7 @@ async def test_settings_that_say_where_the_keys_are_stay(command: Memory) -> Non
             pytest.fail("it would start without its keys")
 
 
-async def test_a_cluster_is_served_once(command: Memory) -> None:
+async def test_a_cluster_is_served_once(command: InMemoryCli) -> None:
     async with serving(nodes=3):
         with pytest.raises(Conflict, match='another `serve` runs the cluster "shop"'):
             async with serving(nodes=3):
@@ -112,7 +114,7 @@ async def test_a_cluster_is_served_once(command: Memory) -> None:
         assert len(running(command)) == 3
 
 
-async def test_a_running_cluster_keeps_running_if_serving_it_is_refused(command: Memory) -> None:
+async def test_a_running_cluster_keeps_running_if_serving_it_is_refused(command: InMemoryCli) -> None:
     await valkey_bootstrap.create(name="shop", runtime="process")
     with pytest.raises(Conflict):
         async with serving(base_port=7000):
@@ -120,15 +122,15 @@ async def test_a_running_cluster_keeps_running_if_serving_it_is_refused(command:
     assert len(running(command)) == 6
 
 
-def test_a_cluster_whose_change_was_interrupted_is_served_so_that_it_can_be_finished(command: Memory) -> None:
+def test_a_cluster_whose_change_was_interrupted_is_served_so_that_it_can_be_finished(command: InMemoryCli) -> None:
     command.ok("create", "shop", "--nodes", 6)
     command.fill()
     assert command.killed_after(45, "scale", "shop", "--nodes", 9)
     command.ok("stop", "shop")
 
     async def finish() -> None:
-        async with serving(nodes=6) as made:
-            (warning,) = made.timeline.warnings
+        async with serving(nodes=6) as result:
+            (warning,) = result.timeline.warnings
             assert "finish it: `valkey-bootstrap scale --nodes 9 -c shop`" in warning
             cluster = await valkey_bootstrap.attach("shop", runtime="process")
             assert len((await cluster.scale(9)).deployment.nodes) == 9
@@ -138,76 +140,76 @@ def test_a_cluster_whose_change_was_interrupted_is_served_so_that_it_can_be_fini
     assert (running(command), command.kept()) == ([], True)
 
 
-class Watched:
+class PollRecorder:
     """Keeps the last poll of a cluster, and waits for one with a certain property."""
 
     def __init__(self) -> None:
-        self.last: Poll | None = None
+        self.last: ServeStatus | None = None
         self._news = anyio.Event()
 
-    def __call__(self, poll: Poll) -> None:
+    def __call__(self, poll: ServeStatus) -> None:
         self.last = poll
         self._news.set()
         self._news = anyio.Event()
 
-    async def until(self, holds: Callable[[Poll], bool]) -> Poll:
+    async def until(self, predicate: Callable[[ServeStatus], bool]) -> ServeStatus:
         with anyio.fail_after(10):
-            while self.last is None or not holds(self.last):
+            while self.last is None or not predicate(self.last):
                 await self._news.wait()
             return self.last
 
 
 @asynccontextmanager
-async def watched(made: CreateResult) -> AsyncIterator[Watched]:
-    seen = Watched()
+async def watched(result: CreateResult) -> AsyncIterator[PollRecorder]:
+    seen = PollRecorder()
     async with anyio.create_task_group() as group:
-        group.start_soon(watch, made.deployment, seen)
+        group.start_soon(monitor_cluster, result.deployment, seen)
         yield seen
         group.cancel_scope.cancel()
 
 
-async def test_changes_of_the_servers_are_reported(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_changes_of_the_servers_are_reported(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("valkey_bootstrap.operations.serve.POLL_SECONDS", 0.01)
-    async with serving(nodes=3) as made:
+    async with serving(nodes=3) as result:
         cluster = await valkey_bootstrap.attach("shop", runtime="process")
-        async with watched(made) as seen:
-            assert (await seen.until(lambda poll: not poll.problem)).ended == ()
+        async with watched(result) as seen:
+            assert (await seen.until(lambda poll: not poll.problem)).exited == ()
             await cluster.stop(1)
-            found = await seen.until(lambda poll: bool(poll.problem) and bool(poll.ended))
-            assert found.ended == ("shop1",)
-            assert found.problem.startswith("no primary accepts writes for slots ")
+            last_poll = await seen.until(lambda poll: bool(poll.problem) and bool(poll.exited))
+            assert last_poll.exited == ("shop1",)
+            assert last_poll.problem.startswith("no primary accepts writes for slots ")
             await cluster.start()
-            await seen.until(lambda poll: not poll.problem and not poll.ended)
+            await seen.until(lambda poll: not poll.problem and not poll.exited)
             await cluster.scale(4)
             assert [node.name for node in (await seen.until(lambda poll: len(poll.nodes) == 4)).nodes][-1] == "shop3"
             await seen.until(lambda poll: not poll.problem)
         await cluster.stop()
         with pytest.raises(NodeFailed, match='all servers of "shop" have ended'):
-            await watch(made.deployment, lambda _: None)
+            await monitor_cluster(result.deployment, lambda _: None)
         # Another command may be about to restart the last server, so `watch` continues.
         async with command.runtime.claim("shop"):
             with anyio.move_on_after(0.1) as scope:
-                await watch(made.deployment, lambda _: None)
+                await monitor_cluster(result.deployment, lambda _: None)
             assert scope.cancelled_caught
         await cluster.delete()
         with pytest.raises(NodeFailed, match='the cluster "shop" was deleted'):
-            await watch(made.deployment, lambda _: None)
+            await monitor_cluster(result.deployment, lambda _: None)
 
 
 async def test_the_log_of_a_node_that_was_added_again_is_printed(
-    command: Memory, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def log(line: str) -> None:
         """Write to the log of the last node as soon as it is followed."""
         with anyio.fail_after(10):
-            while not (written := command.runtime._kept["shop"].logs["shop3"]).waiting:
+            while not (written := command.runtime._clusters["shop"].logs["shop3"]).waiters:
                 await anyio.sleep(0.01)
         written.write(f"{line}\n")
         await anyio.lowlevel.checkpoint()
 
     monkeypatch.setattr("valkey_bootstrap.operations.serve.POLL_SECONDS", 0.01)
-    async with serving(nodes=4) as made, anyio.create_task_group() as group:
-        group.start_soon(_Foreground(made, HealthyFile(None), OutputOptions()).run)
+    async with serving(nodes=4) as result, anyio.create_task_group() as group:
+        group.start_soon(_ForegroundMonitor(result, HealthyFile(None), OutputOptions()).run)
         cluster = await valkey_bootstrap.attach("shop", runtime="process")
         await log("first")
         await cluster.scale(3)
@@ -219,9 +221,9 @@ async def test_the_log_of_a_node_that_was_added_again_is_printed(
     assert "shop3 | second" in printed
 
 
-def test_a_health_file_that_cannot_be_written_is_refused_at_once(command: Memory) -> None:
-    told = command.fails(2, "serve", "--healthy-file", "/nonexistent/healthy")
-    assert "`/nonexistent/healthy` cannot be written" in told
+def test_a_health_file_that_cannot_be_written_is_refused_immediately(command: InMemoryCli) -> None:
+    stderr = command.fails(2, "serve", "--healthy-file", "/nonexistent/healthy")
+    assert "`/nonexistent/healthy` cannot be written" in stderr
     assert not command.runtime.servers.journal
 
 
@@ -233,34 +235,34 @@ def test_a_health_file_that_cannot_be_written_is_refused_at_once(command: Memory
     ],
 )
 def test_ports_that_cannot_be_announced_are_refused(
-    in_memory: Callable[[ServerInfo], Memory], ports: tuple[int, ...], hint: str
+    in_memory: Callable[[ServerInfo], InMemoryCli], ports: tuple[int, ...], hint: str
 ) -> None:
     command = in_memory(ServerInfo("valkey", (8, 1, 0), "x"))
     command.ok("--nodes", 2)
     assert hint in command.fails(2, "announce", *ports)
 
 
-def test_a_command_after_the_image_is_no_name(command: Memory) -> None:
-    told = command.fails(2, "serve", "status")
-    assert "'status' is a command, and no name for a cluster" in told
-    assert "`docker exec CONTAINER valkey-bootstrap status`" in told
+def test_a_command_after_the_image_is_not_a_name(command: InMemoryCli) -> None:
+    stderr = command.fails(2, "serve", "status")
+    assert "'status' is a command, and no name for a cluster" in stderr
+    assert "`docker exec CONTAINER valkey-bootstrap status`" in stderr
 
 
 @pytest.mark.parametrize(
     ("words", "warned"), [(["--name", "load"], False), (["--name", "status"], False), (["load"], True), (["top"], True)]
 )
-def test_a_new_command_takes_no_name_away(command: Memory, monkeypatch, words: list[str], warned: bool) -> None:
-    async def end_at_once(_foreground) -> None:
+def test_a_new_command_takes_no_name_away(command: InMemoryCli, monkeypatch, words: list[str], warned: bool) -> None:
+    async def exit_immediately(_foreground) -> None:
         pass
 
-    monkeypatch.setattr(_Foreground, "run", end_at_once)
+    monkeypatch.setattr(_ForegroundMonitor, "run", exit_immediately)
     done = command("serve", *words, "--nodes", 1)
     assert done.returncode == 0, done.stderr
     assert command.ok("list", "--quiet").split() == words[-1:]
     assert (f"docker exec CONTAINER valkey-bootstrap {words[-1]}" in done.stderr) == warned
 
 
-async def test_new_settings_that_would_delete_everything_are_refused(command: Memory) -> None:
+async def test_new_settings_that_would_delete_everything_are_refused(command: InMemoryCli) -> None:
     cache = {"maxmemory-policy": "allkeys-lru"}
     async with serving(nodes=3, settings=cache):
         command.fill()
@@ -272,7 +274,7 @@ async def test_new_settings_that_would_delete_everything_are_refused(command: Me
         assert command.kept()
 
 
-async def test_a_setting_that_it_ran_with_before_is_only_a_warning(command: Memory) -> None:
+async def test_a_setting_that_it_ran_with_before_is_only_a_warning(command: InMemoryCli) -> None:
     timeline = Timeline()
     async with serving(nodes=3):
         # Without keys, this limit deletes nothing.

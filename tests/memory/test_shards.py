@@ -7,14 +7,14 @@ import socket
 import anyio
 import pytest
 
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap.planning.addressing import Address
 
 HOSTS = {f"{copy}{shard}.test": f"10.0.{shard}.{ord(copy)}" for copy in "abc" for shard in range(4)}
 
 
 @pytest.fixture(autouse=True)
-def servers(command: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+def servers(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
     async def resolve(host: str, *_: object, **__: object):
         if host not in (*HOSTS, *HOSTS.values()):
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -30,28 +30,28 @@ def form(shards: str) -> list[str]:
     return ["form", *(f"--shard={shard.replace(',', '.test:6379,')}.test:6379" for shard in shards.split())]
 
 
-def layout(command: Memory) -> dict[str, int]:
+def layout(command: InMemoryCli) -> dict[str, int]:
     """The nodes of each shard, the primary first -> its number of slots."""
     nodes = command.json("status", "a0.test:6379")["nodes"]
     short = {node["name"]: host[:2] for node in nodes for host, ip in HOSTS.items() if ip == node["host"]}
-    found = {}
+    slot_counts = {}
     for node in (node for node in nodes if node["role"] == "primary"):
         replicas = sorted(short[each["name"]] for each in nodes if each["primary"] == node["name"])
-        found[",".join([short[node["name"]], *replicas])] = sum(last - first + 1 for first, last in node["slots"])
-    return found
+        slot_counts[",".join([short[node["name"]], *replicas])] = sum(last - first + 1 for first, last in node["slots"])
+    return slot_counts
 
 
 THREE = "a0,b0 a1,b1 a2,b2"
 
 
-def test_shards_may_differ_in_size_and_the_first_server_leads(command: Memory) -> None:
+def test_shards_may_differ_in_size_and_the_first_server_is_the_primary(command: InMemoryCli) -> None:
     assert "6 nodes = 3 primaries + 3 replicas" in command.ok(*form("b0,a0,c0 a1 a2,b2"), "--dry-run")
     assert command.changed() == []
     command.ok(*form("b0,a0,c0 a1 a2,b2"))
     assert layout(command) == {"b0,a0,c0": 5461, "a1": 5462, "a2,b2": 5461}
 
 
-def test_a_failover_and_moved_slots_are_kept(command: Memory) -> None:
+def test_a_failover_and_moved_slots_are_kept(command: InMemoryCli) -> None:
     command.ok(*form(THREE))
     command.fill()
     command.ok("failover", "b1.test:6379")
@@ -61,7 +61,7 @@ def test_a_failover_and_moved_slots_are_kept(command: Memory) -> None:
 
 
 @pytest.mark.parametrize("before", [THREE, "a0"])
-def test_empty_servers_join_and_get_slots_from_rebalance(command: Memory, before: str) -> None:
+def test_empty_servers_join_and_get_slots_from_rebalance(command: InMemoryCli, before: str) -> None:
     command.ok(*form(before))
     command.fill()
     more = form("a0,b0,c0 a1,b1 a2,b2 a3,b3")
@@ -79,7 +79,7 @@ def test_empty_servers_join_and_get_slots_from_rebalance(command: Memory, before
 
 @pytest.mark.parametrize("grows", [False, True])
 @pytest.mark.parametrize("changes", range(1, 100, 16))
-def test_the_same_command_continues_after_a_kill(command: Memory, monkeypatch, changes: int, grows: bool) -> None:
+def test_the_same_command_continues_after_a_kill(command: InMemoryCli, monkeypatch, changes: int, grows: bool) -> None:
     # In memory, a killed command keeps its locks.
     monkeypatch.setattr("valkey_bootstrap.reconcile.journal._is_locked", lambda _: False)
     if grows:
@@ -99,7 +99,7 @@ def test_the_same_command_continues_after_a_kill(command: Memory, monkeypatch, c
         (f"{THREE} a3,a3", "a3.test:6379 is given twice"),
     ],
 )
-def test_nothing_changes_if_the_servers_do_not_fit(command: Memory, shards: str, text: str) -> None:
+def test_nothing_changes_if_the_servers_do_not_fit(command: InMemoryCli, shards: str, text: str) -> None:
     command.ok(*form(THREE))
     command.servers.simulation.put("c3.test", "key", "value")
     before = command.changed()
@@ -108,16 +108,16 @@ def test_nothing_changes_if_the_servers_do_not_fit(command: Memory, shards: str,
 
 
 @pytest.mark.parametrize("words", [["form"], [*form("a0"), "a1.test:6379"], [*form("a0"), "--replicas=0"]])
-def test_servers_are_given_in_one_way(command: Memory, words: list[str]) -> None:
+def test_servers_are_given_in_one_way(command: InMemoryCli, words: list[str]) -> None:
     assert "--shard HOST:PORT,HOST:PORT" in command.fails(2, *words)
 
 
-def test_servers_that_never_appear_are_named(command: Memory) -> None:
-    told = command.fails(5, *form("a0,d0"), "--wait", "--timeout", 0.3)
-    assert "d0.test:6379 did not appear within 0.3 s (unreachable)" in told
+def test_servers_that_never_appear_are_named(command: InMemoryCli) -> None:
+    stderr = command.fails(5, *form("a0,d0"), "--wait", "--timeout", 0.3)
+    assert "d0.test:6379 did not appear within 0.3 s (unreachable)" in stderr
 
 
 @pytest.mark.parametrize("ref", ["a3.test", "a1.test:6380", "d0.test:6379", "a..test"])
-def test_a_host_name_that_leads_to_no_node_is_refused(command: Memory, ref: str) -> None:
+def test_a_host_name_that_resolves_to_no_node_is_refused(command: InMemoryCli, ref: str) -> None:
     command.ok(*form(THREE))
     assert "(no-such-node)" in command.fails(2, "remove-node", ref, "-c", "a0.test:6379")

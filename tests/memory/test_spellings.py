@@ -12,10 +12,10 @@ from valkey_bootstrap.cli.app import COMMANDS, HEADINGS, cli
 @pytest.mark.parametrize("verb", COMMANDS)
 def test_the_flags_that_people_expect(verb):
     parameters = cli.get_command(click.Context(cli), verb).params
-    flags = {flag for each in parameters for flag in each.opts}
-    has_json = any("--output" in each.opts and "json" in each.type.choices for each in parameters)
+    flags = {flag for param in parameters for flag in param.opts}
+    has_json = any("--output" in param.opts and "json" in param.type.choices for param in parameters)
     takes_nodes = any(
-        isinstance(each, click.Argument) and "NODE" in each.metavar for each in parameters if each.metavar
+        isinstance(param, click.Argument) and "NODE" in param.metavar for param in parameters if param.metavar
     )
     assert ("--json" in flags) == has_json
     assert "--node" in flags or not takes_nodes

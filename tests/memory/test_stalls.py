@@ -44,13 +44,13 @@ class SlowGossip:
 @pytest.fixture
 def gossip(command, monkeypatch):
     slow = SlowGossip(command.servers.simulation)
-    gather = timeout_causes.gather
+    gather = timeout_causes.gather_evidence
 
     async def recording_gather(*args):
         slow.diagnosed_at.append(slow.seconds)
         return await gather(*args)
 
-    monkeypatch.setattr(timeout_causes, "gather", recording_gather)
+    monkeypatch.setattr(timeout_causes, "gather_evidence", recording_gather)
     monkeypatch.setattr(asyncio.events, "new_event_loop", lambda: JumpingLoop(slow.pass_time))
     return slow
 

@@ -10,16 +10,16 @@ import anyio
 import pytest
 
 import valkey_bootstrap
-from tests.support.commands.in_memory import Memory
+from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import ClusterSpec, Conflict, Event, NodeFailed, NotConverged, Status, UsageError, blocking
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.rules.views import NodeView, View
-from valkey_bootstrap.runtimes.base import Action, Record
+from valkey_bootstrap.runtimes.base import ControlAction, Record
 from valkey_bootstrap.testing import FakeClient
 
 
 async def filled(
-    memory: Memory, nodes: int = 6, replicas: int = 1, settings: dict[str, str] | None = None
+    memory: InMemoryCli, nodes: int = 6, replicas: int = 1, settings: dict[str, str] | None = None
 ) -> valkey_bootstrap.Cluster:
     cluster = await valkey_bootstrap.create(
         name="shop", nodes=nodes, replicas=replicas, runtime="process", settings=settings or {}
@@ -35,7 +35,7 @@ def roles(status: Status) -> dict[str, str]:
     return {node.name: node.primary or "leads" for node in status.nodes}
 
 
-async def test_a_stopped_cluster_is_started_as_it_was(command: Memory) -> None:
+async def test_a_stopped_cluster_is_started_as_it_was(command: InMemoryCli) -> None:
     cluster = await filled(command)
     before = roles(await cluster.failover(3))
     await cluster.stop()
@@ -45,7 +45,7 @@ async def test_a_stopped_cluster_is_started_as_it_was(command: Memory) -> None:
 
 
 async def test_the_image_of_a_stopped_cluster_is_fetched_again(
-    command: Memory, monkeypatch: pytest.MonkeyPatch
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fetched: list[str] = []
 
@@ -61,7 +61,7 @@ async def test_the_image_of_a_stopped_cluster_is_fetched_again(
     assert fetched == ["shop"], "a running server uses it"
 
 
-async def test_some_nodes_are_stopped_and_started(command: Memory) -> None:
+async def test_some_nodes_are_stopped_and_started(command: InMemoryCli) -> None:
     cluster = await filled(command)
     node_id = (await cluster.status()).nodes[4].id
     await cluster.stop(node_id[:8], "shop5")
@@ -73,7 +73,7 @@ async def test_some_nodes_are_stopped_and_started(command: Memory) -> None:
     assert (await cluster.start()).healthy
 
 
-async def test_create_compares_only_what_was_given(command: Memory) -> None:
+async def test_create_compares_only_what_was_given(command: InMemoryCli) -> None:
     cluster = await filled(command, nodes=8)
     await cluster.stop()
     again = await valkey_bootstrap.create(name="shop", runtime="process")
@@ -92,7 +92,7 @@ async def test_create_compares_only_what_was_given(command: Memory) -> None:
             await valkey_bootstrap.create(whole, compare=wrong)
 
 
-async def test_a_block_waits_for_an_operation_before_it_deletes_its_cluster(command: Memory) -> None:
+async def test_a_block_waits_for_an_operation_before_it_deletes_its_cluster(command: InMemoryCli) -> None:
     begun = anyio.Event()
 
     async def fail() -> None:
@@ -106,7 +106,7 @@ async def test_a_block_waits_for_an_operation_before_it_deletes_its_cluster(comm
     assert not await command.runtime.inventory()
 
 
-async def test_a_replica_is_started_while_its_primary_is_stopped(command: Memory) -> None:
+async def test_a_replica_is_started_while_its_primary_is_stopped(command: InMemoryCli) -> None:
     cluster = await filled(command)
     await cluster.stop()
     status = await cluster.start(3, timeout=5)
@@ -114,9 +114,7 @@ async def test_a_replica_is_started_while_its_primary_is_stopped(command: Memory
 
 
 @pytest.mark.parametrize("nodes", [2, 6])
-async def test_replicas_take_over_from_a_primary_that_lost_its_data_before_it_starts(
-    command: Memory, nodes: int
-) -> None:
+async def test_replicas_replace_a_primary_that_lost_its_data_before_it_starts(command: InMemoryCli, nodes: int) -> None:
     cluster = await filled(command, nodes)
     await cluster.stop()
     command.servers.remove("shop0")
@@ -126,7 +124,7 @@ async def test_replicas_take_over_from_a_primary_that_lost_its_data_before_it_st
 
 
 @pytest.mark.parametrize("node", [0, 3])
-async def test_a_single_node_that_lost_its_data_joins_again(command: Memory, node: int) -> None:
+async def test_a_single_node_that_lost_its_data_joins_again(command: InMemoryCli, node: int) -> None:
     cluster = await filled(command)
     await cluster.stop(node)
     command.servers.remove(f"shop{node}")
@@ -135,7 +133,7 @@ async def test_a_single_node_that_lost_its_data_joins_again(command: Memory, nod
 
 
 async def test_a_node_that_joins_again_does_not_change_the_node_timeout_of_those_that_serve_clients(
-    command: Memory,
+    command: InMemoryCli,
 ) -> None:
     cluster = await filled(command)
     await cluster.stop(3)
@@ -148,8 +146,8 @@ async def test_a_node_that_joins_again_does_not_change_the_node_timeout_of_those
 
 @pytest.mark.parametrize("nodes", [2, 6])
 @pytest.mark.parametrize(("action", "settings"), [("kill", {}), ("stop", {"save": ""})])
-async def test_replicas_take_over_from_a_primary_that_saves_too_little(
-    command: Memory, nodes: int, action: Action, settings: dict[str, str]
+async def test_replicas_replace_a_primary_that_saves_too_little(
+    command: InMemoryCli, nodes: int, action: ControlAction, settings: dict[str, str]
 ) -> None:
     cluster = await filled(command, nodes, settings={"appendonly": "no", **settings})
     await command.runtime.control("shop", "shop0", action)
@@ -157,7 +155,7 @@ async def test_replicas_take_over_from_a_primary_that_saves_too_little(
     assert command.kept()
 
 
-async def test_a_replica_that_was_never_in_sync_does_not_take_over_from_a_snapshot(command: Memory) -> None:
+async def test_a_replica_that_was_never_in_sync_does_not_win_over_a_snapshot(command: InMemoryCli) -> None:
     cluster = await filled(command, 2, settings={"appendonly": "no"})
     await cluster.stop(0)
     replica = command.servers.simulation.nodes["shop1"]
@@ -166,8 +164,8 @@ async def test_a_replica_that_was_never_in_sync_does_not_take_over_from_a_snapsh
     assert command.kept()
 
 
-async def test_a_replica_with_an_old_snapshot_does_not_take_over(
-    command: Memory, monkeypatch: pytest.MonkeyPatch
+async def test_a_replica_with_an_old_snapshot_is_not_promoted(
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = await filled(command, 2, settings={"appendonly": "no"})
     await cluster.stop(0)
@@ -181,7 +179,7 @@ async def test_a_replica_with_an_old_snapshot_does_not_take_over(
     assert roles(await cluster.start())["shop0"] == "leads"
 
 
-async def test_a_stopped_cluster_without_append_only_files_is_started_as_it_was(command: Memory) -> None:
+async def test_a_stopped_cluster_without_aof_is_started_as_it_was(command: InMemoryCli) -> None:
     cluster = await filled(command, settings={"appendonly": "no"})
     before = roles(await cluster.status())
     await cluster.stop()
@@ -190,8 +188,8 @@ async def test_a_stopped_cluster_without_append_only_files_is_started_as_it_was(
 
 
 @pytest.mark.parametrize("nodes", [2, 6])
-async def test_a_node_that_lost_its_data_does_not_start_while_its_replica_is_silent(
-    command: Memory, nodes: int
+async def test_a_node_that_lost_its_data_does_not_start_while_its_replica_is_unresponsive(
+    command: InMemoryCli, nodes: int
 ) -> None:
     cluster = await filled(command, nodes)
     replica = next(node.name for node in (await cluster.status()).nodes if node.primary == "shop0")
@@ -207,7 +205,7 @@ async def test_a_node_that_lost_its_data_does_not_start_while_its_replica_is_sil
     assert command.kept()
 
 
-async def test_a_started_primary_serves_its_slots_when_the_command_returns(command: Memory) -> None:
+async def test_a_started_primary_serves_its_slots_when_the_command_returns(command: InMemoryCli) -> None:
     cluster = await filled(command, 3, 0)
     await cluster.stop(0)
     assert (await cluster.status()).nodes[0].health == "stopped"
@@ -216,7 +214,7 @@ async def test_a_started_primary_serves_its_slots_when_the_command_returns(comma
     assert (await cluster.start(0)).healthy
 
 
-async def test_a_node_that_lost_its_data_does_not_start_alone(command: Memory) -> None:
+async def test_a_node_that_lost_its_data_does_not_start_alone(command: InMemoryCli) -> None:
     """Its replica would copy the empty node, and the last copy of its keys would be gone."""
     cluster = await filled(command)
     await cluster.stop()
@@ -231,7 +229,7 @@ async def test_a_node_that_lost_its_data_does_not_start_alone(command: Memory) -
 
 @pytest.mark.parametrize("nodes", [1, 6])
 async def test_servers_whose_files_were_deleted_are_not_restarted(
-    command: Memory, monkeypatch: pytest.MonkeyPatch, nodes: int
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch, nodes: int
 ) -> None:
     """They have the only copy of their keys in memory, and exit as soon as the cluster changes."""
     cluster, inventory = await filled(command), command.runtime.inventory
@@ -249,7 +247,7 @@ async def test_servers_whose_files_were_deleted_are_not_restarted(
     assert command.kept()
 
 
-async def test_a_cluster_that_was_deleted_is_not_created_again(command: Memory) -> None:
+async def test_a_cluster_that_was_deleted_is_not_created_again(command: InMemoryCli) -> None:
     cluster = await filled(command)
     await (await valkey_bootstrap.attach("shop", runtime="process")).delete()
     for work in (cluster.start, lambda: cluster.start(0), cluster.restart, lambda: cluster.scale(7), cluster.reset):
@@ -258,7 +256,7 @@ async def test_a_cluster_that_was_deleted_is_not_created_again(command: Memory) 
     assert await valkey_bootstrap.clusters(runtime="process") == []
 
 
-async def test_a_restart_touches_every_server_once_and_loses_nothing(command: Memory) -> None:
+async def test_a_restart_touches_every_server_once_and_loses_nothing(command: InMemoryCli) -> None:
     cluster = await filled(command)
     before = {server.name: server.restarts for server in command.servers}
     roles(await cluster.restart())
@@ -266,7 +264,7 @@ async def test_a_restart_touches_every_server_once_and_loses_nothing(command: Me
     assert command.kept()
 
 
-async def test_a_cluster_that_is_not_well_is_not_restarted(command: Memory) -> None:
+async def test_an_unhealthy_cluster_is_not_restarted(command: InMemoryCli) -> None:
     cluster = await filled(command)
     await cluster.stop(3)
     with pytest.raises(Conflict) as caught:
@@ -274,7 +272,7 @@ async def test_a_cluster_that_is_not_well_is_not_restarted(command: Memory) -> N
     assert "valkey-bootstrap start shop" in caught.value.hint
 
 
-async def test_a_server_that_hangs_is_restarted(command: Memory) -> None:
+async def test_a_server_that_hangs_is_restarted(command: InMemoryCli) -> None:
     cluster = await filled(command)
     for node in ("shop0", "shop4"):
         command.servers[node].hangs = True
@@ -290,7 +288,7 @@ async def test_a_server_that_hangs_is_restarted(command: Memory) -> None:
     assert command.kept()
 
 
-async def test_a_server_that_runs_a_script_is_not_restarted(command: Memory) -> None:
+async def test_a_server_that_runs_a_script_is_not_restarted(command: InMemoryCli) -> None:
     """It would stop at the end of the script, perhaps hours later."""
     cluster = await filled(command)
     command.servers["shop0"].refuse((), "BUSY Valkey is busy running a script.")
@@ -299,7 +297,7 @@ async def test_a_server_that_runs_a_script_is_not_restarted(command: Memory) -> 
     assert command.servers.running("shop0")
 
 
-async def test_servers_that_still_load_their_data_are_waited_for(command: Memory) -> None:
+async def test_servers_that_still_load_their_data_are_waited_for(command: InMemoryCli) -> None:
     cluster = await filled(command)
     loading = "LOADING Valkey is loading the dataset in memory"
     command.servers["shop0"].refuse(("FUNCTION", "LIST"), loading, times=3)
@@ -310,12 +308,12 @@ async def test_servers_that_still_load_their_data_are_waited_for(command: Memory
 
 
 async def test_an_interrupted_restart_leaves_no_server_stopped(
-    command: Memory, monkeypatch: pytest.MonkeyPatch
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster, control = await filled(command), command.runtime.control
     with anyio.CancelScope() as scope:
 
-        async def interrupted(name: str, node: str, action: Action, *, timeout: float = 1) -> None:
+        async def interrupted(name: str, node: str, action: ControlAction, *, timeout: float = 1) -> None:
             await control(name, node, action, timeout=timeout)
             scope.cancel()
 
@@ -325,7 +323,7 @@ async def test_an_interrupted_restart_leaves_no_server_stopped(
     assert all(command.servers.running(node.name) for node in cluster.nodes)
 
 
-async def test_the_last_copy_of_keys_that_are_only_in_memory_is_not_restarted(command: Memory) -> None:
+async def test_the_last_copy_of_keys_that_are_only_in_memory_is_not_restarted(command: InMemoryCli) -> None:
     cluster = await filled(command, 3, 0, {"appendonly": "no", "save": ""})
     with pytest.raises(Conflict) as caught:
         await cluster.restart(0)
@@ -334,14 +332,14 @@ async def test_the_last_copy_of_keys_that_are_only_in_memory_is_not_restarted(co
     )
     assert "`valkey-bootstrap add-node -c shop --replica-of shop0`" in caught.value.hint
     assert command.kept()
-    told: list[str] = []
-    await cluster.stop(0, observer=lambda event: told.append(event.fields["message"]))
-    assert told == ["these servers save nothing: keys that no running replica has are lost"]
+    messages: list[str] = []
+    await cluster.stop(0, observer=lambda event: messages.append(event.fields["message"]))
+    assert messages == ["these servers save nothing: keys that no running replica has are lost"]
     await cluster.start()
     assert (await cluster.restart(0)).healthy, "it has no keys any more"
 
 
-async def test_an_old_handle_does_not_touch_the_cluster_that_has_its_ports_now(command: Memory) -> None:
+async def test_an_old_handle_does_not_touch_the_cluster_that_has_its_ports_now(command: InMemoryCli) -> None:
     old = await valkey_bootstrap.create(name="shop", nodes=6, runtime="process")
     await valkey_bootstrap.delete("shop", runtime="process")
     await valkey_bootstrap.create(name="other", nodes=6, runtime="process")
@@ -354,7 +352,7 @@ async def test_an_old_handle_does_not_touch_the_cluster_that_has_its_ports_now(c
     assert command.changed() == before
 
 
-async def test_a_handle_works_on_the_nodes_that_another_one_added(command: Memory) -> None:
+async def test_a_handle_works_on_the_nodes_that_another_one_added(command: InMemoryCli) -> None:
     cluster = await filled(command)
     await (await valkey_bootstrap.attach("shop", runtime="process")).scale(8)
     assert len(roles(await cluster.failover(0))) == len(roles(await cluster.restart())) == 8
@@ -363,7 +361,7 @@ async def test_a_handle_works_on_the_nodes_that_another_one_added(command: Memor
     assert len(await cluster.stop()) == 8
 
 
-async def test_a_reset_undoes_changes_of_the_shape(command: Memory) -> None:
+async def test_a_reset_undoes_topology_changes(command: InMemoryCli) -> None:
     cluster = await filled(command)
     assert cluster.plan is not None
     planned = cluster.plan.layout
@@ -385,7 +383,7 @@ async def test_a_reset_undoes_changes_of_the_shape(command: Memory) -> None:
         assert (await cluster.start()).healthy, "no change is unfinished"
 
 
-async def test_a_reset_does_not_wait_for_the_replicas_that_a_write_needs(command: Memory) -> None:
+async def test_a_reset_does_not_wait_for_the_replicas_that_a_write_needs(command: InMemoryCli) -> None:
     cluster = await filled(command, settings={"min-replicas-to-write": "1"})
     await cluster.stop(3)
     assert (await cluster.status()).nodes[3].health == "stopped"
@@ -395,7 +393,7 @@ async def test_a_reset_does_not_wait_for_the_replicas_that_a_write_needs(command
     assert command.servers["shop0"].settings["min-replicas-to-write"] == "1"
 
 
-async def test_a_reset_starts_servers_again_that_run_but_cannot_be_asked(command: Memory) -> None:
+async def test_a_reset_starts_servers_again_that_run_but_cannot_be_queried(command: InMemoryCli) -> None:
     cluster = await filled(command)
     for name in ("shop1", "shop4"):
         command.servers[name].settings["requirepass"] = "changed"
@@ -404,7 +402,7 @@ async def test_a_reset_starts_servers_again_that_run_but_cannot_be_asked(command
     assert [server.restarts for server in command.servers] == [0, 1, 0, 0, 1, 0]
 
 
-async def test_a_reset_waits_for_an_operation_that_still_runs(command: Memory) -> None:
+async def test_a_reset_waits_for_an_operation_that_still_runs(command: InMemoryCli) -> None:
     cluster = await filled(command)
     async with anyio.create_task_group() as group, command.runtime.claim("shop"):
         with pytest.raises(Conflict, match="another command is working"):
@@ -415,40 +413,40 @@ async def test_a_reset_waits_for_an_operation_that_still_runs(command: Memory) -
     assert not command.kept()
 
 
-async def test_a_stopped_cluster_is_not_deleted_by_an_address_that_it_had(command: Memory) -> None:
-    made = await filled(command)
-    await made.stop()
+async def test_a_stopped_cluster_is_not_deleted_by_an_address_that_it_had(command: InMemoryCli) -> None:
+    cluster = await filled(command)
+    await cluster.stop()
     with pytest.raises(NodeFailed, match="cannot be reached"):
-        await valkey_bootstrap.attach(str(made.endpoints()[1]), runtime="process")
+        await valkey_bootstrap.attach(str(cluster.endpoints()[1]), runtime="process")
 
 
-async def test_an_address_gives_the_handle_of_the_whole_cluster(command: Memory) -> None:
-    made = await filled(command)
-    found = await valkey_bootstrap.attach(str(made.endpoints()[1]), runtime="process")
-    assert (found.name, "ready to accept" in await found.logs(0)) == ("shop", True)
-    await found.delete()
+async def test_an_address_gives_the_handle_of_the_whole_cluster(command: InMemoryCli) -> None:
+    cluster = await filled(command)
+    attached = await valkey_bootstrap.attach(str(cluster.endpoints()[1]), runtime="process")
+    assert (attached.name, "ready to accept" in await attached.logs(0)) == ("shop", True)
+    await attached.delete()
     assert not list(command.servers)
 
 
-async def test_external_servers_are_never_emptied_or_deleted(command: Memory) -> None:
+async def test_external_servers_are_never_emptied_or_deleted(command: InMemoryCli) -> None:
     command.servers.add("theirs", Address("127.0.0.1", 7001))
     await valkey_bootstrap.form("127.0.0.1:7001")
-    found = await valkey_bootstrap.attach("127.0.0.1:7001", runtime="process")
-    for request in (found.reset, found.delete):
+    attached = await valkey_bootstrap.attach("127.0.0.1:7001", runtime="process")
+    for request in (attached.reset, attached.delete):
         with pytest.raises(UsageError) as refused:
             await request()
         assert refused.value.code == "not-ours"
     assert command.servers.running("theirs")
 
 
-async def test_servers_that_refuse_writes_without_replicas_form_a_cluster(command: Memory) -> None:
+async def test_servers_that_refuse_writes_without_replicas_form_a_cluster(command: InMemoryCli) -> None:
     servers = [Address("127.0.0.1", port) for port in range(7001, 7007)]
     for address in servers:
         command.servers.add(str(address), address, settings={"min-replicas-to-write": "1"})
     assert (await (await valkey_bootstrap.form(*map(str, servers))).status()).healthy
 
 
-async def test_after_a_refused_formation_the_same_process_can_try_again(command: Memory) -> None:
+async def test_after_a_refused_formation_the_same_process_can_try_again(command: InMemoryCli) -> None:
     server = command.servers.add("theirs", Address("127.0.0.1", 7001))
 
     def interfere(event: Event) -> None:
@@ -461,7 +459,7 @@ async def test_after_a_refused_formation_the_same_process_can_try_again(command:
     await valkey_bootstrap.form("127.0.0.1:7001")
 
 
-async def test_a_command_for_one_node(command: Memory) -> None:
+async def test_a_command_for_one_node(command: InMemoryCli) -> None:
     cluster = await filled(command)
     assert [answer.node for answer in await cluster.call("PING", which="shop1")] == ["shop1"]
     with pytest.raises(UsageError, match="no node '12'"):
@@ -469,7 +467,7 @@ async def test_a_command_for_one_node(command: Memory) -> None:
     assert command.kept()
 
 
-async def test_a_block_leaves_a_later_cluster_of_the_same_name(command: Memory) -> None:
+async def test_a_block_leaves_a_later_cluster_of_the_same_name(command: InMemoryCli) -> None:
     async with valkey_bootstrap.cluster(name="shop", nodes=3, runtime="process") as cluster:
         await cluster.delete()
         await filled(command)
@@ -478,7 +476,7 @@ async def test_a_block_leaves_a_later_cluster_of_the_same_name(command: Memory) 
 
 
 async def test_a_block_whose_cluster_is_not_deleted_in_time_ends_with_an_error(
-    command: Memory, monkeypatch: pytest.MonkeyPatch
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("valkey_bootstrap.operations.lifecycle.delete.DELETE_SECONDS", 0.05)
     with pytest.raises(NotConverged) as caught:
@@ -487,7 +485,7 @@ async def test_a_block_whose_cluster_is_not_deleted_in_time_ends_with_an_error(
     assert (caught.value.code, caught.value.hint) == ("left-behind", "delete it: `valkey-bootstrap delete shop`")
 
 
-def test_start_finds_the_nodes_that_another_handle_added(command: Memory) -> None:
+def test_start_finds_the_nodes_that_another_handle_added(command: InMemoryCli) -> None:
     cluster = blocking.create(name="shop", nodes=4, runtime="process")
     assert cluster.start().healthy
     assert cluster.plan is not None
@@ -497,7 +495,7 @@ def test_start_finds_the_nodes_that_another_handle_added(command: Memory) -> Non
     assert cluster.plan is None
 
 
-async def test_a_reset_begins_again_if_a_replica_with_keys_takes_over_meanwhile(command: Memory) -> None:
+async def test_a_reset_begins_again_if_a_replica_with_keys_is_promoted_meanwhile(command: InMemoryCli) -> None:
     cluster = await filled(command)
     command.servers.simulation.give("shop0", "shop1", range(100))
     keys = "CLUSTER RESET can't be called with master nodes containing keys"

@@ -6,11 +6,11 @@ import valkey_bootstrap
 from valkey_bootstrap import NodeFailed
 
 
-def test_a_primary_that_loses_the_test_write_fails_the_proof(command, monkeypatch):
+def test_a_primary_that_loses_the_test_write_fails_the_readiness_check(command, monkeypatch):
     monkeypatch.setattr(command.servers.simulation, "put", lambda *_: None)
-    told = command.fails(5, "--nodes", 1)
-    assert "(proof-failed)" in told
-    assert "returned None for a key that was just written" in told
+    stderr = command.fails(5, "--nodes", 1)
+    assert "(proof-failed)" in stderr
+    assert "returned None for a key that was just written" in stderr
 
 
 async def test_a_reset_fails_if_replicas_do_not_confirm_that_they_are_empty(command, monkeypatch):

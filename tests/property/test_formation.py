@@ -12,9 +12,9 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Host, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, Forget, Meet, Replicate, SetEpoch, Step
-from valkey_bootstrap.reconcile.rules.convergence import check_converged, rearranged
+from valkey_bootstrap.reconcile.rules.convergence import check_converged, describe_replica_drift
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
-from valkey_bootstrap.testing.simulation import Refused, Simulation, play, settle
+from valkey_bootstrap.testing.simulation import Refused, Simulation, settle, simulate_formation
 
 quick = examples(30)
 
@@ -49,9 +49,9 @@ def restarted(plan: Plan, steps: tuple[Step, ...], count: int) -> Simulation:
 
 def assert_formed(plan: Plan, simulation: Simulation) -> None:
     simulation.views()  # lets delayed effects happen, too
-    found = check_converged(simulation.views())
-    assert found.healthy, found.by_node()
-    assert found.layout == plan.layout
+    report = check_converged(simulation.views())
+    assert report.healthy, report.by_node()
+    assert report.layout == plan.layout
     assert_epochs(plan, simulation)
 
 
@@ -69,8 +69,8 @@ def assert_epochs(plan: Plan, simulation: Simulation) -> None:
 @example(make_plan(1, 0))
 @example(make_plan(5, 1))
 def test_every_plan_is_formed(plan: Plan) -> None:
-    steps = play(plan)
-    assert steps == play(plan)
+    steps = simulate_formation(plan)
+    assert steps == simulate_formation(plan)
     simulation = restarted(plan, steps, len(steps))
     assert_formed(plan, simulation)
     assert next_steps(Goal(plan.nodes), simulation.views()).steps == ()
@@ -79,7 +79,7 @@ def test_every_plan_is_formed(plan: Plan) -> None:
 @quick
 @given(plans())
 def test_epochs_come_before_any_meeting_and_meetings_before_replicas(plan: Plan) -> None:
-    order = [type(step) for step in play(plan)]
+    order = [type(step) for step in simulate_formation(plan)]
     assert order.count(SetEpoch) == len(plan.nodes)
     assert order.count(AddSlots) == len(plan.primaries)
     assert order.count(Replicate) == len(plan.replicas)
@@ -95,7 +95,7 @@ def test_epochs_come_before_any_meeting_and_meetings_before_replicas(plan: Plan)
 @pytest.mark.parametrize(("nodes", "replicas"), [(1, 0), (2, 1), (3, 0), (5, 1), (6, 1), (7, 2)])
 def test_a_formation_can_be_continued_after_every_step(nodes: int, replicas: int) -> None:
     plan = make_plan(nodes, replicas)
-    steps = play(plan)
+    steps = simulate_formation(plan)
     for count in range(len(steps) + 1):
         simulation = restarted(plan, steps, count)
         settle(plan, simulation)
@@ -172,7 +172,7 @@ def test_a_replica_that_lost_its_data_is_attached_again(plan: Plan, data: st.Dat
 
 @quick
 @given(plans(least=2, replicas=1), st.data())
-def test_a_primary_that_lost_its_data_follows_its_successor(plan: Plan, data: st.DataObject) -> None:
+def test_a_primary_that_lost_its_data_replicates_its_successor(plan: Plan, data: st.DataObject) -> None:
     simulation = formed(plan)
     lost = data.draw(st.sampled_from(plan.primaries))
     successor = data.draw(st.sampled_from([node for node in plan.replicas if node.primary == lost.name]))
@@ -188,7 +188,7 @@ def test_a_primary_that_lost_its_data_follows_its_successor(plan: Plan, data: st
     shard = layout.shard_of(lost.name)
     assert shard is not None
     assert (shard.primary, shard.slots) == (successor.name, lost.slots)
-    assert not rearranged(layout, plan.layout)
+    assert not describe_replica_drift(layout, plan.layout)
     assert next_steps(Goal(plan.nodes), views).steps == ()
 
 
@@ -208,18 +208,18 @@ def test_roles_that_moved_are_left_alone(plan: Plan, data: st.DataObject) -> Non
     simulation.views()
     simulation.views()
     views = simulation.views()
-    found = check_converged(views)
-    assert found.healthy, found.by_node()
-    assert found.layout is not None
-    assert {shard.primary for shard in found.layout.shards} >= {node.name for node in successors}
-    assert not rearranged(found.layout, plan.layout)
+    report = check_converged(views)
+    assert report.healthy, report.by_node()
+    assert report.layout is not None
+    assert {shard.primary for shard in report.layout.shards} >= {node.name for node in successors}
+    assert not describe_replica_drift(report.layout, plan.layout)
     assert next_steps(Goal(plan.nodes), views).steps == ()
 
 
 @quick
 @given(plans(least=2), st.data())
 def test_nothing_is_done_while_a_node_cannot_be_seen(plan: Plan, data: st.DataObject) -> None:
-    steps = play(plan)
+    steps = simulate_formation(plan)
     simulation = restarted(plan, steps, data.draw(st.integers(0, len(steps))))
     down = data.draw(st.sampled_from(plan.nodes)).name
     simulation.set_up(down, up=False)
@@ -232,7 +232,7 @@ def test_nothing_is_done_while_a_node_cannot_be_seen(plan: Plan, data: st.DataOb
 @quick
 @given(plans(least=2), st.data())
 def test_a_node_lost_on_the_way_is_taken_as_new(plan: Plan, data: st.DataObject) -> None:
-    steps = play(plan)
+    steps = simulate_formation(plan)
     simulation = restarted(plan, steps, data.draw(st.integers(0, len(steps))))
     simulation.views()
     lost = simulation.nodes[data.draw(st.sampled_from(plan.nodes)).name]
@@ -248,7 +248,7 @@ def test_without_epochs_the_servers_never_agree() -> None:
     """The simulation must contain the trap that epochs avoid. Otherwise the tests above would prove nothing."""
     plan = make_plan(6, 1)
     simulation = Simulation.of(plan.nodes, created=True)
-    for step in play(plan):
+    for step in simulate_formation(plan):
         if not isinstance(step, SetEpoch):
             try:
                 simulation.run(step)
@@ -262,4 +262,4 @@ def test_without_epochs_the_servers_never_agree() -> None:
 def test_hosts_and_zones_change_nothing_for_the_loop() -> None:
     site = Site("process", tuple(Host(f"h{n}", f"z{n % 2}") for n in range(4)), Site.assumed().server)
     plan = build_plan(ClusterSpec(nodes=11, replicas=2), site)
-    assert_formed(plan, restarted(plan, play(plan), 10**6))
+    assert_formed(plan, restarted(plan, simulate_formation(plan), 10**6))

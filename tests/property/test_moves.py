@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
-from valkey_bootstrap.planning.moves import SlotMove, move_slots, rebalance, reshard, shares, split
+from valkey_bootstrap.planning.moves import SlotMove, move_slots, rebalance, reshard, slot_shares, split_move
 from valkey_bootstrap.planning.slots import SLOTS, count, expand, merge, slot_ranges
-from valkey_bootstrap.reconcile.rules.batches import JOB_BYTES, MOST_JOBS, slots_in_job
+from valkey_bootstrap.reconcile.rules.batches import JOB_BYTES, MAX_JOBS, slots_per_job
 
 quick = examples(100)
 
@@ -37,16 +37,16 @@ def owned(layout: Layout) -> dict[str, frozenset[int]]:
     return {shard.primary: expand(shard.slots) for shard in layout.shards}
 
 
-def after(layout: Layout, moves: Sequence[SlotMove]) -> dict[str, frozenset[int]]:
+def owned_after(layout: Layout, moves: Sequence[SlotMove]) -> dict[str, frozenset[int]]:
     """Return the owners of the slots after the moves. Check that each source owns what it gives."""
-    found = owned(layout)
+    slots_by_node = owned(layout)
     for move in moves:
         slots = expand(move.slots)
         assert slots
-        assert slots <= found[move.source]
-        found[move.source] -= slots
-        found[move.target] |= slots
-    return found
+        assert slots <= slots_by_node[move.source]
+        slots_by_node[move.source] -= slots
+        slots_by_node[move.target] |= slots
+    return slots_by_node
 
 
 weights = st.dictionaries(
@@ -63,16 +63,16 @@ def test_rebalanced_every_primary_has_its_share(layout: Layout, given_weights: d
         return
     asked = {name: weight for name, weight in given_weights.items() if name in before}
     moves = rebalance(layout, asked, threshold=Fraction(0))
-    found = after(layout, moves)
-    assert sum(len(slots) for slots in found.values()) == SLOTS
-    for name, slots in found.items():
+    slots_by_node = owned_after(layout, moves)
+    assert sum(len(slots) for slots in slots_by_node.values()) == SLOTS
+    for name, slots in slots_by_node.items():
         assert abs(len(slots) - SLOTS * weighed[name] / sum(weighed.values())) < 1
     # As few slots as possible move: no primary both gives and receives, and each gives only its surplus.
     moved = sum(move.count for move in moves)
-    assert moved == sum(max(0, len(before[name]) - len(found[name])) for name in before)
+    assert moved == sum(max(0, len(before[name]) - len(slots_by_node[name])) for name in before)
     assert not {move.source for move in moves} & {move.target for move in moves}
     assert len(moves) < max(1, len(before))
-    again = make_layout(Shard(name, merge(slots)) for name, slots in found.items())
+    again = make_layout(Shard(name, merge(slots)) for name, slots in slots_by_node.items())
     assert rebalance(again, asked, threshold=Fraction(0)) == ()
 
 
@@ -80,7 +80,7 @@ def test_rebalanced_every_primary_has_its_share(layout: Layout, given_weights: d
 @given(layouts(), st.integers(0, 60))
 def test_small_differences_are_left(layout: Layout, percent: int) -> None:
     assert not rebalance(layout, threshold=Fraction(100)), "this only finishes interrupted moves"
-    wanted = shares({name: len(slots) for name, slots in owned(layout).items()}, {})
+    wanted = slot_shares({name: len(slots) for name, slots in owned(layout).items()}, {})
     off = any(abs(len(slots) - wanted[name]) * 100 > percent * wanted[name] for name, slots in owned(layout).items())
     assert bool(rebalance(layout, threshold=Fraction(percent))) == off
 
@@ -101,22 +101,22 @@ def test_a_number_of_slots_is_moved(layout: Layout, data: st.DataObject) -> None
         return
     number = data.draw(st.integers(1, available))
     moves = reshard(layout, sources, targets, number)
-    found = after(layout, moves)
+    slots_by_node = owned_after(layout, moves)
     assert sum(move.count for move in moves) == number
-    got = [len(found[name]) - len(before[name]) for name in targets]
+    got = [len(slots_by_node[name]) - len(before[name]) for name in targets]
     assert max(got) - min(got) <= 1
     for name in sources:
         exact = Fraction(number * len(before[name]), available)
-        assert abs(len(before[name]) - len(found[name]) - exact) < 1
+        assert abs(len(before[name]) - len(slots_by_node[name]) - exact) < 1
 
 
 @quick
 @given(layouts(), st.sets(st.integers(0, SLOTS - 1), min_size=1, max_size=30))
 def test_named_slots_are_moved(layout: Layout, slots: set[int]) -> None:
     target = layout.shards[-1].primary
-    found = after(layout, move_slots(layout, slots, target))
-    assert slots <= found[target]
-    assert found[target] == owned(layout)[target] | slots
+    slots_by_node = owned_after(layout, move_slots(layout, slots, target))
+    assert slots <= slots_by_node[target]
+    assert slots_by_node[target] == owned(layout)[target] | slots
 
 
 def thirds(names: str = "abc", *, more: str = "") -> Layout:
@@ -134,14 +134,14 @@ def test_a_new_primary_gets_the_last_slots_of_each() -> None:
     ]
 
 
-def test_one_of_weight_0_is_emptied() -> None:
+def test_a_primary_of_weight_0_is_emptied() -> None:
     moves = rebalance(thirds(), {"b": Fraction(0)})
-    found = after(thirds(), moves)
-    assert {name: len(slots) for name, slots in found.items()} == {"a": 8192, "b": 0, "c": 8192}
+    slots_by_node = owned_after(thirds(), moves)
+    assert {name: len(slots) for name, slots in slots_by_node.items()} == {"a": 8192, "b": 0, "c": 8192}
     assert sum(move.count for move in moves) == 5462
 
 
-def test_what_create_deals_is_even_already() -> None:
+def test_a_new_cluster_is_already_balanced() -> None:
     for number in range(1, 40):
         assert rebalance(thirds("".join(map(chr, range(65, 65 + number)))), threshold=Fraction(0)) == ()
 
@@ -156,12 +156,12 @@ def test_what_create_deals_is_even_already() -> None:
         (["a"], ["b"], 0, "0 slots cannot be moved"),
     ],
 )
-def test_what_cannot_be_is_refused(sources: list[str], targets: list[str], number: int, words: str) -> None:
+def test_impossible_moves_are_refused(sources: list[str], targets: list[str], number: int, words: str) -> None:
     with pytest.raises(UsageError, match=words):
         reshard(thirds(), sources, targets, number)
 
 
-def test_weights_that_cannot_be_are_refused() -> None:
+def test_invalid_weights_are_refused() -> None:
     for wrong in ({"x": Fraction(1)}, {"a": Fraction(-1)}, dict.fromkeys("abc", Fraction(0))):
         with pytest.raises(UsageError):
             rebalance(thirds(), wrong)
@@ -170,8 +170,8 @@ def test_weights_that_cannot_be_are_refused() -> None:
 
 @quick
 @given(st.sets(st.integers(0, SLOTS - 1), min_size=1), st.integers(1, SLOTS))
-def test_a_move_in_parts_is_the_move(slots: set[int], most: int) -> None:
-    parts = split(SlotMove("a", "b", merge(slots)), most)
+def test_the_parts_of_a_move_add_up_to_it(slots: set[int], most: int) -> None:
+    parts = split_move(SlotMove("a", "b", merge(slots)), most)
     assert sorted(slot for part in parts for slot in expand(part.slots)) == sorted(slots)
     assert max(part.count for part in parts) <= most
     assert len(parts) == -(-len(slots) // most)
@@ -181,15 +181,15 @@ def test_a_move_in_parts_is_the_move(slots: set[int], most: int) -> None:
 @quick
 @given(st.integers(1, SLOTS), st.integers(0, SLOTS), st.integers(0, 1 << 50))
 def test_jobs_are_as_large_as_the_data_lets_them_be(slots: int, more: int, data: int) -> None:
-    size = slots_in_job(slots, slots + more, data)
+    size = slots_per_job(slots, slots + more, data)
     assert 1 <= size <= slots
-    assert -(-slots // size) <= MOST_JOBS
+    assert -(-slots // size) <= MAX_JOBS
     fits = size * data <= JOB_BYTES * (slots + more)
-    assert fits or size == min(slots, -(-(slots + more) // MOST_JOBS))
+    assert fits or size == min(slots, -(-(slots + more) // MAX_JOBS))
     assert size == slots or (size + 1) * data > JOB_BYTES * (slots + more)
 
 
 def test_little_data_goes_in_one_job() -> None:
-    assert slots_in_job(4096, 8192, 100 << 20) == 4096
-    assert slots_in_job(4096, 8192, 512 << 20) == 1024
-    assert slots_in_job(4096, 4096, 1 << 40) == 16
+    assert slots_per_job(4096, 8192, 100 << 20) == 4096
+    assert slots_per_job(4096, 8192, 512 << 20) == 1024
+    assert slots_per_job(4096, 4096, 1 << 40) == 16

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
-from valkey_bootstrap.planning.placement import FailureDomain, Placement, attach, place
+from valkey_bootstrap.planning.placement import FailureDomain, Placement, place_nodes, place_replicas
 
 Shards = tuple[tuple[FailureDomain, ...], ...]
 Score = tuple[int, ...]
@@ -35,21 +35,21 @@ def spread(primaries: Sequence[FailureDomain]) -> Score:
     return pairs(spot.host for spot in primaries), pairs(spot.zone for spot in primaries)
 
 
-def added(scores: Iterable[Score]) -> Score:
+def sum_scores(scores: Iterable[Score]) -> Score:
     return tuple(map(sum, zip(*scores, strict=True)))
 
 
 def score(shards: Sequence[Sequence[FailureDomain]]) -> Score:
-    return added(map(shard_score, shards)) + spread([shard[0] for shard in shards])
+    return sum_scores(map(shard_score, shards)) + spread([shard[0] for shard in shards])
 
 
-def best_score(places: Sequence[FailureDomain], replicas: Sequence[int]) -> Score:
+def best_score(domains: Sequence[FailureDomain], replicas: Sequence[int]) -> Score:
     """Try every primary and every set of replicas, shard by shard.
 
     Of two partial placements with the same remaining failure domains and primaries, only the cheaper is extended.
     """
     ways: dict[tuple[tuple[FailureDomain, ...], tuple[FailureDomain, ...]], Score] = {
-        (ordered(places), ()): (0, 0, 0, 0)
+        (ordered(domains), ()): (0, 0, 0, 0)
     }
     for wanted in replicas:
         longer: dict[tuple[tuple[FailureDomain, ...], tuple[FailureDomain, ...]], Score] = {}
@@ -58,21 +58,23 @@ def best_score(places: Sequence[FailureDomain], replicas: Sequence[int]) -> Scor
                 rest = ordered((Counter(left) - Counter(members)).elements())
                 for primary in set(members):
                     others = (Counter(members) - Counter([primary])).elements()
-                    total = added([so_far, shard_score([primary, *others])])
+                    total = sum_scores([so_far, shard_score([primary, *others])])
                     way = rest, ordered([*primaries, primary])
                     longer[way] = min(total, longer.get(way, total))
         ways = longer
     return min(total + spread(primaries) for (_, primaries), total in ways.items())
 
 
-def ordered(places: Iterable[FailureDomain]) -> tuple[FailureDomain, ...]:
-    return tuple(sorted(places, key=lambda spot: (spot.host, spot.zone)))
+def ordered(domains: Iterable[FailureDomain]) -> tuple[FailureDomain, ...]:
+    return tuple(sorted(domains, key=lambda spot: (spot.host, spot.zone)))
 
 
-def shards_of(places: Sequence[FailureDomain], replicas: Sequence[int], result: Placement) -> list[list[FailureDomain]]:
+def shards_of(
+    domains: Sequence[FailureDomain], replicas: Sequence[int], result: Placement
+) -> list[list[FailureDomain]]:
     """Return the shards of a placement. Check that every position is used once, and every primary has its replicas."""
-    assert sorted(result.order) == list(range(len(places)))
-    spots = [places[index] for index in result.order]
+    assert sorted(result.order) == list(range(len(domains)))
+    spots = [domains[index] for index in result.order]
     shards = [[primary] for primary in spots[: len(replicas)]]
     for spot, primary in zip(spots[len(replicas) :], result.primary_of, strict=True):
         shards[primary].append(spot)
@@ -81,7 +83,7 @@ def shards_of(places: Sequence[FailureDomain], replicas: Sequence[int], result: 
 
 
 @st.composite
-def spots(draw: st.DrawFn, nodes: int) -> list[FailureDomain]:
+def failure_domains(draw: st.DrawFn, nodes: int) -> list[FailureDomain]:
     """Draw failure domains on 1..5 hosts in 0..3 zones. Nodes of one host can have different zones."""
     zones = ["", *(f"z{number}" for number in range(draw(st.integers(0, 3))))]
     hosts = [f"h{number}" for number in range(draw(st.integers(1, 5)))]
@@ -94,48 +96,48 @@ def spots(draw: st.DrawFn, nodes: int) -> list[FailureDomain]:
 @st.composite
 def sizes(draw: st.DrawFn, most: int) -> list[int]:
     """Draw any division of up to `most` nodes into shards."""
-    found: list[int] = []
+    shard_sizes: list[int] = []
     room = draw(st.integers(1, most))
     while room:
-        found.append(draw(st.integers(1, room)))
-        room -= found[-1]
-    return found
+        shard_sizes.append(draw(st.integers(1, room)))
+        room -= shard_sizes[-1]
+    return shard_sizes
 
 
 @examples(300)
 @given(sizes(8), st.data())
-def test_nothing_is_better(nodes: list[int], data: st.DataObject) -> None:
-    places, replicas = data.draw(spots(sum(nodes))), [number - 1 for number in nodes]
-    assert score(shards_of(places, replicas, place(places, replicas))) == best_score(places, replicas)
+def test_the_placement_is_optimal(nodes: list[int], data: st.DataObject) -> None:
+    domains, replicas = data.draw(failure_domains(sum(nodes))), [number - 1 for number in nodes]
+    assert score(shards_of(domains, replicas, place_nodes(domains, replicas))) == best_score(domains, replicas)
 
 
 @examples(100)
 @given(sizes(30), st.data())
-def test_every_place_is_taken_once_and_every_primary_has_its_replicas(nodes: list[int], data: st.DataObject) -> None:
-    places, replicas = data.draw(spots(sum(nodes))), [number - 1 for number in nodes]
-    result = place(places, replicas)
-    shards_of(places, replicas, result)
-    assert result == place(list(places), list(replicas))
+def test_every_position_is_used_once_and_every_primary_has_its_replicas(nodes: list[int], data: st.DataObject) -> None:
+    domains, replicas = data.draw(failure_domains(sum(nodes))), [number - 1 for number in nodes]
+    result = place_nodes(domains, replicas)
+    shards_of(domains, replicas, result)
+    assert result == place_nodes(list(domains), list(replicas))
 
 
 @examples(300)
 @given(sizes(5), st.integers(0, 4), st.data())
 def test_no_way_to_add_replicas_is_better(nodes: list[int], new: int, data: st.DataObject) -> None:
-    places = data.draw(spots(sum(nodes) + new))
-    left = iter(places)
+    domains = data.draw(failure_domains(sum(nodes) + new))
+    left = iter(domains)
     shards = tuple(tuple(next(left) for _ in range(number)) for number in nodes)
     joining = tuple(left)
     ways = {shards}
     for replica in joining:
         ways = {(*way[:at], (*way[at], replica), *way[at + 1 :]) for way in ways for at in range(len(way))}
-    found = [list(shard) for shard in shards]
-    for replica, at in zip(joining, attach(shards, joining), strict=True):
-        found[at].append(replica)
+    grown = [list(shard) for shard in shards]
+    for replica, at in zip(joining, place_replicas(shards, joining), strict=True):
+        grown[at].append(replica)
 
     def cost(way: Sequence[Sequence[FailureDomain]]) -> tuple[int, Score]:
         return sum(len(shard) ** 2 for shard in way), score(way)
 
-    assert cost(found) == min(map(cost, ways))
+    assert cost(grown) == min(map(cost, ways))
 
 
 @pytest.mark.sampled("1000-1-")
@@ -148,6 +150,6 @@ def test_no_way_to_add_replicas_is_better(nodes: list[int], new: int, data: st.D
     ],
 )
 def test_a_thousand_nodes_on_fifty_hosts_in_three_zones(nodes: int, replicas: int, most: Score) -> None:
-    places = [FailureDomain(f"h{number % 50}", f"z{number % 50 % 3}") for number in range(nodes)]
+    domains = [FailureDomain(f"h{number % 50}", f"z{number % 50 % 3}") for number in range(nodes)]
     counts = [replicas] * (nodes // (replicas + 1))
-    assert score(shards_of(places, counts, place(places, counts))) <= most
+    assert score(shards_of(domains, counts, place_nodes(domains, counts))) <= most

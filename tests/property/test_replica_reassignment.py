@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from valkey_bootstrap.planning.layout import Shard, make_layout
-from valkey_bootstrap.planning.replica_reassignment import regroup
+from valkey_bootstrap.planning.replica_reassignment import plan_reassignment
 from valkey_bootstrap.planning.slots import slot_ranges
 
 HOSTS = st.sampled_from("abc")
@@ -31,19 +31,19 @@ def clashes(layout, hosts):
 @given(st.lists(st.tuples(HOSTS, HOSTS), min_size=1, max_size=5))
 def test_with_one_replica_each_no_other_choice_is_better(shards):
     layout, hosts = cluster(shards)
-    found = regroup(layout, hosts, hosts)
+    reassigned = plan_reassignment(layout, hosts, hosts)
     primaries, replicas = zip(*shards, strict=True)
     fewest = min(sum(map(str.__eq__, primaries, order)) for order in permutations(replicas))
-    assert clashes(found, hosts) == fewest
-    assert {len(shard.replicas) for shard in found.shards} == {1}
-    assert (found == layout) == (clashes(layout, hosts) == fewest)
+    assert clashes(reassigned, hosts) == fewest
+    assert {len(shard.replicas) for shard in reassigned.shards} == {1}
+    assert (reassigned == layout) == (clashes(layout, hosts) == fewest)
 
 
 @given(st.lists(st.lists(HOSTS, min_size=1, max_size=4), min_size=1, max_size=5))
 def test_no_primary_is_without_a_replica_while_another_has_two(shards):
     layout, hosts = cluster(shards)
-    found = regroup(layout, hosts, hosts)
-    sizes = [len(shard.replicas) for shard in found.shards]
+    reassigned = plan_reassignment(layout, hosts, hosts)
+    sizes = [len(shard.replicas) for shard in reassigned.shards]
     assert min(sizes) > 0 or max(sizes) <= 1
-    assert sorted(found.nodes) == sorted(layout.nodes)
-    assert regroup(found, hosts, hosts) == found
+    assert sorted(reassigned.nodes) == sorted(layout.nodes)
+    assert plan_reassignment(reassigned, hosts, hosts) == reassigned

@@ -11,21 +11,21 @@ from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.operations.reshape.requests import RequestContext, Scale, decide
+from valkey_bootstrap.operations.reshape.requests import RequestContext, Scale, decide_layout
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
-from valkey_bootstrap.planning.moves import THRESHOLD
+from valkey_bootstrap.planning.moves import REBALANCE_THRESHOLD
 from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.scaling import (
     PlacedLayout,
-    changes,
-    moved,
+    apply_moves,
+    diff_layouts,
     moves_between,
-    scaled,
-    successor,
+    primary_after_failover,
+    scale_layout,
     with_primaries,
     with_replicas,
-    without,
+    without_nodes,
 )
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import SLOTS, count, expand, merge
@@ -61,15 +61,15 @@ def placed_layouts(draw: st.DrawFn, *, most: int = 12, newcomers: int = 4) -> Pl
 @st.composite
 def requests(draw: st.DrawFn, current: PlacedLayout) -> tuple[list[str], int]:
     """Draw members from the nodes with a failure domain, and a number of primaries."""
-    members = draw(st.lists(st.sampled_from(list(current.places)), min_size=1, unique=True))
+    members = draw(st.lists(st.sampled_from(list(current.domains)), min_size=1, unique=True))
     return sorted(members, key=current.rank), draw(st.integers(1, len(members)))
 
 
 def newcomers_of(current: PlacedLayout) -> list[str]:
-    return [name for name in current.places if current.layout.shard_of(name) is None]
+    return [name for name in current.domains if current.layout.shard_of(name) is None]
 
 
-def made(nodes: int, replicas: int) -> PlacedLayout:
+def new_cluster(nodes: int, replicas: int) -> PlacedLayout:
     """Return a newly created cluster, with failure domains for further nodes."""
     plan = build_plan(ClusterSpec(nodes=nodes, replicas=replicas, name="n"), Site.assumed())
     return PlacedLayout(plan.layout, {f"n{index}": FailureDomain(f"h{index}") for index in range(24)})
@@ -87,25 +87,26 @@ def assert_sound(layout: Layout, members: Sequence[str]) -> None:
     assert layout == make_layout(layout.shards)
 
 
-def assert_evened(layout: Layout) -> None:
+def assert_balanced(layout: Layout) -> None:
     """Check that no primary is off its share by more than the threshold, apart from rounding."""
     for number in slot_counts(layout).values():
         share = Fraction(SLOTS, len(layout.shards))
-        assert abs(number - share) <= share * THRESHOLD / 100 + 1
+        assert abs(number - share) <= share * REBALANCE_THRESHOLD / 100 + 1
 
 
 @quick
 @given(placed_layouts(), st.data())
 def test_a_scaled_cluster_is_what_was_asked_for(current: PlacedLayout, data: st.DataObject) -> None:
     members, primaries = data.draw(requests(current))
-    goal = scaled(current, members, primaries)
+    goal = scale_layout(current, members, primaries)
     assert_sound(goal, members)
     replicas = [len(shard.replicas) for shard in goal.shards]
     assert (len(replicas), max(replicas) - min(replicas) <= 1) == (primaries, True)
-    assert_evened(goal)
+    assert_balanced(goal)
     assert all(shard.slots for shard in goal.shards)
     assert (
-        scaled(PlacedLayout(make_layout(reversed(current.layout.shards)), current.places), members, primaries) == goal
+        scale_layout(PlacedLayout(make_layout(reversed(current.layout.shards)), current.domains), members, primaries)
+        == goal
     )
 
 
@@ -113,10 +114,10 @@ def test_a_scaled_cluster_is_what_was_asked_for(current: PlacedLayout, data: st.
 @given(placed_layouts(), st.data())
 def test_scaling_to_the_present_numbers_changes_nothing(current: PlacedLayout, data: st.DataObject) -> None:
     members, primaries = data.draw(requests(current))
-    goal = scaled(current, members, primaries)
-    again = scaled(PlacedLayout(goal, current.places), members, primaries)
+    goal = scale_layout(current, members, primaries)
+    again = scale_layout(PlacedLayout(goal, current.domains), members, primaries)
     assert again == goal
-    assert changes(goal, again) == ()
+    assert diff_layouts(goal, again) == ()
     assert moves_between(goal, again) == ()
 
 
@@ -124,30 +125,30 @@ def test_scaling_to_the_present_numbers_changes_nothing(current: PlacedLayout, d
 @given(placed_layouts(), st.data())
 def test_no_more_slots_move_than_primaries_have_too_many(current: PlacedLayout, data: st.DataObject) -> None:
     members, primaries = data.draw(requests(current))
-    goal = scaled(current, members, primaries)
+    goal = scale_layout(current, members, primaries)
     after = slot_counts(goal)
     # The node that continues a shard keeps as many of its slots as it may have. A shard that ends gives up all.
-    had = {shard.primary: (count(shard.slots), successor(shard, goal)) for shard in current.layout.shards}
-    surplus = sum(max(0, number - after.get(heir, 0)) for number, heir in had.values())
+    had = {shard.primary: (count(shard.slots), primary_after_failover(shard, goal)) for shard in current.layout.shards}
+    surplus = sum(max(0, number - after.get(new_owner, 0)) for number, new_owner in had.values())
     assert sum(move.count for move in moves_between(current.layout, goal)) == surplus
     serving = [shard for shard in current.layout.shards if shard.slots and set(shard.nodes) & set(members)]
-    heirs = {had[shard.primary][1] for shard in serving} & after.keys()
-    assert len(heirs) == min(len(serving), primaries)
+    successors = {had[shard.primary][1] for shard in serving} & after.keys()
+    assert len(successors) == min(len(serving), primaries)
 
 
 @quick
 @given(placed_layouts(), st.data())
 def test_no_slot_moves_if_a_replica_succeeds_its_leaving_primary(current: PlacedLayout, data: st.DataObject) -> None:
     layout = current.layout
-    goal = scaled(current, layout.nodes, len(layout.shards))
+    goal = scale_layout(current, layout.nodes, len(layout.shards))
     assume(goal.shards)
-    current = PlacedLayout(goal, current.places)
+    current = PlacedLayout(goal, current.domains)
     shard = data.draw(st.sampled_from(goal.shards))
     assume(shard.replicas)
-    members = [name for name in current.places if name in goal.nodes and name != shard.primary]
-    after = scaled(current, members, len(goal.shards))
+    members = [name for name in current.domains if name in goal.nodes and name != shard.primary]
+    after = scale_layout(current, members, len(goal.shards))
     assert moves_between(goal, after) == ()
-    assert successor(shard, after) in shard.replicas
+    assert primary_after_failover(shard, after) in shard.replicas
 
 
 @quick
@@ -155,11 +156,11 @@ def test_no_slot_moves_if_a_replica_succeeds_its_leaving_primary(current: Placed
 def test_growing_and_shrinking_restores_the_roles(nodes: int, replicas: int, more: int, then: int) -> None:
     assume(nodes > replicas)
     assume(nodes + more > then)
-    current = made(nodes, replicas)
-    everyone = list(current.places)[: nodes + more]
+    current = new_cluster(nodes, replicas)
+    everyone = list(current.domains)[: nodes + more]
     asked = replica_counts(ClusterSpec(nodes=nodes, replicas=replicas))
-    grown = scaled(current, everyone, (nodes + more) // (then + 1))
-    back = scaled(PlacedLayout(grown, current.places), everyone[:nodes], len(asked))
+    grown = scale_layout(current, everyone, (nodes + more) // (then + 1))
+    back = scale_layout(PlacedLayout(grown, current.domains), everyone[:nodes], len(asked))
     assert Counter(len(shard.replicas) for shard in back.shards) == Counter(asked)
     # If all old primaries were still primaries after growing, they are the primaries again. Otherwise others may be.
     before = {shard.primary for shard in current.layout.shards}
@@ -171,8 +172,8 @@ def test_growing_and_shrinking_restores_the_roles(nodes: int, replicas: int, mor
 @given(st.integers(1, 12), st.integers(0, 2), st.integers(1, 24))
 def test_scaled_clusters_have_the_numbers_of_new_ones(nodes: int, replicas: int, then: int) -> None:
     assume(min(nodes, then) > replicas)
-    current = made(nodes, replicas)
-    places = dict(list(current.places.items())[: max(nodes, then)])
+    current = new_cluster(nodes, replicas)
+    places = dict(list(current.domains.items())[: max(nodes, then)])
     context = RequestContext(
         PlacedLayout(current.layout, places),
         newcomers=list(places)[nodes:],
@@ -181,7 +182,7 @@ def test_scaled_clusters_have_the_numbers_of_new_ones(nodes: int, replicas: int,
         interrupted=False,
         resolve=str,
     )
-    goal = decide(Scale(then), context)
+    goal = decide_layout(Scale(then), context)
     wanted = replica_counts(ClusterSpec(nodes=then, replicas=replicas))
     assert Counter(len(shard.replicas) for shard in goal.shards) == Counter(wanted)
 
@@ -190,10 +191,10 @@ def test_scaled_clusters_have_the_numbers_of_new_ones(nodes: int, replicas: int,
 @given(st.integers(1, 5), st.integers(0, 2), st.integers(1, 3))
 def test_adding_and_removing_whole_shards_restores_the_roles(shards: int, replicas: int, more: int) -> None:
     per = replicas + 1
-    current = made(shards * per, replicas)
-    everyone = list(current.places)
-    grown = scaled(current, everyone[: (shards + more) * per], shards + more)
-    back = scaled(PlacedLayout(grown, current.places), everyone[: shards * per], shards)
+    current = new_cluster(shards * per, replicas)
+    everyone = list(current.domains)
+    grown = scale_layout(current, everyone[: (shards + more) * per], shards + more)
+    back = scale_layout(PlacedLayout(grown, current.domains), everyone[: shards * per], shards)
     roles = {shard.primary: shard.replicas for shard in current.layout.shards}
     assert {shard.primary: shard.replicas for shard in back.shards} == roles
 
@@ -223,7 +224,7 @@ def test_new_primaries_get_their_share_from_all_others(current: PlacedLayout, da
 
 @quick
 @given(placed_layouts())
-def test_new_replicas_follow_the_primaries_with_the_fewest_replicas(current: PlacedLayout) -> None:
+def test_new_replicas_replicate_the_primaries_with_the_fewest_replicas(current: PlacedLayout) -> None:
     names = newcomers_of(current)
     grown = with_replicas(current, names)
     assert [(s.primary, s.slots) for s in grown.shards] == [(s.primary, s.slots) for s in current.layout.shards]
@@ -260,14 +261,14 @@ def test_without_some_nodes_no_slot_is_lost(
     staying = [name for name in layout.nodes if name not in leaving]
     goal, refused = None, None
     try:
-        goal = without(current, leaving, replicas=replicas, fewer=fewer)
+        goal = without_nodes(current, leaving, replicas=replicas, allow_fewer=fewer)
     except Conflict as error:
         refused = error
     if all(shard.primary in leaving for shard in layout.shards if shard.slots):
         assert refused is not None
         assert refused.code == "last-primary"
-        heirs = any(shard.slots and set(shard.nodes) - set(leaving) for shard in layout.shards)
-        assert ("failover" in refused.hint) == heirs
+        successors = any(shard.slots and set(shard.nodes) - set(leaving) for shard in layout.shards)
+        assert ("failover" in refused.hint) == successors
         return
     if refused is not None:
         assert refused.code == "too-few-replicas"
@@ -289,29 +290,29 @@ def test_without_some_nodes_no_slot_is_lost(
 def test_an_empty_primary_needs_no_replicas() -> None:
     serving, empty = Shard("n0", ((0, SLOTS - 1),), ("n1", "n2")), Shard("n3", (), ("n4",))
     current = PlacedLayout(make_layout([serving, empty]), {f"n{index}": FailureDomain("h") for index in range(5)})
-    assert without(current, ["n4"], replicas=1) == make_layout([serving, Shard("n3", ())])
+    assert without_nodes(current, ["n4"], replicas=1) == make_layout([serving, Shard("n3", ())])
 
 
 @quick
 @given(placed_layouts(), placed_layouts())
 def test_moves_lead_from_any_layout_to_any_other(one: PlacedLayout, two: PlacedLayout) -> None:
     moves = moves_between(one.layout, two.layout)
-    heirs = {shard.primary: successor(shard, two.layout) for shard in one.layout.shards}
-    promoted = [Shard(heirs[shard.primary], shard.slots) for shard in one.layout.shards]
+    successors = {shard.primary: primary_after_failover(shard, two.layout) for shard in one.layout.shards}
+    promoted = [Shard(successors[shard.primary], shard.slots) for shard in one.layout.shards]
     known = {shard.primary for shard in promoted}
     others = [Shard(shard.primary, ()) for shard in two.layout.shards if shard.primary not in known]
-    found = moved(make_layout([*promoted, *others]), moves)
+    result = apply_moves(make_layout([*promoted, *others]), moves)
     wanted = {shard.primary: shard.slots for shard in two.layout.shards if shard.slots}
-    assert {shard.primary: shard.slots for shard in found.shards if shard.slots} == wanted
+    assert {shard.primary: shard.slots for shard in result.shards if shard.slots} == wanted
     assert all(move.source != move.target and move.count for move in moves)
 
 
 @quick
 @given(placed_layouts(), placed_layouts())
 def test_changes_list_every_difference(one: PlacedLayout, two: PlacedLayout) -> None:
-    found = changes(one.layout, two.layout)
-    told = {change.node for change in found}
-    assert len(told) == len(found)
+    differences = diff_layouts(one.layout, two.layout)
+    reported = {change.node for change in differences}
+    assert len(reported) == len(differences)
     roles = [
         {
             name: count(shard.slots) if name == shard.primary else shard.primary
@@ -320,7 +321,7 @@ def test_changes_list_every_difference(one: PlacedLayout, two: PlacedLayout) -> 
         }
         for each in (one, two)
     ]
-    assert told == {name for name in {**roles[0], **roles[1]} if roles[0].get(name) != roles[1].get(name)}
-    signs = {change.node: change.sign for change in found}
+    assert reported == {name for name in {**roles[0], **roles[1]} if roles[0].get(name) != roles[1].get(name)}
+    signs = {change.node: change.sign for change in differences}
     assert {name for name, sign in signs.items() if sign == "+"} == roles[1].keys() - roles[0].keys()
     assert {name for name, sign in signs.items() if sign == "-"} == roles[0].keys() - roles[1].keys()

@@ -14,9 +14,9 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.commands import AdvanceOffset, FirstWrite, Step
-from valkey_bootstrap.reconcile.rules.convergence import check_converged, conforms, summarize
+from valkey_bootstrap.reconcile.rules.convergence import check_converged, layout_mismatches, summarize
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
-from valkey_bootstrap.reconcile.rules.ping_interval import ready_to_settle, speakers, strained
+from valkey_bootstrap.reconcile.rules.ping_interval import is_overloaded, nodes_awaiting_timeout, select_pingers
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View, Views
 from valkey_bootstrap.testing.simulation import Refused, Simulation, settle
 
@@ -62,17 +62,17 @@ def lagging(draw: st.DataObject, plan: Plan, moments: Sequence[Views]) -> Views:
     return views
 
 
-def judge(plan: Plan, views: Views) -> None:
+def run_all_rules(plan: Plan, views: Views) -> None:
     """Check that every rule can deal with these views."""
-    agreement = check_converged(views, plan.announced)
-    summarize(agreement, len(plan.nodes))
-    for text in agreement.by_node().values():
+    report = check_converged(views, plan.announced)
+    summarize(report, len(plan.nodes))
+    for text in report.by_node().values():
         assert text
-    if agreement.layout is not None:
-        conforms(agreement.layout, plan.layout)
-    named = {*speakers(views, agreement), *ready_to_settle(views, agreement)}
+    if report.layout is not None:
+        layout_mismatches(report.layout, plan.layout)
+    named = {*select_pingers(views, report), *nodes_awaiting_timeout(views, report)}
     assert named <= views.keys()
-    strained(agreement, 0.0)
+    is_overloaded(report, 0.0)
 
 
 @quick
@@ -80,7 +80,7 @@ def judge(plan: Plan, views: Views) -> None:
 def test_views_of_different_moments_are_healthy_only_if_they_could_be_of_one(plan: Plan, data: st.DataObject) -> None:
     moments = history(plan)
     views = lagging(data, plan, moments)
-    judge(plan, views)
+    run_all_rules(plan, views)
     if check_converged(views).healthy:
         # Then there was one moment at which the nodes reported these peers, states and links.
         assert any(all(map(same, views.values(), moment.values())) for moment in moments)
@@ -94,7 +94,7 @@ def same(one: View, other: View) -> bool:
 
 @quick
 @given(plans(), st.data())
-def test_steps_that_outdated_views_lead_to_do_no_harm(plan: Plan, data: st.DataObject) -> None:
+def test_steps_based_on_stale_views_do_no_harm(plan: Plan, data: st.DataObject) -> None:
     """Servers refuse these steps, or the steps have no effect. The next poll leads to the planned cluster."""
     moments = history(plan)
     now = data.draw(st.integers(0, len(moments) - 1), label="now")
@@ -104,10 +104,10 @@ def test_steps_that_outdated_views_lead_to_do_no_harm(plan: Plan, data: st.DataO
         run_refusable(simulation, step)
     settle(plan, simulation)
     simulation.views()
-    found = check_converged(simulation.views())
-    assert found.healthy, found.by_node()
-    assert found.layout is not None
-    assert not conforms(found.layout, plan.layout)
+    report = check_converged(simulation.views())
+    assert report.healthy, report.by_node()
+    assert report.layout is not None
+    assert not layout_mismatches(report.layout, plan.layout)
 
 
 def at_moment(plan: Plan, now: int) -> Simulation:
@@ -136,7 +136,7 @@ def run_refusable(simulation: Simulation, step: Step) -> None:
 
 @quick
 @given(plans(least=2), st.data())
-def test_a_contradiction_between_two_nodes_is_a_doubt(plan: Plan, data: st.DataObject) -> None:
+def test_a_contradiction_between_two_nodes_is_an_issue(plan: Plan, data: st.DataObject) -> None:
     views = dict(history(plan)[-1])
     name = data.draw(st.sampled_from(sorted(views)), label="who")
     view = views[name]
@@ -147,7 +147,7 @@ def test_a_contradiction_between_two_nodes_is_a_doubt(plan: Plan, data: st.DataO
     assume(wrong != peer)
     views[name] = replace(view, peers={**view.peers, about: wrong})
     assert not check_converged(views).healthy
-    judge(plan, views)
+    run_all_rules(plan, views)
 
 
 def contradictions(peer: Peer, view: NodeView) -> list[Peer]:
@@ -163,7 +163,9 @@ def contradictions(peer: Peer, view: NodeView) -> list[Peer]:
 
 @quick
 @given(plans())
-def test_external_servers_keep_their_functions_and_are_only_nudged_before_their_first_write(plan: Plan) -> None:
+def test_external_servers_keep_their_functions_and_advance_their_offset_only_before_their_first_write(
+    plan: Plan,
+) -> None:
     for views in history(plan):
         for step in next_steps(Goal(plan.nodes), views).steps:
             view = views[step.node]

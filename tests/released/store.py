@@ -26,25 +26,25 @@ import docker
 import redis
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 
-from tests.support.certificates import CLIENT, SERVER, Owner
+from tests.support.certificates import CLIENT, SERVER, CertKeyPair
 from tests.support.commands.real import Command
 from tests.support.needs import find_server
 from tests.support.server_module import build_module
 from tests.support.stored_clusters import (
-    FOLDER,
+    CLUSTERS_DIR,
     KEYS,
-    MADE_IN,
     NAME,
     NEW_PASSWORD,
+    ORIGINAL_ROOT,
     PASSWORD,
     READER,
     SAVED,
     SEED,
     UPGRADE,
 )
-from tests.support.waiting import await_end, until
+from tests.support.waiting import until, wait_for_exit
 
-ROOT = MADE_IN / "state"
+ROOT = ORIGINAL_ROOT / "state"
 
 MODULE = "/proc/self/cwd/../../../tiny.so"
 """A module next to the state root, wherever that is: the working folder of a server is STATE_ROOT/CLUSTER/NODE."""
@@ -62,7 +62,7 @@ class Release:
         self.commit = subprocess.check_output(["git", "-C", checkout, "rev-parse", "--short=7", "HEAD"], text=True)[:7]
         self._program, self._port = checkout / ".venv/bin/valkey-bootstrap", port
         self._environment = os.environ | {
-            "PATH": f"{MADE_IN}:{os.environ['PATH']}",
+            "PATH": f"{ORIGINAL_ROOT}:{os.environ['PATH']}",
             "VALKEY_BOOTSTRAP_NAME": NAME,
             "VALKEY_BOOTSTRAP_BASE_PORT": str(port),
             "VALKEY_BOOTSTRAP_RUNTIME": "process",
@@ -71,7 +71,7 @@ class Release:
 
     def start(self, line: str, **streams: Any) -> subprocess.Popen[str]:
         words = [self._program, *shlex.split(line)]
-        return subprocess.Popen(words, cwd=MADE_IN, env=self._environment, text=True, **streams)
+        return subprocess.Popen(words, cwd=ORIGINAL_ROOT, env=self._environment, text=True, **streams)
 
     def run(self, line: str) -> None:
         assert self.start(line).wait() == 0, line
@@ -106,7 +106,7 @@ class Release:
 def give(**files: str | bytes) -> None:
     """Write files that the command lines name."""
     for name, content in files.items():
-        (MADE_IN / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+        (ORIGINAL_ROOT / name).write_bytes(content if isinstance(content, bytes) else content.encode())
 
 
 def plain(release: Release) -> None:
@@ -156,7 +156,7 @@ def lasting_fault(release: Release) -> None:
 
 def interrupted_upgrade(release: Release) -> None:
     """The replica has run the new server, and its primary has not."""
-    old, new = (MADE_IN / version / "valkey-server" for version in UPGRADE)
+    old, new = (ORIGINAL_ROOT / version / "valkey-server" for version in UPGRADE)
     release.run(f"create --nodes 2 --replicas 1 --server {old}")
     release.write_keys()
     with release.killed_afterwards(f"upgrade --server {new}") as events:
@@ -176,12 +176,12 @@ def half_loaded(release: Release) -> None:
 def _with_certificate(
     release: Release, flags: str, *, usage=(SERVER, CLIENT), comment="", passphrase="", mark=""
 ) -> None:
-    authority = Owner("authority", days=CENTURY)
-    node = Owner("node", authority, usage=usage, days=CENTURY, names=["127.0.0.1", "localhost"])
+    authority = CertKeyPair("authority", days=CENTURY)
+    node = CertKeyPair("node", authority, usage=usage, days=CENTURY, names=["127.0.0.1", "localhost"])
     key = node.key_with(BestAvailableEncryption(passphrase.encode())) if passphrase else node.key
     give(ca=comment.encode() + authority.certificate, certificate=node.certificate, key=mark.encode() + key)
     release.run(f"create --tls-ca ca --tls-cert certificate --tls-key key {flags}")
-    release.write_keys(ssl=True, ssl_ca_certs=MADE_IN / "ca")
+    release.write_keys(ssl=True, ssl_ca_certs=ORIGINAL_ROOT / "ca")
 
 
 def tls_comment(release: Release) -> None:
@@ -295,12 +295,14 @@ def store(checkout: Path, kind: str) -> None:
         try:
             make(release)
             if kind == "saved":
-                shutil.make_archive(str(SAVED / release.commit), "xztar", MADE_IN / "saved")
+                shutil.make_archive(str(SAVED / release.commit), "xztar", ORIGINAL_ROOT / "saved")
             elif kind in ("containers", "sentinel-docker"):
-                (FOLDER / f"{name}.json.xz").write_bytes(lzma.compress(json.dumps(_stopped_containers()).encode()))
+                (CLUSTERS_DIR / f"{name}.json.xz").write_bytes(
+                    lzma.compress(json.dumps(_stopped_containers()).encode())
+                )
             else:
                 _stop_processes()
-                shutil.make_archive(str(FOLDER / name), "xztar", ROOT, NAME)
+                shutil.make_archive(str(CLUSTERS_DIR / name), "xztar", ROOT, NAME)
         finally:
             release.run(f"delete {NAME} --runtime auto")
 
@@ -308,23 +310,23 @@ def store(checkout: Path, kind: str) -> None:
 @contextmanager
 def _working_folder() -> Iterator[None]:
     """Provide the programs under paths that say nothing about this machine, since the clusters contain them."""
-    MADE_IN.mkdir()
+    ORIGINAL_ROOT.mkdir()
     try:
-        build_module(MADE_IN)
-        (MADE_IN / "valkey-server").symlink_to(find_server("valkey-9.1"))
+        build_module(ORIGINAL_ROOT)
+        (ORIGINAL_ROOT / "valkey-server").symlink_to(find_server("valkey-9.1"))
         for version in UPGRADE:
-            (MADE_IN / version).mkdir()
-            (MADE_IN / version / "valkey-server").symlink_to(find_server(version))
+            (ORIGINAL_ROOT / version).mkdir()
+            (ORIGINAL_ROOT / version / "valkey-server").symlink_to(find_server(version))
         yield
     finally:
-        shutil.rmtree(MADE_IN)
+        shutil.rmtree(ORIGINAL_ROOT)
 
 
 def _stop_processes() -> None:
     servers = Command(ROOT).processes()
     for server in servers:
         server.send_signal(signal.SIGTERM)
-    await_end(servers)
+    wait_for_exit(servers)
     for log in (ROOT / NAME).glob("*/server.log"):
         log.unlink()
 

@@ -35,12 +35,12 @@ def broken(part: str) -> dict[str, list[str]]:
     """Return what no longer works as it did, by release and subject."""
     assert any(offered(release, part) for release in RELEASES), f"no release has the part {part}"
     today = collect(PARTS[part](HERE.parents[1]))
-    found = {}
+    breakages = {}
     for release in RELEASES:
         for subject, words in breaks(offered(release, part), today).items():
             if unexplained := words - accepted(release, part, subject):
-                found[f"{release}: {subject}"] = sorted(unexplained)
-    return found
+                breakages[f"{release}: {subject}"] = sorted(unexplained)
+    return breakages
 
 
 @pytest.fixture(autouse=True)

@@ -21,7 +21,7 @@ def setting(port: int, name: str, password: str | None = None) -> str | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class ClusterNodesLine:
     """A line of CLUSTER NODES, parsed without the code of the package."""
 
     id: str
@@ -33,13 +33,13 @@ class Line:
     slots: tuple[str, ...]
 
 
-def nodes_known_to(port: int, password: str | None = None) -> dict[str, Line]:
+def nodes_known_to(port: int, password: str | None = None) -> dict[str, ClusterNodesLine]:
     """CLUSTER NODES of one server, by id."""
-    found = {}
-    for text in ask(port, "CLUSTER", "NODES", password=password).splitlines():
-        node_id, where, flags, primary, _, _, epoch, _, *slots = text.split()
-        data, bus = where.partition(",")[0].rpartition(":")[2].split("@")
-        found[node_id] = Line(
+    nodes = {}
+    for line in ask(port, "CLUSTER", "NODES", password=password).splitlines():
+        node_id, address, flags, primary, _, _, epoch, _, *slots = line.split()
+        data, bus = address.partition(",")[0].rpartition(":")[2].split("@")
+        nodes[node_id] = ClusterNodesLine(
             node_id, int(data), int(bus), frozenset(flags.split(",")), primary, int(epoch), tuple(slots)
         )
-    return found
+    return nodes

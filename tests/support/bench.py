@@ -9,7 +9,7 @@ from pathlib import Path
 
 def bench(*arguments: str | Path) -> str:
     """Run `scripts/bench`, and return its output."""
-    line = [sys.executable, "-P", "-m", "scripts._bench", *map(str, arguments)]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=150, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    argv = [sys.executable, "-P", "-m", "scripts._bench", *map(str, arguments)]
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=150, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout

@@ -14,12 +14,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 
 
-class Owner:
+class CertKeyPair:
     """A certificate and its key. Without an issuer, it is self-signed."""
 
     def __init__(
-        self, name: str, issuer: Owner | None = None, *, usage: Sequence[x509.ObjectIdentifier] = (), days: int = 9,
-        names: Sequence[str] = (),
+        self, name: str, issuer: CertKeyPair | None = None, *, usage: Sequence[x509.ObjectIdentifier] = (),
+        days: int = 9, names: Sequence[str] = (),
     ) -> None:  # fmt: skip
         self.name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         self.private = ec.generate_private_key(ec.SECP256R1())
@@ -34,25 +34,25 @@ class Owner:
         else:
             builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         if names:
-            valid = [x509.IPAddress(ip_address(each)) if each[0].isdigit() else x509.DNSName(each) for each in names]
-            builder = builder.add_extension(x509.SubjectAlternativeName(valid), critical=False)
+            sans = [x509.IPAddress(ip_address(host)) if host[0].isdigit() else x509.DNSName(host) for host in names]
+            builder = builder.add_extension(x509.SubjectAlternativeName(sans), critical=False)
         self.certificate = builder.sign(signer.private, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
         self.key = self.key_with(serialization.NoEncryption())
 
-    def key_with(self, lock: serialization.KeySerializationEncryption) -> bytes:
+    def key_with(self, encryption: serialization.KeySerializationEncryption) -> bytes:
         """The private key as PEM."""
-        return self.private.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, lock)
+        return self.private.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption)
 
 
-ROOT = Owner("root")
-MIDDLE = Owner("middle", ROOT)
-NODE = Owner("node", MIDDLE)
+ROOT = CertKeyPair("root")
+INTERMEDIATE = CertKeyPair("middle", ROOT)
+NODE = CertKeyPair("node", INTERMEDIATE)
 
 REFUSED = {
-    "expired": Owner("old", ROOT, days=-1),
-    "foreign": Owner("foreign", Owner("other")),
+    "expired": CertKeyPair("old", ROOT, days=-1),
+    "foreign": CertKeyPair("foreign", CertKeyPair("other")),
     "without its chain": NODE,
-    "only for servers": Owner("server", ROOT, usage=[SERVER]),
-    "only for clients": Owner("client", ROOT, usage=[CLIENT]),
+    "only for servers": CertKeyPair("server", ROOT, usage=[SERVER]),
+    "only for clients": CertKeyPair("client", ROOT, usage=[CLIENT]),
 }
 """Certificates that are rejected by nodes whose CA is `ROOT`."""

@@ -16,7 +16,7 @@ from valkey_bootstrap.operations.lifecycle.create import CreateResult, create
 from valkey_bootstrap.planning.addressing import Address, ports_used
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import CONFIG_FILE, render_config
-from valkey_bootstrap.planning.members import counted_spec
+from valkey_bootstrap.planning.members import with_node_counts
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, fill_symbols
 from valkey_bootstrap.planning.ports import next_ports
 from valkey_bootstrap.planning.spec import ClusterSpec, node_name
@@ -29,7 +29,7 @@ from valkey_bootstrap.testing import FakeRuntime
 
 
 @dataclass
-class World:
+class ContractWorld:
     """A runtime, how its servers are reached, and the names of two clusters that no other test uses."""
 
     runtime: Runtime
@@ -42,8 +42,8 @@ class World:
         return node_name(self.name, index)
 
     async def planned(self, **fields: Any) -> Plan:
-        asked: dict[str, Any] = {"name": self.name, "nodes": 2, "replicas": 0, "base_port": "auto"} | fields
-        return build_plan(ClusterSpec(**asked), await self.runtime.survey())
+        options: dict[str, Any] = {"name": self.name, "nodes": 2, "replicas": 0, "base_port": "auto"} | fields
+        return build_plan(ClusterSpec(**options), await self.runtime.survey())
 
     async def prepared(self, **fields: Any) -> Plan:
         while True:
@@ -69,7 +69,7 @@ class World:
             for (index, primary), port in zip(replicas.items(), ports, strict=True)
         ]
         kept = replace(record.kept, nodes=(*nodes, *new))
-        return build_plan(counted_spec(plan.spec, kept.nodes), site, kept=kept)
+        return build_plan(with_node_counts(plan.spec, kept.nodes), site, retained=kept)
 
     async def amended(self, plan: Plan, **changes: Any) -> Plan:
         """Change a plan as `replanned` does, record it, and return it with its symbols filled in."""
@@ -102,11 +102,11 @@ class World:
         node = plan.nodes[index]
         await self.launch(plan.name, node)
         async with self.client(node.addresses.control) as client:
-            await eventually(lambda: answers(client))
+            await eventually(lambda: responds_to_ping(client))
 
     async def formed(self, **fields: Any) -> CreateResult:
-        asked: dict[str, Any] = {"name": self.name, "nodes": 4, "replicas": 1, "base_port": "auto"} | fields
-        return await create(ClusterSpec(**asked), Access(self.connector), runtime=self.runtime)
+        options: dict[str, Any] = {"name": self.name, "nodes": 4, "replicas": 1, "base_port": "auto"} | fields
+        return await create(ClusterSpec(**options), Access(self.connector), runtime=self.runtime)
 
     async def idle(self, index: int) -> bool:
         """Return whether a node does not run."""
@@ -128,8 +128,8 @@ class World:
     async def asks(self, plan: Plan, index: int, *commands: str) -> list[str]:
         """Return a node's replies as text. The commands are given as users type them."""
         async with self.client(plan.nodes[index].addresses.control) as client:
-            written: list[Command] = [tuple(command.split()) for command in commands]
-            return [str(reply) for reply in await client.run(*written)]
+            parsed: list[Command] = [tuple(command.split()) for command in commands]
+            return [str(reply) for reply in await client.run(*parsed)]
 
     async def record(self) -> Record:
         (record,) = await self.runtime.inventory(self.name)
@@ -137,9 +137,9 @@ class World:
 
     async def clusters(self) -> list[str]:
         """Return the names of this test's clusters. An engine may also have clusters of other tests."""
-        found = [record.name for record in await self.runtime.inventory()]
-        assert found == sorted(found)
-        return [name for name in found if name in (self.name, self.other)]
+        names = [record.name for record in await self.runtime.inventory()]
+        assert names == sorted(names)
+        return [name for name in names if name in (self.name, self.other)]
 
     async def runs(self, index: int) -> bool:
         """Return whether a node's process or container runs."""
@@ -148,9 +148,9 @@ class World:
     def ports(self, plan: Plan) -> list[int]:
         """Return the host ports that a cluster uses."""
         if plan.network is None:
-            there = [node.addresses for node in plan.nodes]
-            return [*(each.control.port for each in there), *(each.bus_port for each in there)]
-        return [each.port for node in plan.nodes if node.container for each in node.container.published]
+            addresses = [node.addresses for node in plan.nodes]
+            return [*(item.control.port for item in addresses), *(item.bus_port for item in addresses)]
+        return [item.port for node in plan.nodes if node.container for item in node.container.published]
 
     @contextmanager
     def occupied(self, port: int) -> Iterator[None]:
@@ -164,7 +164,7 @@ class World:
             yield
 
 
-async def view_of(world: World, plan: Plan, index: int) -> NodeView:
+async def view_of(world: ContractWorld, plan: Plan, index: int) -> NodeView:
     """Poll a node, and return its view."""
     async with world.client(plan.nodes[index].addresses.control) as client:
         view = await client.poll()
@@ -172,7 +172,7 @@ async def view_of(world: World, plan: Plan, index: int) -> NodeView:
     return view
 
 
-async def answers(client: NodeClient) -> bool:
+async def responds_to_ping(client: NodeClient) -> bool:
     try:
         return list(await client.run(("PING",))) == ["PONG"]
     except Unreachable:

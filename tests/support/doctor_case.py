@@ -7,15 +7,21 @@ import re
 from typing import Any
 
 from tests.support.commands.real import Command
-from tests.support.engine.own_engine import Inside, into
-from tests.support.golden_findings import BY_HAND, check, finding_in, plain, run_repair
+from tests.support.engine.own_engine import NetnsCommand, netns_prefix
+from tests.support.golden_findings import (
+    MANUAL_REPAIRS,
+    check_golden_finding,
+    extract_finding,
+    normalize_output,
+    run_repair,
+)
 from tests.support.waiting import until
 
 _ERROR = re.compile(r"^✗ .* \(([\w-]+)\)$", re.MULTILINE)
 """The first line of an error, with its cause."""
 
 
-class Case:
+class DoctorCase:
     """One cluster, and the doctor's findings about it."""
 
     def __init__(self, command: Command, *where: str, ports: list[int]) -> None:
@@ -23,24 +29,24 @@ class Case:
 
     def printed(self, *flags: str) -> str:
         """The doctor's output as text."""
-        done = self.command("doctor", *self.where, *flags)
-        assert done.returncode in (0, 7), done.stderr
-        assert "Traceback" not in done.stderr
-        return done.stdout
+        result = self.command("doctor", *self.where, *flags)
+        assert result.returncode in (0, 7), result.stderr
+        assert "Traceback" not in result.stderr
+        return result.stdout
 
     def found(self, *flags: str) -> dict[tuple[str | None, str], dict[str, Any]]:
         """Return the findings by node and cause. The exit code must be consistent with them."""
-        done = self.command("doctor", *self.where, *flags, "--output", "json")
-        assert done.returncode in (0, 7), done.stderr
-        document = json.loads(done.stdout)
-        findings = {(each["node"], each["cause"]): each for each in document["findings"]}
-        errors = [each for each in findings.values() if each["level"] == "error"]
-        assert (done.returncode == 7, document["health"] == "not ok") == (bool(errors), bool(errors))
+        result = self.command("doctor", *self.where, *flags, "--output", "json")
+        assert result.returncode in (0, 7), result.stderr
+        document = json.loads(result.stdout)
+        findings = {(finding["node"], finding["cause"]): finding for finding in document["findings"]}
+        errors = [finding for finding in findings.values() if finding["level"] == "error"]
+        assert (result.returncode == 7, document["health"] == "not ok") == (bool(errors), bool(errors))
         return findings
 
     def errors(self, *flags: str) -> set[tuple[str | None, str]]:
         """Node and cause of the errors."""
-        return {key for key, each in self.found(*flags).items() if each["level"] == "error"}
+        return {key for key, finding in self.found(*flags).items() if finding["level"] == "error"}
 
     def document(self, cause: str, title: str, *, alone: bool = False, wait: bool = False) -> None:
         """Do what `compare` does, and run the repair that the finding advises."""
@@ -54,13 +60,13 @@ class Case:
             wait: retry until that is the case. Otherwise the doctor must report it on the first run.
         """
 
-        def fits(printed: str) -> bool:
+        def matches(printed: str) -> bool:
             return _ERROR.findall(printed) == [cause] if alone else f"({cause})" in printed
 
-        printed = until(self.printed, accept=fits) if wait else self.printed()
-        assert fits(printed), printed
-        finding = finding_in(printed, cause)
-        check(cause, title, plain(finding, self.placeholders(), self.ports))
+        printed = until(self.printed, accept=matches) if wait else self.printed()
+        assert matches(printed), printed
+        finding = extract_finding(printed, cause)
+        check_golden_finding(cause, title, normalize_output(finding, self.placeholders(), self.ports))
         return finding
 
     def placeholders(self) -> dict[str, str]:
@@ -69,8 +75,8 @@ class Case:
 
     def repaired(self, cause: str, printed: str = "") -> None:
         """Run the suggested commands while a second cluster exists, and wait until the finding disappears."""
-        if cause not in BY_HAND:
+        if cause not in MANUAL_REPAIRS:
             self.command.ok("create", "other", "--nodes", 1, "--replicas", 0, "--base-port", "auto")
-            inside = into(self.command.pid) if isinstance(self.command, Inside) else ()
-            run_repair(printed or finding_in(self.printed(), cause), cause, self.command.env(), inside)
-            until(lambda: cause not in {found for _, found in self.found()})
+            inside = netns_prefix(self.command.pid) if isinstance(self.command, NetnsCommand) else ()
+            run_repair(printed or extract_finding(self.printed(), cause), cause, self.command.env(), inside)
+            until(lambda: cause not in {reported for _, reported in self.found()})

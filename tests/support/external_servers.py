@@ -19,11 +19,11 @@ Announce = Callable[[int], Iterable[str]]
 PORT_TRIES = 5
 
 
-class Server:
+class ExternalServer:
     """One server on 127.0.0.1, in a directory of its own."""
 
-    def __init__(self, port: int, folder: Path, argv: list[str], password: str | None = None) -> None:
-        self.port, self.folder = port, folder
+    def __init__(self, port: int, directory: Path, argv: list[str], password: str | None = None) -> None:
+        self.port, self.directory = port, directory
         self._argv, self._password = argv, password
         self.process = self._spawn()
 
@@ -35,7 +35,7 @@ class Server:
     @property
     def log(self) -> Path:
         """The server's log file."""
-        return self.folder / "server.log"
+        return self.directory / "server.log"
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         with self.log.open("ab") as log:
@@ -44,13 +44,13 @@ class Server:
     def await_start(self) -> bool:
         """Wait until the server responds or exits. Return whether it is running."""
 
-        def decided() -> bool:
+        def is_up_or_exited() -> bool:
             try:
                 return self.process.poll() is not None or bool(ask(self.port, "PING", password=self._password))
             except redis.ConnectionError:
                 return False
 
-        until(decided)
+        until(is_up_or_exited)
         return self.process.poll() is None
 
     def end(self) -> None:
@@ -70,41 +70,41 @@ class Server:
         assert self.await_start()
 
 
-class Servers:
+class ExternalServers:
     """Starts servers under a directory, and kills them on `close`."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.started: list[Server] = []
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.started: list[ExternalServer] = []
 
     def start(
         self, *settings: str, binary: str = "", cluster: bool = True, announce: Announce = lambda _: ()
-    ) -> Server:
+    ) -> ExternalServer:
         """Start a server with settings given as alternating names and values."""
         password = settings[settings.index("requirepass") + 1] if "requirepass" in settings else None
         for _ in range(PORT_TRIES):
             port = free_block(1)
-            folder = self.folder / f"server{port}"
-            folder.mkdir(parents=True)
-            given = [*settings, *announce(port)]
-            words = [word for key, value in zip(given[::2], given[1::2], strict=True) for word in (f"--{key}", value)]
+            directory = self.directory / f"server{port}"
+            directory.mkdir(parents=True)
+            items = [*settings, *announce(port)]
+            args = [arg for key, value in zip(items[::2], items[1::2], strict=True) for arg in (f"--{key}", value)]
             argv = [binary or find_server("valkey-9.1"), "--port", str(port), "--bind", "127.0.0.1", "--dir",
-                    str(folder), "--save", "", "--cluster-enabled", "yes" if cluster else "no", *words]  # fmt: skip
-            server = Server(port, folder, argv, password)
+                    str(directory), "--save", "", "--cluster-enabled", "yes" if cluster else "no", *args]  # fmt: skip
+            server = ExternalServer(port, directory, argv, password)
             self.started.append(server)
             # The server exits if another process has taken the port meanwhile. Then try another port.
             if server.await_start():
                 return server
         raise AssertionError(f"the server does not start:\n{server.log.read_text()}")
 
-    def start_sentinel(self, *lines: str, binary: str = "") -> Server:
+    def start_sentinel(self, *lines: str, binary: str = "") -> ExternalServer:
         """Start a Sentinel. Each line of its file is given without the leading word `sentinel`."""
         port = free_block(1)
-        folder = self.folder / f"sentinel{port}"
-        folder.mkdir(parents=True)
-        file = folder / "sentinel.conf"
+        directory = self.directory / f"sentinel{port}"
+        directory.mkdir(parents=True)
+        file = directory / "sentinel.conf"
         file.write_text("\n".join([f"port {port}", "bind 127.0.0.1", *(f"sentinel {line}" for line in lines)]))
-        sentinel = Server(port, folder, [binary or find_server("valkey-9.1"), str(file), "--sentinel"])
+        sentinel = ExternalServer(port, directory, [binary or find_server("valkey-9.1"), str(file), "--sentinel"])
         self.started.append(sentinel)
         assert sentinel.await_start(), sentinel.log.read_text()
         return sentinel

@@ -21,18 +21,18 @@ _SECTION = "### {cause}: {title}\n\n```\n{printed}\n```\n"
 _PORT = 6379
 
 
-def plain(printed: str, names: Mapping[str, str], ports: list[int]) -> str:
+def normalize_output(printed: str, names: Mapping[str, str], ports: list[int]) -> str:
     """Replace everything that differs from run to run: ports, addresses, ids, process ids, times, patch versions."""
     text = printed.replace("python -m valkey_bootstrap", "valkey-bootstrap")
     text = re.sub(r" --state-root \S+", "", text)
     for index, port in enumerate(ports):
         text = re.sub(rf"\b{port}\b", str(_PORT + index), text)
         text = re.sub(rf"\b{port + 10000}\b", str(_PORT + index + 10000), text)
-    for name, instead in names.items():
-        text = text.replace(name, instead)
+    for name, placeholder in names.items():
+        text = text.replace(name, placeholder)
     # The addresses of containers depend on the other containers of the network.
-    inside = list(dict.fromkeys(re.findall(r"\b172\.28\.0\.\d+\b", text)))
-    text = re.sub(r"\b172\.28\.0\.\d+\b", lambda match: f"172.28.0.{inside.index(match[0]) + 2}", text)
+    container_ips = list(dict.fromkeys(re.findall(r"\b172\.28\.0\.\d+\b", text)))
+    text = re.sub(r"\b172\.28\.0\.\d+\b", lambda match: f"172.28.0.{container_ips.index(match[0]) + 2}", text)
     # The first characters of an id may all be digits.
     for node_id in set(re.findall(r"\b[0-9a-f]{40}\b", text)):
         text = re.sub(rf"\b{node_id[:8]}\b", "1f0c1f0c", text.replace(node_id, "1f0c" * 10))
@@ -42,18 +42,18 @@ def plain(printed: str, names: Mapping[str, str], ports: list[int]) -> str:
     return re.sub(r"\b([0-9a-f]{8})\b(?=[ ,)]| at)", lambda m: m[1] if m[1].isdigit() else "1f0c1f0c", text)
 
 
-def finding_in(printed: str, cause: str) -> str:
+def extract_finding(printed: str, cause: str) -> str:
     """One finding and the repairs below it, with only the first line of evidence: their number varies."""
     blocks = [block for block in printed.split("\n\n") if f"({cause}" in block.partition("\n    repair ")[0]]
     assert blocks, f"{cause} is not among:\n{printed}"
     findings, _, _ = blocks[0].partition("\n    repair ")
-    own = next(text for text in re.split(r"\n(?=\S)", findings) if f"({cause}" in text).splitlines()
-    seen = [line for line in own if line.startswith("    seen ")]
-    kept = "\n".join(line for line in own if line not in seen[1:])
+    lines = next(text for text in re.split(r"\n(?=\S)", findings) if f"({cause}" in text).splitlines()
+    seen = [line for line in lines if line.startswith("    seen ")]
+    kept = "\n".join(line for line in lines if line not in seen[1:])
     return (kept + blocks[0].removeprefix(findings)).rstrip()
 
 
-def check(cause: str, title: str, printed: str) -> None:
+def check_golden_finding(cause: str, title: str, printed: str) -> None:
     """Compare a printed finding with its section, or write the section."""
     section = _SECTION.format(cause=cause, title=title, printed=printed)
     text = FINDINGS.read_text()
@@ -62,12 +62,12 @@ def check(cause: str, title: str, printed: str) -> None:
         text = pattern.sub(lambda _: section, text) if pattern.search(text) else f"{text.rstrip()}\n\n{section}"
         FINDINGS.write_text(text)
         return
-    found = pattern.search(text)
-    assert found is not None, f"golden/findings.md has nothing about {cause}"
-    assert found[0] == section
+    match = pattern.search(text)
+    assert match is not None, f"golden/findings.md has nothing about {cause}"
+    assert match[0] == section
 
 
-BY_HAND = {
+MANUAL_REPAIRS = {
     "handshake": "no server is there",
     "mixed-versions": "servers have to be upgraded",
     "no-cluster-mode": "servers read it from their configuration when they start",
@@ -89,9 +89,9 @@ def run_repair(printed: str, cause: str, env: Mapping[str, str], inside: Sequenc
     """
     repair = "\n".join(line for line in printed.splitlines() if line.startswith("    repair "))
     commands = re.findall(r"`((?:\S*python\S* -m|valkey-bootstrap|kill|docker) [^`]+)`", repair)
-    assert commands, f"the repair of {cause} names no command, and `BY_HAND` does not say why: {repair}"
-    for text in commands:
+    assert commands, f"the repair of {cause} names no command, and `MANUAL_REPAIRS` does not say why: {repair}"
+    for command in commands:
         # Use the tests' own `python`, in the directory that contains the package.
         path = f"{Path(sys.executable).parent}{os.pathsep}{env.get('PATH', '')}"
-        done = run_line(text, env={**env, "PATH": path}, cwd=PROJECT, inside=inside)
-        assert done.returncode == 0, f"{text}\n{done.stdout}"
+        result = run_line(command, env={**env, "PATH": path}, cwd=PROJECT, inside=inside)
+        assert result.returncode == 0, f"{command}\n{result.stdout}"

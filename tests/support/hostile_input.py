@@ -15,21 +15,21 @@ from unittest.mock import patch
 from valkey_bootstrap.data.file_types import open_stream
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence
-from valkey_bootstrap.doctor.query_nodes import make_node_details
-from valkey_bootstrap.doctor.rules.exit_causes import cause_in_log
+from valkey_bootstrap.doctor.query_nodes import parse_node_details
+from valkey_bootstrap.doctor.rules.exit_causes import find_exit_cause
 from valkey_bootstrap.errors import SpecError, UsageError
 from valkey_bootstrap.operations.transfer.batches import BatchReader
-from valkey_bootstrap.operations.transfer.source_summary import survey
+from valkey_bootstrap.operations.transfer.source_summary import summarize_sources
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.site import server_of_tag
+from valkey_bootstrap.planning.site import server_from_tag
 from valkey_bootstrap.planning.slots import SLOTS
 from valkey_bootstrap.planning.spec_parsing import parse_spec
-from valkey_bootstrap.reconcile.nodes import read_poll
-from valkey_bootstrap.reconcile.rules.convergence import check_converged, conforms
+from valkey_bootstrap.reconcile.nodes import parse_poll
+from valkey_bootstrap.reconcile.rules.convergence import check_converged, layout_mismatches
 from valkey_bootstrap.reconcile.rules.views import NodeView, make_view
-from valkey_bootstrap.runtimes.addresses import in_hosts_file
+from valkey_bootstrap.runtimes.addresses import find_in_hosts_file
 from valkey_bootstrap.runtimes.engine.labels import GENERATION, MEMBER, RECORD, read_record
-from valkey_bootstrap.runtimes.engine.sidecar import read_sign
+from valkey_bootstrap.runtimes.engine.sidecar import parse_probe_log
 from valkey_bootstrap.runtimes.records import load_record
 
 INFO = {"server_name": "valkey", "valkey_version": "9.1.2", "role": "master", "cluster_enabled": "1"}
@@ -41,20 +41,20 @@ REPLICA = make_view(INFO, "ok", NODES.replace("myself,", "").replace("slave", "m
 """A well-behaved replica of the server that sends malformed replies."""
 
 
-def judged(view: object) -> None:
+def check_view(view: object) -> None:
     """Run the usual health checks on a view built from malformed input."""
     if isinstance(view, NodeView):
         views = {"a": view, "b": REPLICA}
-        agreement = check_converged(views)
-        if agreement.layout is not None:
-            conforms(agreement.layout, agreement.layout)
+        report = check_converged(views)
+        if report.layout is not None:
+            layout_mismatches(report.layout, report.layout)
         diagnose(Evidence(views))
 
 
 def nodes(text: str) -> None:
     """Parse CLUSTER NODES from an otherwise well-behaved server."""
     try:
-        judged(make_view(INFO, "ok", text, [], []))
+        check_view(make_view(INFO, "ok", text, [], []))
     except ValueError:
         return
 
@@ -62,25 +62,25 @@ def nodes(text: str) -> None:
 def slots(reply: Any) -> None:
     """Parse CLUSTER SLOTS from an otherwise well-behaved server."""
     try:
-        judged(make_view(INFO, "ok", NODES, reply, reply))
+        check_view(make_view(INFO, "ok", NODES, reply, reply))
     except ValueError:
         return
 
 
 def info(text: str) -> None:
     """Parse INFO and CLUSTER INFO from an otherwise well-behaved server."""
-    judged(read_poll([text, "", "", "cluster_enabled:1", text, NODES, [], []]))
+    check_view(parse_poll([text, "", "", "cluster_enabled:1", text, NODES, [], []]))
 
 
 def details(reply: Any) -> None:
     """Parse replies to the doctor's queries."""
-    make_node_details([reply, reply, reply])
+    parse_node_details([reply, reply, reply])
 
 
 def record(text: str) -> None:
     """Parse a record from a file or from labels."""
     with suppress(ValueError):
-        load_record(text, runtime="fuzz", folder="")
+        load_record(text, runtime="fuzz", directory="")
     with suppress(ValueError):
         read_record({RECORD: text}, [], runtime="fuzz")
     with suppress(ValueError):
@@ -88,29 +88,31 @@ def record(text: str) -> None:
     with suppress(ValueError):
         read_record(None, [{RECORD: text, MEMBER: text}], runtime="fuzz")
     with suppress(ValueError):
-        read_record({RECORD: text}, [{MEMBER: text}], runtime="fuzz", renewals=[{GENERATION: text[:4], RECORD: text}])
+        read_record(
+            {RECORD: text}, [{MEMBER: text}], runtime="fuzz", record_volumes=[{GENERATION: text[:4], RECORD: text}]
+        )
 
 
 def specification(text: str) -> None:
     """Parse a user's spec file."""
     try:
-        found = json.loads(text)
+        document = json.loads(text)
     except (ValueError, RecursionError):
         return
-    if not isinstance(found, dict):
+    if not isinstance(document, dict):
         return
     try:
-        parse_spec(found)
+        parse_spec(document)
     except SpecError:
         return
 
 
 def words(text: str) -> None:
     """Run the parsers that extract single tokens from a string."""
-    server_of_tag(text)
-    in_hosts_file(text, "name")
-    read_sign(text)
-    cause_in_log(text)
+    server_from_tag(text)
+    find_in_hosts_file(text, "name")
+    parse_probe_log(text)
+    find_exit_cause(text)
     try:
         Address.parse(text)
     except ValueError:
@@ -131,14 +133,14 @@ def read_data(content: bytes) -> str:
     """Read a file of data, and pack its keys. Return whether it was ``read`` or ``refused``."""
     # Select the key reader by input length, so that a fuzzer reaches both.
     worth_from = len(content) % 2 * 2**40
-    with TemporaryFile() as file, patch("valkey_bootstrap.data.snapshot.WORTH_FROM_BYTES", worth_from):
+    with TemporaryFile() as file, patch("valkey_bootstrap.data.snapshot.FAST_PATH_MIN_BYTES", worth_from):
         file.write(content)
         file.seek(0)
         try:
-            data = survey([open_stream("data", file)], ())
+            data = summarize_sources([open_stream("data", file)], ())
         except UsageError:
             return "refused"
         for joining in (False, True):
-            for batch in BatchReader(["node"] * SLOTS, replace=False, joining=joining).read_batches(data.snapshots):
+            for batch in BatchReader(["node"] * SLOTS, replace=False, use_mset=joining).read_batches(data.snapshots):
                 assert b"".join(batch.packed["node"])
     return "read"

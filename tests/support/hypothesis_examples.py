@@ -6,9 +6,9 @@ from hypothesis import settings
 
 from tests.support.needs import THOROUGH
 
-PART = 1 if THOROUGH else 4
+DIVISOR = 1 if THOROUGH else 4
 
 
 def examples(number: int) -> settings:
     """Return settings for `number` random examples in a thorough run, or a fixed set a quarter that size otherwise."""
-    return settings(deadline=None, derandomize=PART > 1, max_examples=number // PART)
+    return settings(deadline=None, derandomize=DIVISOR > 1, max_examples=number // DIVISOR)

@@ -7,28 +7,28 @@ import re
 import shlex
 
 
-def report(command, *where):
-    return json.loads(command("doctor", *where, "--output", "json").stdout)
+def doctor_report(command, *target):
+    return json.loads(command("doctor", *target, "--output", "json").stdout)
 
 
-def commands_of(found):
-    return [line for step in found["steps"] for line in re.findall("`valkey-bootstrap (.*?)`", step["text"])]
+def suggested_commands(diagnosis):
+    return [line for step in diagnosis["steps"] for line in re.findall("`valkey-bootstrap (.*?)`", step["text"])]
 
 
-def paste_all(command, *where):
+def run_suggested_commands(command, *target):
     """Run the suggested commands, and return the report. Each command must appear only once, and succeed."""
-    found = report(command, *where)
-    lines = commands_of(found)
-    assert lines, found["findings"]
+    diagnosis = doctor_report(command, *target)
+    lines = suggested_commands(diagnosis)
+    assert lines, diagnosis["findings"]
     assert len(set(lines)) == len(lines), lines
     for line in lines:
         command.ok(*shlex.split(line))
-    return found
+    return diagnosis
 
 
-def causes_in(found):
-    return {finding["cause"] for finding in found["findings"]}
+def causes_in(diagnosis):
+    return {finding["cause"] for finding in diagnosis["findings"]}
 
 
-def advice_in(found):
-    return "\n".join(step["text"] for step in found["steps"])
+def advice_in(diagnosis):
+    return "\n".join(step["text"] for step in diagnosis["steps"])

@@ -2,7 +2,7 @@
 
 import re
 
-TROUBLE = re.compile(r"Ignore stale message|configEpoch collision|Unhandled|assert", re.IGNORECASE)
+FORBIDDEN_LOG_PATTERN = re.compile(r"Ignore stale message|configEpoch collision|Unhandled|assert", re.IGNORECASE)
 """Matches messages that no server may log.
 
 Nodes may be flagged as failing while a cluster forms: on a busy machine, some are unresponsive for longer than the node

@@ -17,11 +17,11 @@ from tests.support.paths import PROJECT
 from tests.support.server_module import build_module
 from tests.support.waiting import until
 
-FOLDER = PROJECT / "tests" / "released" / "clusters"
-SAVED = FOLDER.with_name("saved")
+CLUSTERS_DIR = PROJECT / "tests" / "released" / "clusters"
+SAVED = CLUSTERS_DIR.with_name("saved")
 """The directories written by `save`."""
 
-MADE_IN = Path("/tmp/valkey-bootstrap")
+ORIGINAL_ROOT = Path("/tmp/valkey-bootstrap")
 """The directory in which the clusters were created. Their records contain paths under it."""
 
 NAME = "stored"
@@ -47,7 +47,7 @@ def restore(stored: Path, root: Path, *, record_format: int = 1) -> None:
     if has_containers(stored):
         _restore_containers(stored, record_format)
     else:
-        _restore_folder(stored, root, record_format)
+        _restore_directory(stored, root, record_format)
 
 
 def has_containers(stored: Path) -> bool:
@@ -61,16 +61,16 @@ def unpack(archive: Path, directory: Path) -> None:
         opened.extractall(directory)
 
 
-def _restore_folder(stored: Path, root: Path, record_format: int) -> None:
+def _restore_directory(stored: Path, root: Path, record_format: int) -> None:
     unpack(stored, root)
     record = root / NAME / "cluster.json"
     text = record.read_text().replace('version": 1', f'version": {record_format}')
     for version in UPGRADE:
-        if (path := str(MADE_IN / version / "valkey-server")) in text:
+        if (path := str(ORIGINAL_ROOT / version / "valkey-server")) in text:
             text = text.replace(path, find_server(version))
     seed = root.parent / "seed"
     seed.write_text(SEED)
-    record.write_text(text.replace(str(MADE_IN / "seed"), str(seed)))
+    record.write_text(text.replace(str(ORIGINAL_ROOT / "seed"), str(seed)))
     build_module(root.parent)
 
 
@@ -85,11 +85,11 @@ def _restore_containers(stored: Path, record_format: int) -> None:
         return None
 
     # Old versions named a container's network by its id.
-    found = json.loads(text.replace(network["Id"], until(create_network)["Id"]))
-    for volume in found["volumes"]:
+    dump = json.loads(text.replace(network["Id"], until(create_network)["Id"]))
+    for volume in dump["volumes"]:
         api.create_volume(volume["Name"], labels=volume["Labels"])
-    for each in found["containers"]:
-        networks = {name: {"IPAMConfig": at["IPAMConfig"]} for name, at in each["NetworkSettings"]["Networks"].items()}
-        config = {**each["Config"], "HostConfig": each["HostConfig"], "NetworkingConfig": {"EndpointsConfig": networks}}
-        made = api.create_container_from_config(config, each["Name"].lstrip("/"))
-        api.put_archive(made["Id"], "/data", each["Data"].encode("latin-1"))
+    for info in dump["containers"]:
+        networks = {name: {"IPAMConfig": at["IPAMConfig"]} for name, at in info["NetworkSettings"]["Networks"].items()}
+        config = {**info["Config"], "HostConfig": info["HostConfig"], "NetworkingConfig": {"EndpointsConfig": networks}}
+        container = api.create_container_from_config(config, info["Name"].lstrip("/"))
+        api.put_archive(container["Id"], "/data", info["Data"].encode("latin-1"))

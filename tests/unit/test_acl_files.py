@@ -4,24 +4,24 @@ import pytest
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.security.acl_file import (
-    completed,
-    file_with,
+    complete_acl_file,
     line_numbers,
-    named_users,
+    parse_acl_users,
+    render_acl_file,
     users_at_start,
 )
 from valkey_bootstrap.reconcile.rules.users import (
-    OPEN,
+    UNRESTRICTED_RULES,
     AclRules,
-    commands_towards,
-    digest,
-    disputed_names,
-    listed_users,
-    typical_node,
+    acl_sync_commands,
+    hash_password,
+    inconsistent_users,
+    parse_acl_list,
+    representative_node,
 )
 
-OWN = AclRules.of_administrator(["own"])
-OWN_LINE = f"on #{digest('own')} ~* &* +@all"
+OWN = AclRules.for_admin(["own"])
+OWN_LINE = f"on #{hash_password('own')} ~* &* +@all"
 
 
 @pytest.mark.parametrize(
@@ -34,14 +34,14 @@ OWN_LINE = f"on #{digest('own')} ~* &* +@all"
     ],
 )
 def test_a_file_gets_the_users_that_it_lacks(text, user, added):
-    assert completed(text, user, OWN).decode().splitlines() == [*text.splitlines(), *added]
+    assert complete_acl_file(text, user, OWN).decode().splitlines() == [*text.splitlines(), *added]
 
 
-def test_comments_are_left_out_and_lines_keep_their_numbers():
+def test_comments_are_omitted_and_lines_keep_their_numbers():
     text = "# user default on nopass\n\n  user  app\ton #ab\r\n"
     assert line_numbers(text) == {"app": 3}
-    assert named_users(text) == {"app": AclRules(("on", "#ab"))}
-    assert completed(text, "app", OWN).splitlines()[:3] == [b"", b"", b"user app on #ab"]
+    assert parse_acl_users(text) == {"app": AclRules(("on", "#ab"))}
+    assert complete_acl_file(text, "app", OWN).splitlines()[:3] == [b"", b"", b"user app on #ab"]
 
 
 @pytest.mark.parametrize(
@@ -55,21 +55,21 @@ def test_lines_that_define_no_new_user(text, words):
 
 
 def test_a_server_leaves_default_open_if_its_file_does_not_name_it():
-    assert users_at_start(b"user app on\n")["default"] == OPEN
+    assert users_at_start(b"user app on\n")["default"] == UNRESTRICTED_RULES
 
 
 def test_servers_of_all_versions_list_the_same_user_alike():
-    old = listed_users(["user a on #2 #1 ~k resetchannels -@all (~b resetchannels -@all +get)"])
-    new = listed_users(
+    old = parse_acl_list(["user a on #2 #1 ~k resetchannels -@all (~b resetchannels -@all +get)"])
+    new = parse_acl_list(
         ["user a on sanitize-payload #1 #2 ~k resetchannels alldbs -@all (~b resetchannels alldbs -@all +get)"]
     )
     assert old == new
 
 
 def test_a_permission_that_was_given_back_makes_no_difference():
-    assert listed_users(["user a on ~* +@all +@write +get"]) == listed_users(["user a on ~* +@all"])
+    assert parse_acl_list(["user a on ~* +@all +@write +get"]) == parse_acl_list(["user a on ~* +@all"])
     for rules in ("+@all -@write +set", "-@all +get", "+@all (~b +@all +get)"):
-        assert listed_users([f"user a {rules}"])["a"].words == tuple(rules.split())
+        assert parse_acl_list([f"user a {rules}"])["a"].tokens == tuple(rules.split())
 
 
 def test_rules_show_no_secret():
@@ -79,22 +79,22 @@ def test_rules_show_no_secret():
 
 
 def test_only_users_that_differ_are_changed():
-    present = {"default": OPEN, "old": OWN, "same": OWN}
-    assert list(commands_towards(present, {"same": OWN, "new": AclRules(("on",))})) == [
+    present = {"default": UNRESTRICTED_RULES, "old": OWN, "same": OWN}
+    assert list(acl_sync_commands(present, {"same": OWN, "new": AclRules(("on",))})) == [
         ("ACL", "SETUSER", "new", "reset", "on"),
         ("ACL", "DELUSER", "old"),
     ]
 
 
 def test_the_users_of_most_nodes_count():
-    by_node = {"a": {"x": OPEN}, "b": {"x": OWN, "y": OWN}, "c": {"y": OWN, "x": OWN}}
-    assert (typical_node(by_node), disputed_names(by_node)) == ("b", ["x", "y"])
-    assert typical_node({"a": by_node["a"], "b": by_node["b"]}) == "a"
+    by_node = {"a": {"x": UNRESTRICTED_RULES}, "b": {"x": OWN, "y": OWN}, "c": {"y": OWN, "x": OWN}}
+    assert (representative_node(by_node), inconsistent_users(by_node)) == ("b", ["x", "y"])
+    assert representative_node({"a": by_node["a"], "b": by_node["b"]}) == "a"
 
 
 def test_a_stored_file_has_digests_instead_of_passwords():
-    stored = file_with(named_users("user app on >new <old ~*"))
-    assert stored.decode() == f"user app on #{digest('new')} !{digest('old')} ~*\n"
+    stored = render_acl_file(parse_acl_users("user app on >new <old ~*"))
+    assert stored.decode() == f"user app on #{hash_password('new')} !{hash_password('old')} ~*\n"
 
 
 @pytest.mark.parametrize(
@@ -121,4 +121,4 @@ def test_later_rules_override_earlier_ones(words, enabled, permissions):
     ],
 )
 def test_the_order_of_listed_rules_counts_only_if_it_has_an_effect(one, other, same):
-    assert (AclRules.listed(one.split()) == AclRules.listed(other.split())) == same
+    assert (AclRules.from_acl_list(one.split()) == AclRules.from_acl_list(other.split())) == same

@@ -17,10 +17,10 @@ from valkey_bootstrap.planning.addressing import (
     NodeAddresses,
     Reachability,
     Strategy,
+    apply_strategy,
     external_addresses,
     local_addresses,
-    reach,
-    serves,
+    served_audiences,
 )
 from valkey_bootstrap.planning.announce_strategy import (
     announcement_notes,
@@ -81,8 +81,8 @@ def test_the_chosen_strategy_depends_on_where_the_engine_runs(
     chosen = choose(place, server, machine=machine)
     assert chosen.strategy == strategy
     assert chosen.why
-    leads_to = machine.address if machine else ""
-    assert (chosen.name, chosen.address) == (("me.lan", leads_to) if strategy == "host-name" else ("", ""))
+    resolves_to = machine.address if machine else ""
+    assert (chosen.name, chosen.address) == (("me.lan", resolves_to) if strategy == "host-name" else ("", ""))
 
 
 def test_a_remote_engine_needs_a_name() -> None:
@@ -94,7 +94,7 @@ def test_a_remote_engine_needs_a_name() -> None:
 
 @pytest.mark.parametrize("place", ["remote", "dind"])
 @pytest.mark.parametrize("leads_to", [HERE, LAN])
-def test_a_name_of_this_machine_does_not_lead_to_an_engine_elsewhere(
+def test_a_name_of_this_machine_does_not_resolve_to_an_engine_elsewhere(
     place: EngineLocation, leads_to: ResolvedAddress
 ) -> None:
     with pytest.raises(UsageError) as caught:
@@ -109,12 +109,12 @@ def test_a_name_of_this_machine_does_not_lead_to_an_engine_elsewhere(
 def test_an_address_is_announced_without_a_mapping() -> None:
     chosen = Announcement("host-name", "because", FAR.address, FAR.address, FAR.address, FAR.address)
     assert chosen.mapping == ()
-    reached = reach(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1")
+    reached = apply_strategy(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1")
     assert reached.hosts == ()
     assert reached.addresses.meet == reached.addresses.announced == Address("203.0.113.9", 6380)
 
 
-def test_a_full_neighbour_table_leads_to_the_gateway() -> None:
+def test_a_full_neighbour_table_selects_the_gateway() -> None:
     def chosen(neighbours: int, nodes: int) -> Announcement:
         engine = Engine("local", "28.0.0", neighbours=neighbours)
         return choose_announcement(ClusterSpec(nodes=nodes), Site("docker", (Host("h"),), NEW, engine=engine))
@@ -189,14 +189,14 @@ def test_a_refusal_says_why(place: EngineLocation, asked: dict[str, Any], server
         ("dind", FAR, "203.0.113.9", "203.0.113.9"),
     ],
 )
-def test_a_name_is_announced_where_it_leads_to_the_engine(
+def test_a_name_is_announced_where_it_resolves_to_the_engine(
     place: EngineLocation, leads_to: ResolvedAddress, gateway: str, mapped: str, announce: Any
 ) -> None:
     chosen = choose(place, REDIS, machine=leads_to, announce=announce, announce_host="me.lan")
     assert (chosen.strategy, chosen.name, chosen.address) == ("host-name", "me.lan", leads_to.address)
     assert chosen.gateway == gateway
     assert chosen.mapping == (("me.lan", mapped),)
-    reached = reach(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1")
+    reached = apply_strategy(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1")
     # Nodes meet at published addresses, except with a virtual machine, which forwards the connections.
     assert place == "desktop" or {reached.addresses.meet, reached.addresses.bus} <= set(reached.published)
 
@@ -210,7 +210,7 @@ def test_a_name_is_announced_where_it_leads_to_the_engine(
         ("dind", "the host that runs Docker"),
     ],
 )
-def test_a_name_that_leads_nowhere_is_refused(place: EngineLocation, hint: str) -> None:
+def test_a_name_that_does_not_resolve_is_refused(place: EngineLocation, hint: str) -> None:
     with pytest.raises(UsageError) as caught:
         choose(place, machine=HERE, announce_host="you.lan")
     assert caught.value.code == "announce-host-unknown"
@@ -245,13 +245,13 @@ def test_an_address_of_the_local_network(server: ServerInfo, announce: Any) -> N
     spec = ClusterSpec(expose=LAN.address, announce=announce, user="default")
     chosen = choose_announcement(spec, site)
     assert (chosen.strategy, chosen.address) == ("client-address", LAN.address)
-    assert serves(chosen) == {"host", "network"}
-    reached = reach(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1")
+    assert served_audiences(chosen) == {"host", "network"}
+    reached = apply_strategy(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1")
     there = Address(LAN.address, 6380)
     # The port of the cluster bus is not published, since it requires no password.
     assert reached.published == (there,)
     assert reached.addresses == NodeAddresses(there, there, there, INSIDE, 16380, there)
-    assert reached.for_clients == there
+    assert reached.client_address == there
     (warning,) = announcement_warnings(chosen, spec, Engine("local", "28.0.0"))
     assert "without encryption" in warning
     full, same = announcement_warnings(chosen, spec, Engine("local", "28.0.0", neighbours=1))
@@ -294,7 +294,7 @@ HOST, INSIDE, GATEWAY = Address(LOOPBACK, 6380), Address("172.28.0.3", 6380), Ad
 NAMED = Address("me.lan", 6380)
 
 
-def on(host: str) -> Address:
+def bus_address(host: str) -> Address:
     """The bus port of a node at a host."""
     return Address(host, 16380)
 
@@ -313,14 +313,14 @@ def reach_with(strategy: Strategy, *, publish: bool = True) -> Reachability:
     chosen = Announcement(strategy, "because")
     if strategy == "host-name":
         chosen = Announcement(strategy, "because", "me.lan", "192.168.1.5", HOST_GATEWAY, HOST_GATEWAY)
-    return reach(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1", publish=publish)
+    return apply_strategy(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1", publish=publish)
 
 
 @pytest.mark.parametrize(
     ("strategy", "host", "network", "control", "meet", "announced", "published"),
     [
         ("fixed-address", HOST, Address("valkey1", 6380), INSIDE, INSIDE, INSIDE, {HOST}),
-        ("gateway", HOST, GATEWAY, GATEWAY, GATEWAY, GATEWAY, {HOST, GATEWAY, on("172.28.0.1")}),
+        ("gateway", HOST, GATEWAY, GATEWAY, GATEWAY, GATEWAY, {HOST, GATEWAY, bus_address("172.28.0.1")}),
         (
             "host-name",
             NAMED,
@@ -328,7 +328,7 @@ def reach_with(strategy: Strategy, *, publish: bool = True) -> Reachability:
             Address("192.168.1.5", 6380),
             Address(HOST_GATEWAY, 6380),
             NAMED,
-            {Address(HOST_GATEWAY, 6380), on(HOST_GATEWAY), Address("192.168.1.5", 6380)},
+            {Address(HOST_GATEWAY, 6380), bus_address(HOST_GATEWAY), Address("192.168.1.5", 6380)},
         ),
         ("client-address", HOST, None, HOST, INSIDE, HOST, {HOST}),
     ],
@@ -346,7 +346,7 @@ def test_where_a_node_is_reached(
     assert reached.addresses == NodeAddresses(host, network, control, meet, 16380, announced)
     by: dict[Audience, Address | None] = {"host": host, "network": network}
     assert {audience: reached.addresses.of(audience) for audience in by} == by
-    assert reached.addresses.bus == on(meet.host)
+    assert reached.addresses.bus == bus_address(meet.host)
     assert set(reached.published) == published
     assert len(reached.published) == len(published), "an engine refuses the same port twice"
     assert reached.hosts == ((("me.lan", "host-gateway"),) if strategy == "host-name" else ())
@@ -371,7 +371,7 @@ def test_what_a_node_is_told_to_announce(strategy: Strategy, settings: dict[str,
     ("strategy", "host", "published"),
     [
         ("fixed-address", INSIDE, set()),
-        ("gateway", GATEWAY, {GATEWAY, on("172.28.0.1")}),
+        ("gateway", GATEWAY, {GATEWAY, bus_address("172.28.0.1")}),
     ],
 )
 def test_nothing_is_published_on_this_machine_where_that_is_not_wanted(
@@ -383,14 +383,14 @@ def test_nothing_is_published_on_this_machine_where_that_is_not_wanted(
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_every_way_leads_to_the_container_or_to_a_published_port(strategy: Strategy) -> None:
+def test_every_route_reaches_the_container_or_a_published_port(strategy: Strategy) -> None:
     reached = reach_with(strategy)
-    leads_in = {INSIDE, on(INSIDE.host), Address("valkey1", 6380), *reached.published}
+    entry_points = {INSIDE, bus_address(INSIDE.host), Address("valkey1", 6380), *reached.published}
     if strategy == "host-name":
-        leads_in |= {NAMED}
+        entry_points |= {NAMED}
     where = reached.addresses
-    ways = [where.host, where.control, where.meet, where.bus, where.announced]
-    assert {each for each in (*ways, where.network) if each} <= leads_in
+    routes = [where.host, where.control, where.meet, where.bus, where.announced]
+    assert {each for each in (*routes, where.network) if each} <= entry_points
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
@@ -451,8 +451,8 @@ def test_a_name_that_opens_ports_to_the_network_is_warned_of(strategy: Strategy,
     chosen = Announcement(strategy, "because", "me.lan", address)
     warnings = announcement_warnings(chosen, ClusterSpec(), Engine("local", "28.0.0"))
     assert len(warnings) == warned
-    assert all(f"the ports are open to the network of {address} without a password" in each for each in warnings)
-    assert all("let me.lan resolve to 127.0.0.1" in each for each in warnings)
+    assert all(f"the ports are open to the network of {address} without a password" in warning for warning in warnings)
+    assert all("let me.lan resolve to 127.0.0.1" in warning for warning in warnings)
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
@@ -462,7 +462,7 @@ def test_more_nodes_than_the_kernel_can_connect_are_warned_of(strategy: Strategy
     chosen = Announcement(strategy, "because", "me.lan", "127.0.0.1")
     warnings = announcement_warnings(chosen, ClusterSpec(nodes=31), Engine("local", "28.0.0", neighbours=neighbours))
     assert bool(warnings) == (full and strategy not in ("gateway", "host-name"))
-    assert all("31 nodes need 992 entries" in each and "gc_thresh3" in each for each in warnings)
+    assert all("31 nodes need 992 entries" in warning and "gc_thresh3" in warning for warning in warnings)
 
 
 @pytest.mark.parametrize(
@@ -510,12 +510,12 @@ def test_the_json_form_of_addresses() -> None:
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1:6379", "valkey0:1", "[::1]:65535"])
-def test_an_address_reads_back(text: str) -> None:
+def test_an_address_round_trips(text: str) -> None:
     assert str(Address.parse(text)) == text
 
 
 @pytest.mark.parametrize("text", ["", "host", "host:", ":1", "host:0", "host:65536", "::1:6379", "a b:1", "u@h:1"])
-def test_texts_that_are_no_addresses(text: str) -> None:
+def test_invalid_addresses(text: str) -> None:
     with pytest.raises(ValueError, match="is not HOST:PORT"):
         Address.parse(text)
 
@@ -523,25 +523,25 @@ def test_texts_that_are_no_addresses(text: str) -> None:
 @pytest.mark.parametrize("place", ["desktop", "rootless", "dind"])
 def test_no_publish_is_refused_if_clients_need_published_ports(place: EngineLocation) -> None:
     names = {"me.lan": ResolvedAddress("127.0.0.1", "loopback")}
-    found = Site("docker", (Host("vm"),), NEW, engine=Engine(place, "28.0.0", machine="me.lan"), names=names)
+    site = Site("docker", (Host("vm"),), NEW, engine=Engine(place, "28.0.0", machine="me.lan"), names=names)
     with pytest.raises(UsageError) as caught:
-        choose_announcement(ClusterSpec(publish=False), found)
+        choose_announcement(ClusterSpec(publish=False), site)
     assert caught.value.code == "announce-impossible"
     assert caught.value.hint == "leave out --no-publish"
 
 
 @pytest.mark.parametrize(("whose", "taken"), [("loopback", False), ("own", False), ("elsewhere", True)])
-def test_in_a_container_a_name_must_lead_out_of_it(whose: Any, taken: bool) -> None:
+def test_in_a_container_a_name_must_resolve_outside_it(whose: Any, taken: bool) -> None:
     names = {"out.lan": ResolvedAddress("172.17.0.1", whose)}
     engine = Engine("nested", "28.0.0", taken_subnets=("172.17.0.0/16",))
-    found = Site("docker", (Host("vm"),), NEW, engine=engine, names=names)
+    site = Site("docker", (Host("vm"),), NEW, engine=engine, names=names)
     spec = ClusterSpec(announce_host="out.lan")
     if taken:
-        chosen = choose_announcement(spec, found)
+        chosen = choose_announcement(spec, site)
         assert (chosen.strategy, chosen.address) == ("host-name", "172.17.0.1")
         return
     with pytest.raises(UsageError) as caught:
-        choose_announcement(spec, found)
+        choose_announcement(spec, site)
     assert caught.value.code == "announce-host-elsewhere"
     assert "--add-host out.lan:host-gateway" in caught.value.hint
 
@@ -549,12 +549,12 @@ def test_in_a_container_a_name_must_lead_out_of_it(whose: Any, taken: bool) -> N
 def test_from_a_container_too_ports_are_opened_to_a_local_network_only_with_a_password() -> None:
     engine = Engine("nested", "28.0.0", taken_subnets=("172.17.0.0/16",))
     names = {"out.lan": ResolvedAddress("192.168.1.5", "elsewhere")}
-    found = Site("docker", (Host("vm"),), NEW, engine=engine, names=names)
+    site = Site("docker", (Host("vm"),), NEW, engine=engine, names=names)
     with pytest.raises(UsageError) as caught:
-        choose_announcement(ClusterSpec(announce_host="out.lan"), found)
+        choose_announcement(ClusterSpec(announce_host="out.lan"), site)
     assert caught.value.code == "password-demanded"
     spec = ClusterSpec(announce_host="out.lan", user="me")
-    chosen = choose_announcement(spec, found)
+    chosen = choose_announcement(spec, site)
     assert chosen.address == "192.168.1.5"
     (warning,) = announcement_warnings(chosen, spec, engine)
     assert warning.endswith("without encryption (use --tls)"), "no other address of the name would work"
@@ -586,7 +586,7 @@ def test_a_strategy_serves_the_audience_that_is_asked_for(
     machine = FAR if place == "dind" else HERE if "announce_host" in asked else None
     chosen = choose(place, NEW, machine=machine, **asked)
     assert chosen.strategy == strategy
-    assert serves(chosen) == served
+    assert served_audiences(chosen) == served
 
 
 @pytest.mark.parametrize(
@@ -630,6 +630,6 @@ def test_an_audience_that_cannot_be_served_is_refused(
 
 def test_addresses_of_containers_that_only_they_can_use() -> None:
     chosen = Announcement("fixed-address", "because", routed=False)
-    where = reach(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1").addresses
+    where = apply_strategy(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1").addresses
     assert where.control == Address("127.0.0.1", 6380), "the only way from here"
     assert where.announced == where.meet == Address("172.28.0.3", 6380)

@@ -12,9 +12,9 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.admission import Rejection, admit, announced_places, leads_elsewhere
+from valkey_bootstrap.reconcile.rules.admission import Rejection, announced_endpoints, check_can_form, is_misrouted
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
-from valkey_bootstrap.testing.simulation import Simulation, play, settle
+from valkey_bootstrap.testing.simulation import Simulation, settle, simulate_formation
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
 Views = dict[str, View]
@@ -38,34 +38,34 @@ def change(views: Views, name: str, **fields: Any) -> None:
 
 
 @both
-def test_blank_servers_are_taken(managed: bool) -> None:
-    assert admit(PLAN, blank(), managed=managed) == ()
+def test_blank_servers_are_admitted(managed: bool) -> None:
+    assert check_can_form(PLAN, blank(), managed=managed) == ()
 
 
 @both
-def test_a_half_formed_cluster_of_this_plan_is_taken(managed: bool) -> None:
+def test_a_half_formed_cluster_of_this_plan_is_admitted(managed: bool) -> None:
     simulation = Simulation.of(PLAN.nodes)
-    for step in play(PLAN):
-        assert admit(PLAN, simulation.views(), managed=managed) == ()
+    for step in simulate_formation(PLAN):
+        assert check_can_form(PLAN, simulation.views(), managed=managed) == ()
         simulation.run(step)
-    assert admit(PLAN, simulation.views(), managed=managed) == ()
+    assert check_can_form(PLAN, simulation.views(), managed=managed) == ()
 
 
 @both
-def test_the_formed_cluster_is_taken_with_its_keys_and_after_a_failover(managed: bool) -> None:
+def test_the_formed_cluster_is_admitted_with_its_keys_and_after_a_failover(managed: bool) -> None:
     simulation = formed()
     simulation.put("valkey0", "k", "v")
     simulation.fail_over("valkey3")
     views = dict(simulation.views())
     change(views, "valkey1", functions=("mylib",))
-    assert admit(PLAN, views, managed=managed) == ()
+    assert check_can_form(PLAN, views, managed=managed) == ()
 
 
-def silence(views: Views) -> None:
+def make_unresponsive(views: Views) -> None:
     views["valkey1"] = PollFailure("cannot be reached: connection refused")
 
 
-def refuse_login(views: Views) -> None:
+def refuse_auth(views: Views) -> None:
     views["valkey1"] = PollFailure("refuses the login: NOAUTH", "login")
 
 
@@ -73,7 +73,7 @@ def leave_cluster_mode(views: Views) -> None:
     change(views, "valkey1", cluster_mode=False)
 
 
-def grow_old(views: Views) -> None:
+def use_old_version(views: Views) -> None:
     change(views, "valkey1", version=(6, 2, 14), flavor="redis")
 
 
@@ -107,48 +107,48 @@ def own_slots(views: Views) -> None:
     change(views, "valkey1", peers={view.id: replace(view.myself, slots=((0, 9), (8192, 9000)))})
 
 
-def know_a_stranger(views: Views) -> None:
+def know_a_foreign_node(views: Views) -> None:
     view = views["valkey1"]
     assert isinstance(view, NodeView)
-    stranger = replace(view.myself, id="e" * 40, address=Address("10.0.0.9", 7000), flags=frozenset({"master"}))
-    change(views, "valkey1", peers={**view.peers, stranger.id: stranger})
+    foreign = replace(view.myself, id="e" * 40, address=Address("10.0.0.9", 7000), flags=frozenset({"master"}))
+    change(views, "valkey1", peers={**view.peers, foreign.id: foreign})
 
 
 CASES: list[tuple[Callable[[Views], None], str, str, bool]] = [
     # The change to valkey1, the rejection and its message, and whether it also applies to servers that this tool
     # started.
-    (silence, "unreachable", "cannot be reached: connection refused", True),
-    (refuse_login, "login", "refuses the login: NOAUTH", True),
+    (make_unresponsive, "unreachable", "cannot be reached: connection refused", True),
+    (refuse_auth, "login", "refuses the login: NOAUTH", True),
     (leave_cluster_mode, "mode", "is not in cluster mode", True),
-    (grow_old, "version", "runs redis 6.2.14, but needs 7.0 or newer", True),
+    (use_old_version, "version", "runs redis 6.2.14, but needs 7.0 or newer", True),
     (repeat, "twice", "is the same server as valkey0 (node id {id})", True),
     (copy_files, "copy", "has the same node id as valkey0, since its `nodes.conf` is a copy", True),
     (announce_another_port, "port", "sends other nodes and clients to port 7000, which does not lead to it", False),
     (hold_keys, "keys", "holds 2 keys in db0, 1 key in db9", True),
     (have_functions, "functions", "has function libraries: mylib", False),
     (own_slots, "slots", "already owns slots 0-9", False),
-    (know_a_stranger, "peers", "already belongs to a cluster with eeeeeeee at 10.0.0.9:7000", True),
+    (know_a_foreign_node, "peers", "already belongs to a cluster with eeeeeeee at 10.0.0.9:7000", True),
 ]
 
 
 @pytest.mark.parametrize(("damage", "kind", "text", "always"), CASES)
 @both
-def test_each_fault(damage: Callable[[Views], None], kind: Any, text: str, always: bool, managed: bool) -> None:
+def test_each_rejection(damage: Callable[[Views], None], kind: Any, text: str, always: bool, managed: bool) -> None:
     views = blank()
     first = views["valkey0"]
     assert isinstance(first, NodeView)
     damage(views)
     expected = (Rejection("valkey1", kind, text.format(id=first.id[:8])),) if always or not managed else ()
-    assert admit(PLAN, views, managed=managed) == expected
+    assert check_can_form(PLAN, views, managed=managed) == expected
 
 
-def test_all_faults_of_all_nodes_are_told_at_once() -> None:
+def test_all_rejections_of_all_nodes_are_reported_together() -> None:
     views = blank()
     change(views, "valkey0", keys={"db0": 1})
     hold_keys(views)
     have_functions(views)
-    know_a_stranger(views)
-    assert [(fault.node, fault.kind) for fault in admit(PLAN, views, managed=False)] == [
+    know_a_foreign_node(views)
+    assert [(fault.node, fault.kind) for fault in check_can_form(PLAN, views, managed=False)] == [
         ("valkey0", "keys"),
         ("valkey1", "keys"),
         ("valkey1", "functions"),
@@ -156,12 +156,12 @@ def test_all_faults_of_all_nodes_are_told_at_once() -> None:
     ]
 
 
-def test_a_server_that_cannot_be_judged_does_not_hide_the_faults_of_others() -> None:
+def test_a_server_that_cannot_be_evaluated_does_not_hide_the_rejections_of_others() -> None:
     views = blank()
-    silence(views)
+    make_unresponsive(views)
     change(views, "valkey0", keys={"db0": 1})
     change(views, "valkey2", version=(6, 0, 0))
-    assert [(fault.node, fault.kind) for fault in admit(PLAN, views, managed=False)] == [
+    assert [(fault.node, fault.kind) for fault in check_can_form(PLAN, views, managed=False)] == [
         ("valkey1", "unreachable"),
         ("valkey2", "version"),
         ("valkey0", "keys"),
@@ -169,39 +169,41 @@ def test_a_server_that_cannot_be_judged_does_not_hide_the_faults_of_others() -> 
 
 
 @both
-def test_a_member_that_does_not_answer_is_no_stranger_to_the_others(managed: bool) -> None:
+def test_a_member_that_does_not_respond_is_not_foreign_to_the_others(managed: bool) -> None:
     views = dict(formed().views())
-    silence(views)
-    assert [(fault.node, fault.kind) for fault in admit(PLAN, views, managed=managed)] == [("valkey1", "unreachable")]
+    make_unresponsive(views)
+    assert [(fault.node, fault.kind) for fault in check_can_form(PLAN, views, managed=managed)] == [
+        ("valkey1", "unreachable")
+    ]
 
 
 @both
-def test_a_member_that_lost_its_data_is_taken_back(managed: bool) -> None:
+def test_a_member_that_lost_its_data_is_readmitted(managed: bool) -> None:
     simulation = formed()
     simulation.lose("valkey2")
-    assert admit(PLAN, simulation.views(), managed=managed) == ()
+    assert check_can_form(PLAN, simulation.views(), managed=managed) == ()
 
 
-def test_a_damaged_cluster_may_be_repaired() -> None:
+def test_a_degraded_cluster_may_be_repaired() -> None:
     simulation = formed()
     simulation.put("valkey0", "k", "v")
     simulation.lose("valkey2")
     views = simulation.views()
-    assert admit(PLAN, views, managed=True) == ()
-    assert admit(PLAN, views, managed=False) == ()
+    assert check_can_form(PLAN, views, managed=True) == ()
+    assert check_can_form(PLAN, views, managed=False) == ()
 
 
-def test_keys_are_a_fault_in_external_servers_of_no_common_cluster() -> None:
+def test_keys_are_rejected_in_external_servers_of_no_common_cluster() -> None:
     simulation = Simulation.of(PLAN.nodes)
     simulation.put("valkey0", "k", "v")
-    assert {fault.kind for fault in admit(PLAN, simulation.views(), managed=False)} == {"keys"}
+    assert {fault.kind for fault in check_can_form(PLAN, simulation.views(), managed=False)} == {"keys"}
 
 
-def test_another_shape_of_the_same_servers_is_not_this_plan() -> None:
+def test_another_topology_of_the_same_servers_is_not_this_plan() -> None:
     other = build_plan(ClusterSpec(nodes=4, replicas=0), Site.assumed())
     simulation = Simulation.of(other.nodes)
     settle(other, simulation)
-    faults = admit(PLAN, simulation.views(), managed=False)
+    faults = check_can_form(PLAN, simulation.views(), managed=False)
     assert {fault.node for fault in faults} == {"valkey1", "valkey2", "valkey3"}
     assert {fault.kind for fault in faults} == {"slots"}
 
@@ -222,10 +224,10 @@ REFUSED = PollFailure("cannot be reached")
         ("192.0.2.1", REFUSED, False),
     ],
 )
-def test_whether_an_announced_port_leads_elsewhere(host: str, answer: str | PollFailure, wrong: bool) -> None:
+def test_whether_an_announced_port_points_elsewhere(host: str, answer: str | PollFailure, wrong: bool) -> None:
     views = blank()
     server, view = PLAN.nodes[1], views["valkey1"]
     view = replace(view, peers={view.id: replace(view.myself, address=Address(host, 7000))})
     place = Address(host or GIVEN_HOST, 7000)
-    assert announced_places(server, view) == {place}
-    assert leads_elsewhere(server, view, {str(place): views.get(answer, answer)}) == wrong
+    assert announced_endpoints(server, view) == {place}
+    assert is_misrouted(server, view, {str(place): views.get(answer, answer)}) == wrong

@@ -10,8 +10,8 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Host, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import binaries
-from valkey_bootstrap.runtimes.binaries import read_version
-from valkey_bootstrap.runtimes.records import differences, dump_record, load_record
+from valkey_bootstrap.runtimes.binaries import parse_version_output
+from valkey_bootstrap.runtimes.records import dump_record, load_record, spec_differences
 
 
 @pytest.fixture
@@ -24,11 +24,11 @@ def server(tmp_path: Path) -> Path:
 
 def test_a_relative_path_is_recorded_as_an_absolute_one(server: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(server.parent)
-    found = binaries.find_server("./valkey-server")
-    assert found.path == str(server)
-    plan = build_plan(ClusterSpec(server="./valkey-server"), Site("process", (Host("here"),), found))
-    record = load_record(dump_record(plan, created_at="", owner={}), runtime="process", folder="")
-    assert differences(plan.spec, record) == {}
+    info = binaries.find_server("./valkey-server")
+    assert info.path == str(server)
+    plan = build_plan(ClusterSpec(server="./valkey-server"), Site("process", (Host("here"),), info))
+    record = load_record(dump_record(plan, created_at="", owner={}), runtime="process", directory="")
+    assert spec_differences(plan.spec, record) == {}
 
 
 def test_a_server_in_an_image_with_modules_gets_them(
@@ -40,10 +40,10 @@ def test_a_server_in_an_image_with_modules_gets_them(
         (modules / name).touch()
     monkeypatch.setattr(binaries, "MODULES", (str(modules),))
     assert binaries.find_server(str(server)).modules == (), "other servers have a folder of this name, too"
-    (tmp_path / binaries.MODULES_LOADER).touch()
+    (tmp_path / binaries.BUNDLE_ENTRYPOINT).touch()
     assert binaries.find_server(str(server)).modules == (f"{modules}/libjson.so", f"{modules}/libsearch.so")
 
 
 def test_valkey_7_2_does_not_say_its_name():
-    assert read_version("Server v=7.2.7 sha=00000000:0 malloc=libc bits=64 build=65f5") == ("valkey", (7, 2, 7))
-    assert read_version("Other Server v=7.2.7") is None
+    assert parse_version_output("Server v=7.2.7 sha=00000000:0 malloc=libc bits=64 build=65f5") == ("valkey", (7, 2, 7))
+    assert parse_version_output("Other Server v=7.2.7") is None

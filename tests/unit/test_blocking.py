@@ -31,7 +31,7 @@ def test_nothing_is_missing() -> None:
     public = [
         name
         for name in valkey_bootstrap.__all__
-        if inspect.isfunction(found := getattr(valkey_bootstrap, name)) and found.__module__ == api.__name__
+        if inspect.isfunction(function := getattr(valkey_bootstrap, name)) and function.__module__ == api.__name__
     ]
     assert sorted(public) == sorted(FUNCTIONS)
     assert {name for name in vars(blocking.Cluster) if not name.startswith("_")} == {*PUBLIC, "async_client"}

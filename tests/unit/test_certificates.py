@@ -9,19 +9,22 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from tests.support.certificates import CLIENT, MIDDLE, NODE, REFUSED, ROOT, SERVER, Owner
+from tests.support.certificates import CLIENT, INTERMEDIATE, NODE, REFUSED, ROOT, SERVER, CertKeyPair
 from valkey_bootstrap import UsageError
-from valkey_bootstrap.operations.security.certificates import check_dates, check_trust, unlocked
+from valkey_bootstrap.operations.security.certificates import check_dates, check_trust, decrypt_key
 from valkey_bootstrap.reconcile.nodes import Credentials
 
 
 @pytest.mark.parametrize(
     ("ca", "certificate", "key"),
     [
-        (ROOT.certificate, NODE.certificate + MIDDLE.certificate, NODE.key),
-        (ROOT.certificate + MIDDLE.certificate, NODE.certificate, NODE.key),
+        (ROOT.certificate, NODE.certificate + INTERMEDIATE.certificate, NODE.key),
+        (ROOT.certificate + INTERMEDIATE.certificate, NODE.certificate, NODE.key),
         (ROOT.certificate, ROOT.certificate, ROOT.key),
-        *((ROOT.certificate, both.certificate, both.key) for both in [Owner("both", ROOT, usage=(SERVER, CLIENT))]),
+        *(
+            (ROOT.certificate, both.certificate, both.key)
+            for both in [CertKeyPair("both", ROOT, usage=(SERVER, CLIENT))]
+        ),
         ("# Főtanúsítvány\n".encode() + ROOT.certificate, ROOT.certificate, ROOT.key),
         (BOM_UTF8 + ROOT.certificate, BOM_UTF8 + ROOT.certificate, BOM_UTF8 + ROOT.key),
     ],
@@ -34,24 +37,24 @@ def test_certificates_that_nodes_accept(ca: bytes, certificate: bytes, key: byte
 
 def test_a_single_node_shows_its_certificate_only_as_a_server() -> None:
     server, client = REFUSED["only for servers"], REFUSED["only for clients"]
-    check_trust(ROOT.certificate, server.certificate, server.key, alone=True)
+    check_trust(ROOT.certificate, server.certificate, server.key, single_node=True)
     with pytest.raises(UsageError, match="certificate purpose"):
-        check_trust(ROOT.certificate, client.certificate, client.key, alone=True)
+        check_trust(ROOT.certificate, client.certificate, client.key, single_node=True)
 
 
 def test_of_stored_certificates_only_the_dates_are_checked() -> None:
-    old_authority = Owner("old authority", days=-1)
-    for ca, owner in ((ROOT, REFUSED["expired"]), (old_authority, Owner("node", old_authority))):
+    expired_ca = CertKeyPair("old authority", days=-1)
+    for ca, owner in ((ROOT, REFUSED["expired"]), (expired_ca, CertKeyPair("node", expired_ca))):
         with pytest.raises(UsageError, match="certificate has expired"):
             check_dates(ca.certificate, owner.certificate, owner.key)
     for name in REFUSED.keys() - {"expired"}:
         check_dates(ROOT.certificate, REFUSED[name].certificate, REFUSED[name].key)
-    check_dates(old_authority.certificate + ROOT.certificate, MIDDLE.certificate, MIDDLE.key)
+    check_dates(expired_ca.certificate + ROOT.certificate, INTERMEDIATE.certificate, INTERMEDIATE.key)
 
 
 def test_a_comment_gives_a_key_no_passphrase() -> None:
     key = b"# UNENCRYPTED\n" + NODE.key
-    assert unlocked(key.decode(), None) == key
+    assert decrypt_key(key.decode(), None) == key
 
 
 @pytest.mark.parametrize(
@@ -79,11 +82,11 @@ def test_the_key_of_another_certificate(key: bytes, words: str) -> None:
 
 def test_a_key_with_a_passphrase() -> None:
     locked = NODE.key_with(serialization.BestAvailableEncryption(b"needle")).decode()
-    assert unlocked(locked, "needle") == NODE.key
-    assert unlocked(NODE.key.decode(), "needle") == NODE.key
+    assert decrypt_key(locked, "needle") == NODE.key
+    assert decrypt_key(NODE.key.decode(), "needle") == NODE.key
     for wrong, words in ((None, "has a passphrase"), ("other", "has another passphrase")):
         with pytest.raises(UsageError, match=words) as caught:
-            unlocked(locked, wrong)
+            decrypt_key(locked, wrong)
         assert "--tls-key-password-file" in caught.value.hint
 
 
@@ -91,8 +94,8 @@ def test_the_key_of_a_client_certificate_has_a_passphrase(tmp_path: Path) -> Non
     shown, key = tmp_path / "cert", tmp_path / "key"
     shown.write_bytes(NODE.certificate)
     key.write_bytes(NODE.key_with(serialization.BestAvailableEncryption(b"needle")))
-    login = Credentials(tls=True, certificate=str(shown), key=str(key), key_password="needle")
-    assert login.tls_context()
+    credentials = Credentials(tls=True, certificate=str(shown), key=str(key), key_password="needle")
+    assert credentials.tls_context()
     with pytest.raises(UsageError) as caught:
-        replace(login, key_password=None).tls_context()
+        replace(credentials, key_password=None).tls_context()
     assert "add --tls-key-password-file FILE" in caught.value.hint

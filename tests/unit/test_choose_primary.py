@@ -2,7 +2,7 @@
 
 import pytest
 
-from valkey_bootstrap.data.rdb_header import UNKNOWN_MOMENT, RdbHeader, read_head
+from valkey_bootstrap.data.rdb_header import UNKNOWN_HEADER, RdbHeader, parse_rdb_header
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary, files_to_keep
 from valkey_bootstrap.reconcile.rules.replication_views import ServerView
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, cluster_shards
@@ -13,12 +13,12 @@ PRIMARY = SlotClaim(SLOTS, 5)
 REPLICA = SlotClaim(SLOTS, 0)
 
 
-def head(history, offset, saved_at=0, *, has_data=True):
-    return RdbHeader(history, offset, saved_at, has_data)
+def rdb_header(repl_id, offset, saved_at=0, *, has_data=True):
+    return RdbHeader(repl_id, offset, saved_at, has_data)
 
 
-def snapshot(found):
-    return DataFiles(("dump.rdb",), has_data=found.has_data, head=found) if found else DataFiles()
+def snapshot(header):
+    return DataFiles(("dump.rdb",), has_data=header.has_data, header=header) if header else DataFiles()
 
 
 def running_replica(**fields):
@@ -29,7 +29,7 @@ def choose(copies):
     """Return the cluster nodes that start late, and those whose snapshots are kept."""
     claims = {name: claim for name, (claim, _) in copies.items()}
     [(last, members)] = cluster_shards(claims, ()).items()
-    files = {name: snapshot(found) for name, (_, found) in copies.items() if name in members}
+    files = {name: snapshot(header) for name, (_, header) in copies.items() if name in members}
     shard = ShardState(last, RDB, files=files, ineligible=[name for name in members if claims[name].epoch])
     primary = choose_primary(shard)
     return set() if primary == last else set(members) - {primary}, set(files_to_keep(shard, primary, members))
@@ -38,19 +38,25 @@ def choose(copies):
 @pytest.mark.parametrize(
     ("of_primary", "of_replica", "outdated", "kept"),
     [
-        pytest.param(head("a", 9), head("a", 9), set(), set(), id="both stopped well"),
-        pytest.param(head("a", 5), head("a", 9), {"p"}, set(), id="the primary crashed"),
-        pytest.param(None, head("a", 9), {"p"}, set(), id="it crashed before its first snapshot"),
-        pytest.param(None, head("a", 9, has_data=False), set(), set(), id="there were no keys"),
-        pytest.param(head("a", 5), None, set(), set(), id="the replica crashed"),
-        pytest.param(head("a", 9, has_data=False), head("a", 5), set(), set(), id="emptied"),
-        pytest.param(head("a", 5), head("a", 9, has_data=False), {"p"}, set(), id="emptied, and then crashed"),
-        pytest.param(head("a", 5, 1), head("b", 9, 2), {"p"}, {"p"}, id="crashed after a restart"),
-        pytest.param(head("b", 9, 2, has_data=False), head("a", 5, 1), set(), {"r"}, id="emptied after a restart"),
-        pytest.param(head("b", 1, 2), head("a", 9, 1), set(), {"r"}, id="restarted without its keys"),
-        pytest.param(head("a", 5, 1), head("b", 9, 2, has_data=False), set(), set(), id="no guess deletes keys"),
-        pytest.param(UNKNOWN_MOMENT, head("a", 9, 1), set(), {"r"}, id="compressed as a whole"),
-        pytest.param(head("", 0, 2), head("", 0, 1), set(), {"r"}, id="no history is not the same history"),
+        pytest.param(rdb_header("a", 9), rdb_header("a", 9), set(), set(), id="both stopped well"),
+        pytest.param(rdb_header("a", 5), rdb_header("a", 9), {"p"}, set(), id="the primary crashed"),
+        pytest.param(None, rdb_header("a", 9), {"p"}, set(), id="it crashed before its first snapshot"),
+        pytest.param(None, rdb_header("a", 9, has_data=False), set(), set(), id="there were no keys"),
+        pytest.param(rdb_header("a", 5), None, set(), set(), id="the replica crashed"),
+        pytest.param(rdb_header("a", 9, has_data=False), rdb_header("a", 5), set(), set(), id="emptied"),
+        pytest.param(
+            rdb_header("a", 5), rdb_header("a", 9, has_data=False), {"p"}, set(), id="emptied, and then crashed"
+        ),
+        pytest.param(rdb_header("a", 5, 1), rdb_header("b", 9, 2), {"p"}, {"p"}, id="crashed after a restart"),
+        pytest.param(
+            rdb_header("b", 9, 2, has_data=False), rdb_header("a", 5, 1), set(), {"r"}, id="emptied after a restart"
+        ),
+        pytest.param(rdb_header("b", 1, 2), rdb_header("a", 9, 1), set(), {"r"}, id="restarted without its keys"),
+        pytest.param(
+            rdb_header("a", 5, 1), rdb_header("b", 9, 2, has_data=False), set(), set(), id="no guess deletes keys"
+        ),
+        pytest.param(UNKNOWN_HEADER, rdb_header("a", 9, 1), set(), {"r"}, id="compressed as a whole"),
+        pytest.param(rdb_header("", 0, 2), rdb_header("", 0, 1), set(), {"r"}, id="no history is not the same history"),
     ],
 )
 def test_a_primary_and_its_replica(of_primary, of_replica, outdated, kept):
@@ -59,33 +65,33 @@ def test_a_primary_and_its_replica(of_primary, of_replica, outdated, kept):
 
 def test_the_latest_of_several_replicas_starts_first_and_other_shards_do_not_count():
     copies = {
-        "p": (PRIMARY, head("a", 1)),
-        "late": (REPLICA, head("a", 9)),
-        "early": (REPLICA, head("a", 5)),
-        "other": (SlotClaim(((101, 200),), 0), head("z", 99, 99)),
+        "p": (PRIMARY, rdb_header("a", 1)),
+        "late": (REPLICA, rdb_header("a", 9)),
+        "early": (REPLICA, rdb_header("a", 5)),
+        "other": (SlotClaim(((101, 200),), 0), rdb_header("z", 99, 99)),
     }
     assert choose(copies) == ({"p", "early"}, set())
 
 
 def test_the_snapshot_of_a_replaced_primary_is_kept_if_its_successor_has_none():
-    assert choose({"old": (SlotClaim(SLOTS, 1), head("a", 9)), "new": (PRIMARY, None)}) == (set(), {"old"})
+    assert choose({"old": (SlotClaim(SLOTS, 1), rdb_header("a", 9)), "new": (PRIMARY, None)}) == (set(), {"old"})
 
 
-def test_the_head_of_a_snapshot():
+def test_the_header_of_a_snapshot():
     facts = b"\xfa\x05ctime\xc2\x44\x14\x30\x6b\xfa\x07repl-id\x02ab\xfa\x0brepl-offset\xc1\xfa\x03"
-    assert read_head(b"VALKEY080" + facts + b"\xfe\x00") == head("ab", 1018, 0x6B301444)
-    assert read_head(b"REDIS0010\xff") == head("", 0, has_data=False)
-    assert [read_head(each) for each in (b"", b"text", b"VALKEY080" + facts[:-5])] == [None] * 3
+    assert parse_rdb_header(b"VALKEY080" + facts + b"\xfe\x00") == rdb_header("ab", 1018, 0x6B301444)
+    assert parse_rdb_header(b"REDIS0010\xff") == rdb_header("", 0, has_data=False)
+    assert [parse_rdb_header(each) for each in (b"", b"text", b"VALKEY080" + facts[:-5])] == [None] * 3
 
 
 @pytest.mark.parametrize(
     ("of_primary", "primary", "kept"),
     [
-        pytest.param(head("a", 9), "p", [], id="clean stop"),
-        pytest.param(head("a", 12), "p", [], id="clean stop while the replica lagged"),
-        pytest.param(head("a", 8), "r", [], id="crash"),
+        pytest.param(rdb_header("a", 9), "p", [], id="clean stop"),
+        pytest.param(rdb_header("a", 12), "p", [], id="clean stop while the replica lagged"),
+        pytest.param(rdb_header("a", 8), "r", [], id="crash"),
         pytest.param(None, "r", [], id="crash without a snapshot"),
-        pytest.param(head("b", 12), "r", ["p"], id="another replication id"),
+        pytest.param(rdb_header("b", 12), "r", ["p"], id="another replication id"),
     ],
 )
 def test_a_primary_returns_to_its_running_replica(of_primary, primary, kept):

@@ -13,7 +13,12 @@ from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import expand, merge
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap, judge, lost_redundancy, missing_replicas
+from valkey_bootstrap.reconcile.rules.cluster_health import (
+    RedundancyGap,
+    evaluate_cluster_health,
+    find_cluster_gaps,
+    missing_replicas,
+)
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, check_converged, summarize
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, Views
 from valkey_bootstrap.testing.simulation import healthy_views
@@ -29,43 +34,45 @@ def node(views: dict[str, View], name: str) -> NodeView:
     return view
 
 
-def test_refused_writes_are_a_doubt_of_their_own() -> None:
-    found = judge(healthy(), refusals={"valkey1": "OOM command not allowed"})
-    assert found.doubts == (HealthIssue("valkey1", "refusal", "refuses writes: OOM command not allowed"),)
-    assert summarize(found, 4) == "valkey1: refuses writes: OOM command not allowed"
+def test_refused_writes_are_an_issue_of_their_own() -> None:
+    report = evaluate_cluster_health(healthy(), refusals={"valkey1": "OOM command not allowed"})
+    assert report.doubts == (HealthIssue("valkey1", "refusal", "refuses writes: OOM command not allowed"),)
+    assert summarize(report, 4) == "valkey1: refuses writes: OOM command not allowed"
 
 
-def test_a_replica_that_was_just_attached_is_no_fault() -> None:
+def test_a_replica_that_was_just_attached_is_not_a_fault() -> None:
     views = healthy()
     replica, primary = node(views, "valkey3"), node(views, "valkey0")
     assert replica.myself.primary == primary.id
     listed = {each: where for each, where in primary.listed.items() if each != replica.id}
     views |= {"valkey0": replace(primary, listed=listed), "valkey3": replace(replica, link="down")}
-    assert {doubt.kind for doubt in check_converged(views).doubts} == {"hidden", "replication"}
-    assert [doubt.kind for doubt in judge(views).doubts] == ["replication"], "nothing shows that it is connected"
+    assert {issue.kind for issue in check_converged(views).doubts} == {"hidden", "replication"}
+    assert [issue.kind for issue in evaluate_cluster_health(views).doubts] == ["replication"], (
+        "nothing shows that it is connected"
+    )
     views["valkey0"] = replace(node(views, "valkey0"), attached=(replica.myself.address.port,))
-    found = judge(views)
-    assert found.healthy
-    assert lost_redundancy(views, found) == (RedundancyGap("valkey3", "still copies the data of valkey0"),)
+    report = evaluate_cluster_health(views)
+    assert report.healthy
+    assert find_cluster_gaps(views, report) == (RedundancyGap("valkey3", "still copies the data of valkey0"),)
 
 
-def test_a_replica_that_never_connects_is_not_taken_for_another_one_with_the_same_port() -> None:
+def test_a_replica_that_never_connects_is_not_mistaken_for_another_one_with_the_same_port() -> None:
     views = healthy_views(build_plan(ClusterSpec(nodes=3, replicas=2), Site.assumed(ClusterSpec(runtime="process"))))
     for name in views:
         view = node(views, name)
         myself = replace(view.myself, address=Address(f"10.0.0.{name[-1]}", 6379))
         views[name] = replace(view, peers={**view.peers, view.id: myself}, attached=(6379,))
     views["valkey1"] = replace(node(views, "valkey1"), link="down")
-    assert [doubt.node for doubt in judge(views).of("replication")] == ["valkey1"]
+    assert [issue.node for issue in evaluate_cluster_health(views).of("replication")] == ["valkey1"]
     views["valkey0"] = replace(node(views, "valkey0"), attached=(6379, 6379))
-    assert judge(views).healthy
+    assert evaluate_cluster_health(views).healthy
 
 
-def test_a_node_that_does_not_answer_may_be_the_missing_replica() -> None:
+def test_a_node_that_does_not_respond_may_be_the_missing_replica() -> None:
     views = healthy() | {"valkey3": PollFailure("does not answer")}
-    assert lost_redundancy(views, judge(views)) == ()
+    assert find_cluster_gaps(views, evaluate_cluster_health(views)) == ()
     del views["valkey3"]
-    (gap,) = lost_redundancy(views, judge(views))
+    (gap,) = find_cluster_gaps(views, evaluate_cluster_health(views))
     assert str(gap) == "valkey0 has no replica, unlike other primaries"
 
 
@@ -107,31 +114,35 @@ def test_a_primary_without_slots_becomes_the_replica_that_is_missing() -> None:
     assert list(missing_replicas(layout(A=2, B=0, c=0, D=0))) == [missing, RedundancyGap("D", BARE, "D", "A2")]
 
 
-def test_slots_that_move_are_no_fault_unless_they_stay_between_two_primaries() -> None:
+def test_slots_that_move_are_not_a_fault_unless_they_stay_between_two_primaries() -> None:
     views = healthy()
-    giver = node(views, "valkey0")
+    source = node(views, "valkey0")
     looks = {
         number: views
         | {
             "valkey0": replace(
-                giver, peers={**giver.peers, giver.id: replace(giver.myself, open_slots=(f"[{number}->-x]",))}
+                source, peers={**source.peers, source.id: replace(source.myself, open_slots=(f"[{number}->-x]",))}
             )
         }
         for number in (7, 8)
     }
-    assert [doubt.kind for doubt in judge(looks[8]).doubts] == ["open"]
-    assert judge(looks[8], before=looks[7]).healthy, "another slot is moving now"
-    assert [doubt.kind for doubt in judge(looks[8], before=looks[8]).doubts] == ["open"]
+    assert [issue.kind for issue in evaluate_cluster_health(looks[8]).doubts] == ["open"]
+    assert evaluate_cluster_health(looks[8], before=looks[7]).healthy, "another slot is moving now"
+    assert [issue.kind for issue in evaluate_cluster_health(looks[8], before=looks[8]).doubts] == ["open"]
 
 
-def test_a_slot_without_an_owner_is_told_while_others_move() -> None:
+def test_a_slot_without_an_owner_is_reported_while_others_move() -> None:
     def giving_up(*slots: int) -> Views:
         views = healthy()
-        giver = node(views, "valkey0")
-        kept = merge(expand(giver.myself.slots) - set(slots))
-        return views | {"valkey0": replace(giver, peers={**giver.peers, giver.id: replace(giver.myself, slots=kept)})}
+        source = node(views, "valkey0")
+        kept = merge(expand(source.myself.slots) - set(slots))
+        return views | {
+            "valkey0": replace(source, peers={**source.peers, source.id: replace(source.myself, slots=kept)})
+        }
 
     now, before = giving_up(7, 200), giving_up(7, 100)
-    assert [str(doubt) for doubt in judge(now, before=before).of("coverage")] == ["no primary has slot 7"]
-    assert {doubt.about for doubt in judge(now, before=before).of("belief")} == {"valkey0"}
-    assert judge(giving_up(200), before=giving_up(100)).healthy
+    assert [str(issue) for issue in evaluate_cluster_health(now, before=before).of("coverage")] == [
+        "no primary has slot 7"
+    ]
+    assert {issue.about for issue in evaluate_cluster_health(now, before=before).of("belief")} == {"valkey0"}
+    assert evaluate_cluster_health(giving_up(200), before=giving_up(100)).healthy

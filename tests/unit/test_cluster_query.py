@@ -11,7 +11,7 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
     ClusterQuery,
     KnownCluster,
     choose_cluster,
-    similar_name,
+    find_similar_name,
     with_option,
 )
 
@@ -54,7 +54,7 @@ def test_the_only_cluster_need_not_be_named(nodes: tuple[str, ...]) -> None:
     assert choose_cluster(ClusterQuery(nodes=nodes), [SHOP, SHOP]) == "shop"
 
 
-def test_the_only_known_cluster_must_be_named_if_an_engine_was_not_asked() -> None:
+def test_the_only_known_cluster_must_be_named_if_an_engine_was_not_queried() -> None:
     with pytest.raises(UsageError):
         choose_cluster(ClusterQuery(), [SHOP], complete=False)
     assert choose_cluster(ClusterQuery(("shop",)), [SHOP], complete=False) == "shop"
@@ -75,7 +75,7 @@ def test_the_only_known_cluster_must_be_named_if_an_engine_was_not_asked() -> No
          "existing clusters: shop, web2, old"),
         ("wait shop3", ClusterQuery(("shop3",)), "no-such-cluster", 'there is no cluster "shop3"',
          'it is a node of "shop": use `valkey-bootstrap wait shop`'),
-        ("rm shop3", ClusterQuery(("shop3",), for_one_node="remove-node"), "no-such-cluster",
+        ("rm shop3", ClusterQuery(("shop3",), node_command="remove-node"), "no-such-cluster",
          'there is no cluster "shop3"', 'it is a node of "shop": use `valkey-bootstrap remove-node shop3`'),
         ("logs shop -f", ClusterQuery(nodes=("shop",)), "no-such-node", '"shop" is a cluster, not a node',
          "for the cluster use `valkey-bootstrap logs -c shop -f`"),
@@ -85,7 +85,7 @@ def test_the_only_known_cluster_must_be_named_if_an_engine_was_not_asked() -> No
 )  # fmt: skip
 def test_errors_name_the_right_command(typed: str, query: ClusterQuery, code: str, message: str, hint: str) -> None:
     with pytest.raises(UsageError) as caught:
-        choose_cluster(replace(query, typed=tuple(typed.split())), ALL)
+        choose_cluster(replace(query, argv=tuple(typed.split())), ALL)
     assert (caught.value.code, caught.value.message, caught.value.hint) == (code, message, hint)
 
 
@@ -99,13 +99,13 @@ def test_errors_of_the_api_name_no_command() -> None:
 
 
 @pytest.mark.parametrize("name", ["shpo", "hsop", "sop", "shoop"])
-def test_typing_mistakes(name: str) -> None:
-    assert similar_name(name, ALL) == "shop"
+def test_typos(name: str) -> None:
+    assert find_similar_name(name, ALL) == "shop"
 
 
 @pytest.mark.parametrize("name", ["shop7", "web1", "web", "blog", "web22", "shopping"])
-def test_names_of_other_clusters_are_no_mistakes(name: str) -> None:
-    assert not similar_name(name, ALL)
+def test_names_of_other_clusters_are_not_typos(name: str) -> None:
+    assert not find_similar_name(name, ALL)
 
 
 def test_options_are_put_where_they_are_read() -> None:

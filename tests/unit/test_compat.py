@@ -11,14 +11,14 @@ import pytest
 
 import valkey_bootstrap
 from tests.support.paths import PROJECT
-from valkey_bootstrap._compat import old_flags
+from valkey_bootstrap._compat import replace_old_flags
 from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.operations.security.protection import password_as_stored
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import Host
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes.base import Record
-from valkey_bootstrap.runtimes.records import in_current_words
+from valkey_bootstrap.runtimes.records import migrate_record
 from valkey_bootstrap.testing import FakeRuntime, FakeServers
 
 IMPORTS = """
@@ -51,11 +51,11 @@ def test_names() -> None:
 
 def test_values_and_flags() -> None:
     assert ClusterSpec(announce="same-port").announce == "client-address"
-    assert old_flags(["call", "--address=h:1", "--publish", "h", "PING"]) == [
+    assert replace_old_flags(["call", "--address=h:1", "--publish", "h", "PING"]) == [
         "call", "--cluster=h:1", "--expose", "h", "PING"
     ]  # fmt: skip
-    found = ClusterSpec(settings={"loadmodule": "/m.so 1", "save": ""})
-    assert (found.modules, found.settings) == (("/m.so 1",), {"save": ""})
+    with_module = ClusterSpec(settings={"loadmodule": "/m.so 1", "save": ""})
+    assert (with_module.modules, with_module.settings) == (("/m.so 1",), {"save": ""})
     assert Finding("valkey0", "cause", "text", mend="command").repair == "command"
 
 
@@ -75,9 +75,9 @@ def test_the_number_of_running_nodes() -> None:
 
 def test_records() -> None:
     spec = {"settings": {"loadmodule": "/m.so 1", "save": ""}, "modules": []}
-    found = in_current_words({"spec": spec, "announcement": {"strategy": "same-port", "address": ""}})
-    assert found["spec"] == {"settings": {"save": ""}, "modules": ["/m.so 1"]}
-    assert (found["announcement"]["strategy"], found["announcement"]["name"]) == ("client-address", "localhost")
+    migrated = migrate_record({"spec": spec, "announcement": {"strategy": "same-port", "address": ""}})
+    assert migrated["spec"] == {"settings": {"save": ""}, "modules": ["/m.so 1"]}
+    assert (migrated["announcement"]["strategy"], migrated["announcement"]["name"]) == ("client-address", "localhost")
 
 
 def test_a_password_that_was_stored_with_its_byte_order_mark() -> None:

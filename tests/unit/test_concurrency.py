@@ -58,12 +58,12 @@ async def test_a_cancelled_scope_still_gets_the_result() -> None:
         await anyio.sleep(0.05)
         return 1
 
-    found = []
+    results = []
     with anyio.move_on_after(0.01) as scope:
-        found.append(await run_shielded(work))
+        results.append(await run_shielded(work))
         await anyio.sleep(5)
     assert scope.cancelled_caught
-    assert found == [1]
+    assert results == [1]
 
 
 async def test_an_error_is_raised_as_itself() -> None:
@@ -76,26 +76,26 @@ async def test_an_error_is_raised_as_itself() -> None:
 
 def test_the_end_of_asyncio_run_lets_work_finish() -> None:
     """`asyncio.run` cancels all tasks at its end, also those that `run_shielded` creates."""
-    told: list[str] = []
+    steps: list[str] = []
 
     def work() -> None:
-        told.append("began")
+        steps.append("began")
         time.sleep(0.05)
-        told.append("ended")
+        steps.append("ended")
 
     async def clean_up() -> None:
         await in_thread(work)
         await anyio.sleep(0.01)
-        told.append("clean")
+        steps.append("clean")
 
     async def main() -> None:
         cleaning = asyncio.create_task(run_shielded(clean_up))
-        while not told:
+        while not steps:
             await asyncio.sleep(0.001)
         assert not cleaning.done()
 
     asyncio.run(main())
-    assert told == ["began", "ended", "began", "ended", "clean"]
+    assert steps == ["began", "ended", "began", "ended", "clean"]
 
 
 def test_a_thread_can_clean_up_after_the_main_thread_has_ended() -> None:

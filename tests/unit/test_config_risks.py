@@ -2,32 +2,32 @@
 
 import pytest
 
-from valkey_bootstrap.planning.config_risks import COSTS, ConfigChange, find_costs, tightened
-from valkey_bootstrap.planning.configuration import saves_nothing
+from valkey_bootstrap.planning.config_risks import RISK_RULES, ConfigChange, find_risks, tightened_settings
+from valkey_bootstrap.planning.configuration import persistence_disabled
 from valkey_bootstrap.planning.resource_usage import ResourceUsage
-from valkey_bootstrap.planning.settings import as_servers_read, read_rewritten, with_changes
+from valkey_bootstrap.planning.settings import merge_settings, normalize_settings, parse_rewritten_config
 from valkey_bootstrap.planning.text import MEGABYTE
 
 LRU = {"maxmemory-policy": "allkeys-lru"}
 
 
-def usage(*, keys=100, expiring=0, backlog=0, databases=(0,), connections=11, leads=True):
-    return ResourceUsage(leads, keys, expiring, databases, 50 * MEGABYTE, 2 * MEGABYTE, backlog, connections)
+def usage(*, keys=100, expiring=0, backlog=0, databases=(0,), connections=11, is_primary=True):
+    return ResourceUsage(is_primary, keys, expiring, databases, 50 * MEGABYTE, 2 * MEGABYTE, backlog, connections)
 
 
 def verdict(settings, used=None, **fields):
     """``refused``, ``warning`` or None."""
     case = ConfigChange(settings, 6, 1, "valkey0", used or usage(), **fields)
-    costs = [cost for _, cost in find_costs([case], settings)]
-    if not costs:
+    risks = [cost for _, cost in find_risks([case], settings)]
+    if not risks:
         return None
-    return "refused" if any(cost.fatal for cost in costs) else "warning"
+    return "refused" if any(cost.fatal for cost in risks) else "warning"
 
 
 EXAMPLES = [
     ({**LRU, "maxmemory": "100"}, usage(), "refused"),
     ({**LRU, "maxmemory": "100"}, usage(keys=0), "warning"),
-    ({**LRU, "maxmemory": "100"}, usage(leads=False), None),
+    ({**LRU, "maxmemory": "100"}, usage(is_primary=False), None),
     ({**LRU, "maxmemory": "20mb"}, usage(), None),
     ({**LRU, "maxmemory": "8mb"}, usage(), "warning"),
     ({**LRU, "maxmemory": "20mb", "repl-backlog-size": "100mb"}, usage(), "warning"),
@@ -64,7 +64,7 @@ EXAMPLES = [
 
 
 @pytest.mark.parametrize(("settings", "used", "expected"), EXAMPLES)
-def test_what_a_value_costs(settings, used, expected):
+def test_the_risk_of_a_value(settings, used, expected):
     assert verdict(settings, used) == expected
 
 
@@ -92,20 +92,20 @@ EXAMPLES_BY_MODE = [
 
 
 @pytest.mark.parametrize(("settings", "expected"), EXAMPLES_BY_MODE)
-def test_what_a_value_costs_in_each_mode(settings, expected):
+def test_the_risk_of_a_value_in_each_mode(settings, expected):
     assert [verdict(settings, IN_USE, selected=SELECTED, **mode) for mode in MODES] == expected
 
 
 def test_each_row_has_an_example():
-    costly = [ConfigChange(settings, 6, 1, "valkey0", used) for settings, used, expected in EXAMPLES if expected]
-    costly += [ConfigChange(settings, 6, 1, "valkey0", IN_USE, selected=SELECTED) for settings, _ in EXAMPLES_BY_MODE]
-    assert [row.settings for row in COSTS if not any(map(row.judge, costly))] == []
+    risky = [ConfigChange(settings, 6, 1, "valkey0", used) for settings, used, expected in EXAMPLES if expected]
+    risky += [ConfigChange(settings, 6, 1, "valkey0", IN_USE, selected=SELECTED) for settings, _ in EXAMPLES_BY_MODE]
+    assert [row.settings for row in RISK_RULES if not any(map(row.check, risky))] == []
 
 
 @pytest.mark.parametrize(("given", "meant"), [("100", "100mb"), ("64k", "64mb"), ("1m", "101mb"), ("1", "101mb")])
 def test_the_limit_that_was_probably_meant(given, meant):
-    ((_, cost),) = find_costs([ConfigChange({**LRU, "maxmemory": given}, 6, 1, "valkey0", usage())], ["maxmemory"])
-    assert cost.meant == {"maxmemory": meant}
+    ((_, cost),) = find_risks([ConfigChange({**LRU, "maxmemory": given}, 6, 1, "valkey0", usage())], ["maxmemory"])
+    assert cost.suggested == {"maxmemory": meant}
 
 
 @pytest.mark.parametrize(
@@ -120,8 +120,8 @@ def test_the_limit_that_was_probably_meant(given, meant):
         ({}, {"cluster-databases": "4"}, False),
     ],
 )
-def test_stopped_servers_are_only_asked_if_keys_are_at_stake(before, after, asks):
-    assert bool(tightened(ConfigChange(before, 6, 1), ConfigChange(after, 6, 1))) == asks
+def test_stopped_servers_are_only_queried_if_keys_are_at_risk(before, after, asks):
+    assert bool(tightened_settings(ConfigChange(before, 6, 1), ConfigChange(after, 6, 1))) == asks
 
 
 @pytest.mark.parametrize(
@@ -137,25 +137,25 @@ def test_stopped_servers_are_only_asked_if_keys_are_at_stake(before, after, asks
     ],
 )
 def test_whether_servers_without_appendonly_save_at_their_stop(settings, nothing):
-    assert saves_nothing({"appendonly": "No", **settings}) == nothing
+    assert persistence_disabled({"appendonly": "No", **settings}) == nothing
 
 
 def test_classes_of_clients_are_merged_as_servers_do():
     key = "client-output-buffer-limit"
-    merged = with_changes({key: "slave 1gb 0 0 pubsub 1mb 0 0"}, {key: "REPLICA 2gb 0 0"})
+    merged = merge_settings({key: "slave 1gb 0 0 pubsub 1mb 0 0"}, {key: "REPLICA 2gb 0 0"})
     assert merged == {key: "REPLICA 2gb 0 0 pubsub 1mb 0 0"}
 
 
 def test_aliases_are_one_setting():
-    assert with_changes({"slowlog-max-len": "5"}, {}, ["commandlog-slow-execution-max-len"]) == {}
-    assert as_servers_read({"min-slaves-to-write": "1K"}) == {"min-replicas-to-write": "1000"}
+    assert merge_settings({"slowlog-max-len": "5"}, {}, ["commandlog-slow-execution-max-len"]) == {}
+    assert normalize_settings({"min-slaves-to-write": "1K"}) == {"min-replicas-to-write": "1000"}
 
 
 def test_the_databases_of_a_rewritten_file_count_only_without_cluster_mode():
-    assert read_rewritten(b"databases 1\n") == {"databases": "1"}
-    assert read_rewritten(b"cluster-enabled yes\ndatabases 1\n") == {}
+    assert parse_rewritten_config(b"databases 1\n") == {"databases": "1"}
+    assert parse_rewritten_config(b"cluster-enabled yes\ndatabases 1\n") == {}
 
 
 def test_a_rewritten_file_is_read_as_the_server_wrote_it():
     content = b'# Generated\n\nproc-title-template "{title} b\\xc3\\xbcro #1"\nsave 60 1\nsave 10 5\n'
-    assert read_rewritten(content) == {"proc-title-template": "{title} büro #1", "save": "60 1 10 5"}
+    assert parse_rewritten_config(content) == {"proc-title-template": "{title} büro #1", "save": "60 1 10 5"}

@@ -17,11 +17,11 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.convergence import (
     HealthIssue,
     check_converged,
-    conforms,
-    rearranged,
-    same_numbers,
+    describe_replica_drift,
+    has_same_counts,
+    layout_mismatches,
+    promoted_replicas,
     summarize,
-    taken_over,
 )
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View
 from valkey_bootstrap.testing.simulation import healthy_views
@@ -55,14 +55,14 @@ def drop_peer(views: Views, name: str, about: str) -> None:
 
 
 def test_a_healthy_cluster_gives_the_planned_layout() -> None:
-    found = check_converged(healthy())
-    assert found.healthy
-    assert found.layout == PLAN.layout
-    assert found.by_node() == {}
-    assert summarize(found, 4) == ""
+    report = check_converged(healthy())
+    assert report.healthy
+    assert report.layout == PLAN.layout
+    assert report.by_node() == {}
+    assert summarize(report, 4) == ""
 
 
-def silence(views: Views) -> None:
+def make_unresponsive(views: Views) -> None:
     views["valkey3"] = PollFailure("cannot be reached: connection refused")
 
 
@@ -70,7 +70,7 @@ def leave_cluster_mode(views: Views) -> None:
     change(views, "valkey3", cluster_mode=False)
 
 
-def unite(views: Views) -> None:
+def duplicate_node(views: Views) -> None:
     views["valkey3"] = views["valkey2"]
 
 
@@ -78,13 +78,13 @@ def forget(views: Views) -> None:
     drop_peer(views, "valkey0", "valkey3")
 
 
-def meet_a_stranger(views: Views) -> None:
+def meet_a_foreign_node(views: Views) -> None:
     view = node(views, "valkey0")
-    stranger = replace(view.peers[node(views, "valkey1").id], id="e" * 40)
-    change(views, "valkey0", peers={**view.peers, stranger.id: stranger})
+    foreign = replace(view.peers[node(views, "valkey1").id], id="e" * 40)
+    change(views, "valkey0", peers={**view.peers, foreign.id: foreign})
 
 
-def shake_hands(views: Views) -> None:
+def start_handshake(views: Views) -> None:
     change_peer(views, "valkey0", "valkey3", flags=frozenset({"handshake"}), connected=False)
 
 
@@ -96,15 +96,15 @@ def disconnect(views: Views) -> None:
     change_peer(views, "valkey0", "valkey3", connected=False)
 
 
-def believe_in_a_primary(views: Views) -> None:
+def report_as_primary(views: Views) -> None:
     change_peer(views, "valkey0", "valkey3", flags=frozenset({"master"}), primary=None)
 
 
-def believe_in_fewer_slots(views: Views) -> None:
+def report_fewer_slots(views: Views) -> None:
     change_peer(views, "valkey0", "valkey1", slots=((8192, 16382),))
 
 
-def say_fail(views: Views) -> None:
+def report_state_fail(views: Views) -> None:
     change(views, "valkey2", state="fail")
 
 
@@ -132,35 +132,35 @@ def claim_slots_twice(views: Views) -> None:
 
 
 CASES: list[tuple[Callable[[Views], None], str, str, str, str]] = [
-    (silence, "valkey3", "silent", "cannot be reached: connection refused", "valkey3 not answering"),
+    (make_unresponsive, "valkey3", "silent", "cannot be reached: connection refused", "valkey3 not answering"),
     (leave_cluster_mode, "valkey3", "mode", "is not in cluster mode", "valkey3 not answering"),
-    (unite, "valkey3", "identity", "has the same node id as valkey2", "knows a node that is not part of"),
+    (duplicate_node, "valkey3", "identity", "has the same node id as valkey2", "knows a node that is not part of"),
     (forget, "valkey0", "unknown", "does not know valkey3", "3/4 nodes know all 4"),
     (
-        meet_a_stranger,
+        meet_a_foreign_node,
         "valkey0",
         "stranger",
         "knows a node that is not part of this cluster: eeeeeeee",
         "valkey0: knows",
     ),
-    (shake_hands, "valkey0", "link", "is in handshake with 127.0.0.1:6382", "3/4 nodes know all 4"),
+    (start_handshake, "valkey0", "link", "is in handshake with 127.0.0.1:6382", "3/4 nodes know all 4"),
     (suspect, "valkey0", "flag", "reports valkey3 as failing (fail?)", "valkey0: reports valkey3 as failing"),
     (disconnect, "valkey0", "link", "has no link to valkey3", "3/4 nodes know all 4"),
     (
-        believe_in_a_primary,
+        report_as_primary,
         "valkey0",
         "belief",
         "shows valkey3 as an empty primary, but it is a replica of valkey0",
         "role of valkey3 not yet known to all nodes",
     ),
     (
-        believe_in_fewer_slots,
+        report_fewer_slots,
         "valkey0",
         "belief",
         "shows valkey1 as a primary of 8192-16382",
         "role of valkey1 not yet known",
     ),
-    (say_fail, "valkey2", "state", "cluster_state is fail", "3/4 nodes say ok"),
+    (report_state_fail, "valkey2", "state", "cluster_state is fail", "3/4 nodes say ok"),
     (open_a_slot, "valkey1", "open", "has open slots [93-<-abc]", "has open slots"),
     (lose_the_link, "valkey3", "replication", "replication link is down", "valkey3 link down"),
     (hide, "valkey0", "hidden", "does not list replica valkey3 in CLUSTER SLOTS", "valkey3 not yet in CLUSTER SLOTS"),
@@ -170,32 +170,36 @@ CASES: list[tuple[Callable[[Views], None], str, str, str, str]] = [
 
 
 @pytest.mark.parametrize(("damage", "who", "kind", "text", "summary"), CASES)
-def test_one_change_is_one_doubt(damage: Callable[[Views], None], who: str, kind: str, text: str, summary: str) -> None:
+def test_one_change_is_one_issue(damage: Callable[[Views], None], who: str, kind: str, text: str, summary: str) -> None:
     views = healthy()
     damage(views)
-    found = check_converged(views)
-    assert not found.healthy
-    doubts = [doubt for doubt in found.doubts if doubt.kind == kind]
-    assert [doubt.node for doubt in doubts] == [who]
-    assert doubts[0].text.startswith(text)
-    assert text in found.by_node()[who or "cluster"]
-    assert summary in summarize(found, 4)
+    report = check_converged(views)
+    assert not report.healthy
+    issues = [issue for issue in report.doubts if issue.kind == kind]
+    assert [issue.node for issue in issues] == [who]
+    assert issues[0].text.startswith(text)
+    assert text in report.by_node()[who or "cluster"]
+    assert summary in summarize(report, 4)
 
 
 @pytest.mark.parametrize(
     ("damage", "kinds"),
-    [(case[0], {case[2]}) for case in CASES if case[0] not in (silence, leave_cluster_mode, unite, shake_hands)]
+    [
+        (case[0], {case[2]})
+        for case in CASES
+        if case[0] not in (make_unresponsive, leave_cluster_mode, duplicate_node, start_handshake)
+    ]
     # The id of an unresponsive node is unknown. So its lines in the other views, and its slots, raise no issues.
-    + [(silence, {"silent"}), (leave_cluster_mode, {"mode"})]
-    + [(unite, {"identity", "stranger"}), (shake_hands, {"unknown", "link"})],
+    + [(make_unresponsive, {"silent"}), (leave_cluster_mode, {"mode"})]
+    + [(duplicate_node, {"identity", "stranger"}), (start_handshake, {"unknown", "link"})],
 )
-def test_no_other_doubts_come_with_it(damage: Callable[[Views], None], kinds: set[str]) -> None:
+def test_no_other_issues_come_with_it(damage: Callable[[Views], None], kinds: set[str]) -> None:
     views = healthy()
     damage(views)
-    assert {doubt.kind for doubt in check_converged(views).doubts} == kinds
+    assert {issue.kind for issue in check_converged(views).doubts} == kinds
 
 
-ANNOUNCED = {each.name: Address("me.lan", each.addresses.host.port) for each in PLAN.nodes}
+ANNOUNCED = {planned_node.name: Address("me.lan", planned_node.addresses.host.port) for planned_node in PLAN.nodes}
 
 
 def announcing(views: Views, address: Address | None = None, *, by: str = "", about: str = "") -> Views:
@@ -218,38 +222,38 @@ def test_clients_are_sent_to_the_announced_addresses() -> None:
     "address", [Address("172.28.0.5", 6382), Address("me.lan", 7000), Address("", 7000), Address("127.0.0.1", 6382)]
 )
 @pytest.mark.parametrize("by", ["valkey0", "valkey3"])
-def test_clients_that_are_sent_elsewhere_are_a_doubt(address: Address, by: str) -> None:
+def test_clients_that_are_sent_elsewhere_are_an_issue(address: Address, by: str) -> None:
     views = announcing(healthy(), address, by=by, about="valkey3")
-    found = check_converged(views, ANNOUNCED)
+    report = check_converged(views, ANNOUNCED)
     text = f"sends clients for valkey3 to {address} instead of me.lan:6382"
-    assert found.doubts == (HealthIssue(by, "address", text, "valkey3"),)
-    assert found.by_node() == {by: text}
-    assert summarize(found, 4) == f"{by}: {text}"
-    assert found.layout == PLAN.layout
+    assert report.doubts == (HealthIssue(by, "address", text, "valkey3"),)
+    assert report.by_node() == {by: text}
+    assert summarize(report, 4) == f"{by}: {text}"
+    assert report.layout == PLAN.layout
     assert check_converged(views).healthy, "without announced addresses none is wrong"
     only_others = {name: where for name, where in ANNOUNCED.items() if name != "valkey3"}
     assert check_converged(views, only_others).healthy
 
 
-def test_an_empty_host_is_no_wrong_address() -> None:
+def test_an_empty_host_is_not_a_wrong_address() -> None:
     """A node lists itself without a host until another node has told it its address."""
     views = announcing(healthy(), Address("", 6382), by="valkey3", about="valkey3")
     assert check_converged(views, ANNOUNCED).healthy
 
 
 @pytest.mark.parametrize("announced", [ANNOUNCED, None])
-def test_an_unknown_host_name_is_a_doubt_whatever_is_planned(announced) -> None:
+def test_an_unknown_host_name_is_an_issue_whatever_is_planned(announced) -> None:
     views = announcing(healthy(), Address("?", 6382), by="valkey0", about="valkey3")
-    assert [(doubt.node, doubt.kind, doubt.about) for doubt in check_converged(views, announced).doubts] == [
+    assert [(issue.node, issue.kind, issue.about) for issue in check_converged(views, announced).doubts] == [
         ("valkey0", "address", "valkey3")
     ]
 
 
-def test_every_wrong_address_is_a_doubt() -> None:
+def test_every_wrong_address_is_an_issue() -> None:
     views = healthy()
-    found = check_converged(views, ANNOUNCED)
-    assert {doubt.kind for doubt in found.doubts} == {"address"}
-    assert {(doubt.node, doubt.about) for doubt in found.doubts} == {(one, other) for one in views for other in views}
+    report = check_converged(views, ANNOUNCED)
+    assert {issue.kind for issue in report.doubts} == {"address"}
+    assert {(issue.node, issue.about) for issue in report.doubts} == {(one, other) for one in views for other in views}
 
 
 def test_there_is_no_layout_if_the_primary_of_a_replica_is_unknown() -> None:
@@ -263,7 +267,7 @@ def test_there_is_no_layout_if_the_primary_of_a_replica_is_unknown() -> None:
     assert check_converged({}).layout is None
 
 
-def test_a_doubt_reads_with_its_node() -> None:
+def test_an_issue_is_printed_with_its_node() -> None:
     assert str(HealthIssue("valkey0", "state", "cluster_state is fail")) == "valkey0: cluster_state is fail"
     assert str(HealthIssue("", "coverage", "no primary has slot 1")) == "no primary has slot 1"
 
@@ -323,11 +327,11 @@ TARGET = layout(("a", (0, 8191), "c"), ("b", (8192, 16383), "d"))
 def test_comparing_a_layout_with_the_planned_one(
     found: Layout, differences: tuple[str, ...], told: str, same: bool
 ) -> None:
-    assert conforms(found, TARGET) == differences
-    assert rearranged(found, TARGET) == told
-    assert same_numbers(found, TARGET) == same
+    assert layout_mismatches(found, TARGET) == differences
+    assert describe_replica_drift(found, TARGET) == told
+    assert has_same_counts(found, TARGET) == same
 
 
-def test_the_replicas_that_took_over_are_found() -> None:
-    assert taken_over(TARGET, TARGET) == {}
-    assert taken_over(layout(("c", (0, 8191), "a"), ("b", (8192, 16383), "d")), TARGET) == {"a": "c"}
+def test_promoted_replicas_are_found() -> None:
+    assert promoted_replicas(TARGET, TARGET) == {}
+    assert promoted_replicas(layout(("c", (0, 8191), "a"), ("b", (8192, 16383), "d")), TARGET) == {"a": "c"}

@@ -12,7 +12,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support.commands.in_memory import changes
+from tests.support.commands.in_memory import is_mutating
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, NotConverged, PortTaken, SpecError, UsageError
 from valkey_bootstrap.events import Event, Reporter
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, CreateResult, create
@@ -81,12 +81,12 @@ def lab(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Lab:
 
 
 async def test_the_events_of_a_creation(lab: Lab) -> None:
-    made = await lab.create()
-    assert (made.made, made.changed) == (True, True)
-    found = check_converged(lab.servers.simulation.views())
-    assert found.healthy
-    assert found.layout == made.plan.layout
-    assert [node.name for node in made.deployment.nodes] == NAMES
+    result = await lab.create()
+    assert (result.made, result.changed) == (True, True)
+    report = check_converged(lab.servers.simulation.views())
+    assert report.healthy
+    assert report.layout == result.plan.layout
+    assert [node.name for node in result.deployment.nodes] == NAMES
     names = [event.name for event in lab.events]
     assert names[0] == "plan.made"
     assert names[-1] == "cluster.ready"
@@ -103,15 +103,15 @@ async def test_the_events_of_a_creation(lab: Lab) -> None:
     assert [event.at for event in lab.events] == sorted(event.at for event in lab.events)
 
 
-async def test_the_proof_writes_to_every_primary_and_leaves_nothing(lab: Lab) -> None:
-    made = await lab.create()
+async def test_the_readiness_check_writes_to_every_primary_and_leaves_nothing(lab: Lab) -> None:
+    result = await lab.create()
     written = [(name, command[0]) for name, command in lab.servers.journal if command[0] in ("SET", "GET", "DEL")]
-    expected = [(node.name, word) for node in made.plan.primaries for word in ("SET", "GET", "DEL")]
+    expected = [(node.name, word) for node in result.plan.primaries for word in ("SET", "GET", "DEL")]
     assert sorted(written) == sorted(expected)
     assert not any(node.keys for node in lab.servers.simulation.nodes.values())
 
 
-async def test_temporary_settings_last_while_the_cluster_forms(lab: Lab) -> None:
+async def test_temporary_settings_apply_while_the_cluster_forms(lab: Lab) -> None:
     seen: list[set[str]] = []
     lab.on("steps.ran", lambda event: seen.append(lab.setting("cluster-node-timeout")))
     await lab.create(settings={"cluster-node-timeout": "7000", "repl-diskless-sync-delay": "3"})
@@ -148,8 +148,8 @@ async def test_temporary_settings_of_a_killed_command_are_restored(lab: Lab) -> 
 
 
 async def test_a_failover_is_not_undone(lab: Lab) -> None:
-    made = await lab.create()
-    successor = made.plan.replicas[0].name
+    result = await lab.create()
+    successor = result.plan.replicas[0].name
     lab.servers.simulation.fail_over(successor)
     before = lab.changes()
     assert (await lab.create()).changed is False
@@ -166,25 +166,25 @@ async def test_a_stopped_cluster_is_started_with_its_keys(lab: Lab) -> None:
     again = await lab.create()
     assert (again.made, again.changed) == (False, True)
     assert lab.servers.simulation.nodes["valkey0"].keys == {"db0": 1}
-    assert not [each for each in lab.changes()[before:] if each[1][0] == "CLUSTER"]
+    assert not [change for change in lab.changes()[before:] if change[1][0] == "CLUSTER"]
 
 
 async def test_a_node_that_lost_its_data_is_made_a_replica_again(lab: Lab) -> None:
-    made = await lab.create()
+    result = await lab.create()
     lab.servers.simulation.put("valkey0", "k", "v")
-    lost = made.plan.replicas[0].name
+    lost = result.plan.replicas[0].name
     lab.servers.simulation.lose(lost)
     again = await lab.create()
     assert (again.made, again.changed) == (False, True)
-    found = check_converged(lab.servers.simulation.views())
-    assert found.healthy
-    assert found.layout == made.plan.layout
+    report = check_converged(lab.servers.simulation.views())
+    assert report.healthy
+    assert report.layout == result.plan.layout
     assert sum(len(node.keys) for node in lab.servers.simulation.nodes.values()) == 2, "the proof left no key"
 
 
 async def test_a_node_that_lost_its_data_may_meet_another_before_it_has_an_epoch(lab: Lab) -> None:
-    made = await lab.create()
-    lost = made.plan.replicas[0]
+    result = await lab.create()
+    lost = result.plan.replicas[0]
     lab.servers.simulation.lose(lost.name)
     lab.events.clear()
 
@@ -196,9 +196,9 @@ async def test_a_node_that_lost_its_data_may_meet_another_before_it_has_an_epoch
     await lab.create()
     assert f"{lost.name}: CLUSTER SET-CONFIG-EPOCH" in lab.fields("steps.ran")[0]["steps"][0]
     assert lab.servers.simulation.nodes[lost.name].epoch == 0
-    found = check_converged(lab.servers.simulation.views())
-    assert found.healthy
-    assert found.layout == made.plan.layout
+    report = check_converged(lab.servers.simulation.views())
+    assert report.healthy
+    assert report.layout == result.plan.layout
 
 
 @pytest.mark.parametrize("temporary", [True, False])
@@ -221,7 +221,7 @@ async def test_another_specification_is_refused_by_field(lab: Lab) -> None:
         await lab.create(nodes=8, zones=("a", "b"))
     assert caught.value.code == "spec-differs"
     assert "`valkey-bootstrap start valkey`" in caught.value.hint
-    assert not any(changes(command) for _, command in lab.servers.journal)
+    assert not any(is_mutating(command) for _, command in lab.servers.journal)
 
 
 def test_an_asynchronous_observer_is_refused() -> None:
@@ -240,11 +240,11 @@ async def test_a_wrong_specification_starts_no_server(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("base_port", [None, "auto"])
-async def test_a_port_taken_after_the_survey_leads_to_another_block(lab: Lab, base_port: Any) -> None:
+async def test_a_port_taken_after_the_survey_selects_another_block(lab: Lab, base_port: Any) -> None:
     first = 6379 if base_port is None else 10000
     lab.runtime.taken_after_survey[first + 2] = "redis-server (pid 7)"
-    made = await lab.create(base_port=base_port)
-    ports = [node.addresses.control.port for node in made.plan.nodes]
+    result = await lab.create(base_port=base_port)
+    ports = [node.addresses.control.port for node in result.plan.nodes]
     assert first + 2 not in ports
     assert any("taking another one" in fields["message"] for fields in lab.fields("note.made"))
     assert await lab.names() == ["valkey"]
@@ -265,8 +265,8 @@ async def test_ports_that_are_lost_at_the_bind_are_tried_a_few_times(lab: Lab) -
         await lab.create()
     assert len(lab.fields("plan.made")) == 5
     # No survey finds the process that takes them. So each plan has to avoid the ports of the previous plans.
-    told = [fields["message"] for fields in lab.fields("note.made") if "taking another one" in fields["message"]]
-    assert [int(message.split()[5]) for message in told] == [6383, 6388, 6393, 6398]
+    messages = [fields["message"] for fields in lab.fields("note.made") if "taking another one" in fields["message"]]
+    assert [int(message.split()[5]) for message in messages] == [6383, 6388, 6393, 6398]
     assert not await lab.names()
     assert not list(lab.servers)
 
@@ -316,15 +316,15 @@ async def test_logs_that_cannot_be_kept_do_not_stop_the_removal(
     assert "the logs could not be saved" in lab.fields("warning.raised")[-1]["message"]
 
 
-async def test_retain_keeps_what_was_made_and_the_next_run_carries_on(lab: Lab) -> None:
+async def test_retain_keeps_what_was_created_and_the_next_run_resumes(lab: Lab) -> None:
     lab.runtime.deaths["valkey4"] = DEATH
     with pytest.raises(NodeFailed):
         await lab.create(retain=True)
     assert not lab.fields("rollback.started")
     assert len((await lab.runtime.inventory("valkey"))[0].running) == 5
     lab.runtime.deaths.clear()
-    made = await lab.create()
-    assert (made.made, made.changed) == (False, True)
+    result = await lab.create()
+    assert (result.made, result.changed) == (False, True)
     assert check_converged(lab.servers.simulation.views()).healthy
 
 
@@ -344,8 +344,8 @@ async def test_a_refused_command_is_reported_with_its_node(lab: Lab, node: str, 
 
 
 async def test_a_failure_leaves_what_was_there_before(lab: Lab) -> None:
-    made = await lab.create()
-    lab.servers.simulation.lose(made.plan.replicas[0].name)
+    result = await lab.create()
+    lab.servers.simulation.lose(result.plan.replicas[0].name)
     lab.servers["valkey0"].refuse(("CLUSTER", "MEET"), "ERR not today")
     lab.servers["valkey0"].refuse(("CLUSTER", "FORGET"), "ERR not today")
     with pytest.raises(NodeFailed):
@@ -440,7 +440,7 @@ async def test_the_deadline_names_the_node_with_the_blocked_bus_port(lab: Lab) -
     assert not await lab.names()
 
 
-async def test_a_server_that_never_answers_is_named(lab: Lab) -> None:
+async def test_a_server_that_never_responds_is_named(lab: Lab) -> None:
     def pause(event: Event) -> None:
         if event.fields["node"] == "valkey5":
             lab.servers["valkey5"].paused = True
@@ -455,29 +455,29 @@ async def test_a_server_that_never_answers_is_named(lab: Lab) -> None:
 
 async def test_late_gossip_is_waited_for(lab: Lab) -> None:
     lab.servers.hold_gossip(looks=40)
-    made = await lab.create()
-    assert check_converged(lab.servers.simulation.views()).layout == made.plan.layout
+    result = await lab.create()
+    assert check_converged(lab.servers.simulation.views()).layout == result.plan.layout
 
 
 async def test_two_creations_of_one_name_at_the_same_time(lab: Lab) -> None:
     outcomes: list[object] = []
 
-    async def one() -> None:
+    async def try_create() -> None:
         try:
             outcomes.append(await lab.create())
         except BootstrapError as error:
             outcomes.append(error)
 
     async with anyio.create_task_group() as group:
-        group.start_soon(one)
-        group.start_soon(one)
+        group.start_soon(try_create)
+        group.start_soon(try_create)
     lost, won = outcomes
     assert isinstance(won, CreateResult)
     assert isinstance(lost, Conflict)
     assert lost.code == "busy"
 
 
-async def test_blank_servers_that_hold_keys_are_not_taken(lab: Lab) -> None:
+async def test_blank_servers_that_hold_keys_are_rejected(lab: Lab) -> None:
     lab.on(
         "node.started", lambda event: lab.servers[event.fields["node"]].refuse(("CLUSTER",), "ERR not today", times=9)
     )
@@ -490,7 +490,7 @@ async def test_blank_servers_that_hold_keys_are_not_taken(lab: Lab) -> None:
     with pytest.raises(Conflict, match="valkey1 holds 1 key in db3") as caught:
         await lab.create()
     assert caught.value.code == "not-empty"
-    assert not [each for each in lab.changes() if each[1][0] == "CLUSTER"]
+    assert not [change for change in lab.changes() if change[1][0] == "CLUSTER"]
     assert await lab.names() == ["valkey"]
 
 
@@ -502,7 +502,7 @@ async def test_what_a_rollback_cannot_remove_is_reported(lab: Lab) -> None:
     assert lab.fields("rollback.finished")[0]["left"] == ("process 42",)
 
 
-async def test_a_server_that_ended_without_a_log_is_reported_as_gone(lab: Lab) -> None:
+async def test_a_server_that_exited_without_a_log_is_reported_as_gone(lab: Lab) -> None:
     await lab.create()
     await lab.runtime.remove("valkey", ["valkey3"])
     lab.runtime.deaths["valkey3"] = "\n"
@@ -514,28 +514,28 @@ async def test_a_server_that_ended_without_a_log_is_reported_as_gone(lab: Lab) -
 
 
 async def test_a_stopped_cluster_needs_its_old_ports(lab: Lab) -> None:
-    made = await lab.create()
+    result = await lab.create()
     lab.servers.simulation.set_up("valkey2", up=False)
-    lab.runtime.taken_ports[made.plan.nodes[2].addresses.control.port] = "redis-server (pid 7)"
+    lab.runtime.taken_ports[result.plan.nodes[2].addresses.control.port] = "redis-server (pid 7)"
     with pytest.raises(PortTaken) as caught:
         await lab.create()
     assert caught.value.hint == "free it, and run the same command again"
     assert await lab.names() == ["valkey"]
 
 
-def early(lab: Lab) -> list[tuple[str, Command]]:
+def early_commands(lab: Lab) -> list[tuple[str, Command]]:
     """Return the commands that servers got before all of them had responded."""
     starting = [event.name for event in lab.events].index("phase.finished")
     lines = [line for event in lab.events[:starting] if event.name == "steps.ran" for line in event.fields["steps"]]
     return [(line.partition(": ")[0], tuple(line.partition(": ")[2].split())) for line in lines]
 
 
-async def test_each_server_gets_its_epoch_and_slots_as_soon_as_it_answers(lab: Lab) -> None:
-    made = await lab.create()
-    words = [command[1] for _, command in early(lab) if len(command) > 1]
+async def test_each_server_gets_its_epoch_and_slots_as_soon_as_it_responds(lab: Lab) -> None:
+    result = await lab.create()
+    words = [command[1] for _, command in early_commands(lab) if len(command) > 1]
     assert (words.count("SET-CONFIG-EPOCH"), words.count("ADDSLOTSRANGE"), words.count("RESET")) == (6, 3, 3)
     assert "MEET" not in words
-    assert check_converged(made.views).layout == made.plan.layout
+    assert check_converged(result.views).layout == result.plan.layout
 
 
 async def test_a_step_that_fails_while_servers_start_is_repeated_afterwards(lab: Lab) -> None:
@@ -544,8 +544,8 @@ async def test_a_step_that_fails_while_servers_start_is_repeated_afterwards(lab:
             lab.servers["valkey2"].refuse(("CLUSTER", "SET-CONFIG-EPOCH"), "ERR not now", times=1)
 
     lab.on("node.answered", refuse)
-    made = await lab.create()
-    assert check_converged(made.views).layout == made.plan.layout
+    result = await lab.create()
+    assert check_converged(result.views).layout == result.plan.layout
 
 
 async def test_another_server_at_a_planned_port_gets_no_early_commands(lab: Lab) -> None:
@@ -555,4 +555,4 @@ async def test_another_server_at_a_planned_port_gets_no_early_commands(lab: Lab)
 
     lab.on("node.answered", take_its_place)
     await lab.create()
-    assert {node for node, _ in early(lab)} == {*NAMES} - {"valkey3"}
+    assert {node for node, _ in early_commands(lab)} == {*NAMES} - {"valkey3"}

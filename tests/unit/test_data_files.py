@@ -14,12 +14,12 @@ from tests.support.snapshots import Entry, snapshot
 from valkey_bootstrap.cli.input_files import read_config
 from valkey_bootstrap.data.file_types import open_file
 from valkey_bootstrap.data.rdb_format import module_type_name
-from valkey_bootstrap.data.snapshot_summary import survey_snapshot
+from valkey_bootstrap.data.snapshot_summary import scan_snapshot
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.transfer.batches import BatchReader
-from valkey_bootstrap.operations.transfer.source_summary import missing_shards, survey
-from valkey_bootstrap.operations.transfer.source_urls import full_name, server_at
-from valkey_bootstrap.planning.quoting import split_words
+from valkey_bootstrap.operations.transfer.source_summary import missing_shards, summarize_sources
+from valkey_bootstrap.operations.transfer.source_urls import canonical_source, parse_remote_source
+from valkey_bootstrap.planning.quoting import split_args
 from valkey_bootstrap.planning.slots import SLOTS, key_slots
 from valkey_bootstrap.reconcile.nodes import Credentials
 
@@ -55,15 +55,15 @@ def opened(tmp_path):
 )
 def test_the_same_commands_in_any_form(opened, content):
     script = opened(content)
-    assert [list(line.words) for line in script.lines()] == WORDS
-    assert not survey([script], ()).warnings
+    assert [list(line.args) for line in script.lines()] == WORDS
+    assert not summarize_sources([script], ()).warnings
 
 
 def test_a_backslash_may_end_a_word_in_single_quotation_marks():
-    assert split_words(rb"MSET a 'C:\' b 'D:\'") == [b"MSET", b"a", b"C:\\", b"b", b"D:\\"]
+    assert split_args(rb"MSET a 'C:\' b 'D:\'") == [b"MSET", b"a", b"C:\\", b"b", b"D:\\"]
 
 
-def test_commands_of_the_protocol_have_the_numbers_of_their_lines(opened):
+def test_resp_commands_have_line_numbers(opened):
     lines = opened(b"*2\r\n$4\r\nECHO\r\n$3\r\na\nb\r\n*1\r\n$4\r\nPING\r\n").lines()
     assert [(line.number, line.last) for line in lines] == [(1, 6), (7, 9)]
 
@@ -84,7 +84,7 @@ def test_commands_of_the_protocol_have_the_numbers_of_their_lines(opened):
     ],
 )
 def test_what_becomes_data_by_mistake(opened, line, doubt):
-    warnings = survey([opened(f"PING\n{line}\n".encode())], ()).warnings
+    warnings = summarize_sources([opened(f"PING\n{line}\n".encode())], ()).warnings
     assert [doubt in warning and "line 2:" in warning for warning in warnings] == ([True] if doubt else [])
 
 
@@ -101,7 +101,7 @@ def test_what_becomes_data_by_mistake(opened, line, doubt):
 )
 def test_snapshots_that_a_server_starts_on(opened, content, warning):
     file = opened(content)
-    data = survey([file], ())
+    data = summarize_sources([file], ())
     assert [key.name for key in file.read_keys()] == [b"a", b"b"]
     assert [warning in each for each in data.warnings] == ([True] if warning else [])
 
@@ -119,7 +119,7 @@ RECORDS = st.tuples(BEFORE, st.sampled_from([0, 0, 16, 18, 20]), st.binary(max_s
 
 
 @given(st.lists(RECORDS, min_size=8))
-def test_keys_that_are_read_at_once_are_the_same_as_one_by_one(tmp_path_factory, records):
+def test_batched_and_single_reads_give_the_same_keys(tmp_path_factory, records):
     path = tmp_path_factory.getbasetemp() / "small.rdb"
     parts = [
         b"%b%c%b%b" % (before, kind, _text(name), b"\x01\x02" * (kind == 18) + value)
@@ -128,11 +128,11 @@ def test_keys_that_are_read_at_once_are_the_same_as_one_by_one(tmp_path_factory,
     path.write_bytes(b"REDIS0011" + b"".join(parts) + WHOLE[-9:])
 
     def read(worth_from):
-        with patch("valkey_bootstrap.data.snapshot.WORTH_FROM_BYTES", worth_from):
+        with patch("valkey_bootstrap.data.snapshot.FAST_PATH_MIN_BYTES", worth_from):
             file = open_file(path)
-            reader = BatchReader(["node"] * SLOTS, replace=False, joining=False)
+            reader = BatchReader(["node"] * SLOTS, replace=False, use_mset=False)
             packed = [b"".join(batch.packed["node"]) for batch in reader.read_batches([file])]
-            contents = survey_snapshot(file, enough_slots=SLOTS)
+            contents = scan_snapshot(file, enough_slots=SLOTS)
         return packed, reader.expired, contents.keys, contents.slots, contents.kinds
 
     assert read(0) == read(2**40)
@@ -143,7 +143,7 @@ def test_the_name_of_a_modules_type():
 
 
 @pytest.mark.parametrize("pattern", ["{}", "k{}", "key:{}", "user:{}:name", "{{t{}}}a", "{:08d}", "{:x}"])
-def test_only_a_missing_shard_is_taken_for_one(pattern):
+def test_only_a_missing_shard_is_reported_as_missing(pattern):
     for count in (0, 1, 10, 30, 100, 300, 1000, 3000):
         slots = set(key_slots(pattern.format(number).encode() for number in range(count)))
         assert missing_shards(slots) == [], count
@@ -156,7 +156,7 @@ def test_a_long_quoted_value_takes_little_memory(value):
     line = b'SET a "%b"' % value
     tracemalloc.start()
     try:
-        assert split_words(line)[2] == value.replace(b"\\", b"")
+        assert split_args(line)[2] == value.replace(b"\\", b"")
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -178,14 +178,14 @@ def test_any_file_is_read_or_refused(rest, beginning):
     ],
 )
 def test_urls(url, name, login):
-    found = server_at(url).login(Credentials())
-    assert (full_name(url), (found.user, found.password, found.tls)) == (name, login)
+    credentials = parse_remote_source(url).merge_credentials(Credentials())
+    assert (canonical_source(url), (credentials.user, credentials.password, credentials.tls)) == (name, login)
 
 
 @pytest.mark.parametrize("url", ["https://a:needle@host/dump.rdb", "redis://app:needle", "redis://a:needle@host/zero"])
 def test_urls_that_cannot_be_used(url):
     with pytest.raises(UsageError) as refused:
-        server_at(url)
+        parse_remote_source(url)
     assert "needle" not in refused.value.message
 
 

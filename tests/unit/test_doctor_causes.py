@@ -11,9 +11,9 @@ import pytest
 
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import AuthFailure, Evidence, NodeDetails, PortProbe
-from valkey_bootstrap.doctor.query_nodes import judge_login
-from valkey_bootstrap.doctor.rules.exit_causes import cause_in_log, last_words
-from valkey_bootstrap.doctor.rules.permanent_failures import lasting
+from valkey_bootstrap.doctor.query_nodes import check_replica_credentials
+from valkey_bootstrap.doctor.rules.exit_causes import find_exit_cause, last_log_lines
+from valkey_bootstrap.doctor.rules.permanent_failures import find_permanent_failures
 from valkey_bootstrap.operations.advice.doctor import plan_repairs
 from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.planning.addressing import Address, external_addresses
@@ -36,7 +36,7 @@ healthy = partial(healthy_views, PLAN)
 ADDRESSES = {node.name: node.addresses for node in PLAN.nodes}
 
 
-def dial(node: str, port: str, outcome: ProbeOutcome) -> PortProbe:
+def probe(node: str, port: str, outcome: ProbeOutcome) -> PortProbe:
     number = 6379 + int(node[-1])
     if port == "bus":
         return PortProbe(node, "bus", Address("127.0.0.1", number + 10000), "this machine", ProbeResult(outcome))
@@ -50,14 +50,14 @@ def causes(evidence: Evidence) -> list[tuple[str, str]]:
 def planned(evidence: Evidence) -> list[str]:
     """Return the steps for the errors."""
     nodes = tuple(Node(node.name, node.index, node.host, node.zone, node.addresses) for node in PLAN.nodes)
-    rehearsal = PreflightCheck(Deployment("valkey0", None, Access(None), nodes), ())
-    found = [finding for finding in diagnose(evidence) if finding.level == "error"]
-    return [step.text for step in plan_repairs(found, evidence, rehearsal)]
+    preflight = PreflightCheck(Deployment("valkey0", None, Access(None), nodes), ())
+    findings = [finding for finding in diagnose(evidence) if finding.level == "error"]
+    return [step.text for step in plan_repairs(findings, evidence, preflight)]
 
 
-def test_nothing_is_found_where_nothing_is_wrong() -> None:
-    dials = tuple(dial(node.name, port, "open") for node in PLAN.nodes for port in ("data", "bus"))
-    assert causes(Evidence(healthy(), dials)) == []
+def test_a_healthy_cluster_has_no_findings() -> None:
+    probes = tuple(probe(node.name, port, "open") for node in PLAN.nodes for port in ("data", "bus"))
+    assert causes(Evidence(healthy(), probes)) == []
 
 
 @pytest.mark.parametrize(
@@ -68,10 +68,10 @@ def test_nothing_is_found_where_nothing_is_wrong() -> None:
         ("unreachable", "cannot be reached: no route leads there"),
     ],
 )
-def test_a_shut_bus_port_is_named(outcome: ProbeOutcome, words: str) -> None:
-    dials = (dial("valkey3", "bus", outcome), dial("valkey3", "data", "open"))
-    assert causes(Evidence(healthy(), dials)) == [], "external servers that work together"
-    ours = Evidence(healthy(), dials, servers={"valkey3": Server("running")})
+def test_a_closed_bus_port_is_named(outcome: ProbeOutcome, words: str) -> None:
+    probes = (probe("valkey3", "bus", outcome), probe("valkey3", "data", "open"))
+    assert causes(Evidence(healthy(), probes)) == [], "external servers that work together"
+    ours = Evidence(healthy(), probes, servers={"valkey3": Server("running")})
     (finding,) = [each for each in diagnose(ours) if each.level == "error"]
     assert finding.node == "valkey3"
     assert finding.cause == "bus-port-blocked"
@@ -80,9 +80,9 @@ def test_a_shut_bus_port_is_named(outcome: ProbeOutcome, words: str) -> None:
     assert "127.0.0.1:16382" in finding.repair
 
 
-def test_a_wrong_data_port_is_no_matter_of_addresses_for_clients() -> None:
+def test_a_wrong_data_port_is_not_a_client_address_problem() -> None:
     refused = PortProbe("valkey0", "data", Address("192.0.2.5", 7000), "this machine", ProbeResult("refused"))
-    unreachable = replace(refused, contact=ProbeResult("unreachable"))
+    unreachable = replace(refused, result=ProbeResult("unreachable"))
     assert causes(Evidence(healthy(), (refused,))) == [("valkey0", "data-port-blocked")]
     assert causes(Evidence(healthy(), (unreachable,))) == [("valkey0", "announced-container-address")]
     views = healthy()
@@ -93,10 +93,14 @@ def test_a_wrong_data_port_is_no_matter_of_addresses_for_clients() -> None:
     assert ("valkey0", "data-port-blocked") in causes(Evidence(views, (unreachable,))), "its replica needs it, too"
 
 
-def test_a_silent_node_is_reported_once() -> None:
+def test_an_unresponsive_node_is_reported_once() -> None:
     views = healthy() | {"valkey3": PollFailure("cannot be reached: connection refused")}
-    dials = (dial("valkey3", "data", "refused"), dial("valkey3", "bus", "refused"), dial("valkey1", "data", "silent"))
-    assert causes(Evidence(views, dials)) == [("valkey1", "data-port-blocked"), ("valkey3", "silent")]
+    probes = (
+        probe("valkey3", "data", "refused"),
+        probe("valkey3", "bus", "refused"),
+        probe("valkey1", "data", "silent"),
+    )
+    assert causes(Evidence(views, probes)) == [("valkey1", "data-port-blocked"), ("valkey3", "silent")]
 
 
 def test_a_server_outside_of_cluster_mode() -> None:
@@ -128,11 +132,13 @@ def test_a_replica_on_the_machine_of_its_primary() -> None:
     pairs = {node.name: node.primary for node in PLAN.nodes if node.primary}
     replica, primary = next(iter(pairs.items()))
     apart = {node.name: FailureDomain("a" if node.role == "primary" else "b") for node in PLAN.nodes}
-    assert (replica, "shares-host") not in warnings(Evidence(healthy(), places=apart))
+    assert (replica, "shares-host") not in warnings(Evidence(healthy(), failure_domains=apart))
     together = {**apart, replica: apart[primary]}
-    assert (replica, "shares-host") in warnings(Evidence(healthy(), places=together))
+    assert (replica, "shares-host") in warnings(Evidence(healthy(), failure_domains=together))
     one_machine = dict.fromkeys(apart, FailureDomain("a"))
-    assert (replica, "shares-host") not in warnings(Evidence(healthy(), places=one_machine)), "there is no other"
+    assert (replica, "shares-host") not in warnings(Evidence(healthy(), failure_domains=one_machine)), (
+        "there is no other"
+    )
 
 
 def test_problems_that_no_rule_explains_are_reported_too() -> None:
@@ -169,9 +175,9 @@ def test_problems_that_no_rule_explains_are_reported_too() -> None:
         ("", "died"),
     ],
 )
-def test_causes_of_death(line: str, cause: str) -> None:
-    found, words = cause_in_log(f"1:M 23 Nov 2026 10:00:00.000 * Before\n1:M 23 Nov 2026 10:00:00.001 # {line}\n")
-    assert found == cause
+def test_exit_causes(line: str, cause: str) -> None:
+    detected, words = find_exit_cause(f"1:M 23 Nov 2026 10:00:00.000 * Before\n1:M 23 Nov 2026 10:00:00.001 # {line}\n")
+    assert detected == cause
     assert words
 
 
@@ -184,23 +190,23 @@ def test_causes_of_death(line: str, cause: str) -> None:
         (["* Ready to accept connections tcp", "# Cluster state changed: fail"], "died"),
     ],
 )
-def test_any_complaint_that_ends_the_loading_is_about_the_data(later: list[str], cause: str) -> None:
+def test_any_error_that_ends_the_loading_is_about_the_data(later: list[str], cause: str) -> None:
     log = "".join(f"1:M 23 Nov 2026 10:00:00.000 {line}\n" for line in ("* Server initialized", *later))
-    assert cause_in_log(log).name == cause
+    assert find_exit_cause(log).name == cause
 
 
 def test_the_reason_of_a_crash_is_not_lost_in_its_report() -> None:
     reason = "# Guru Meditation: Unrecoverable error: corrupted cluster config file"
     log = f"{reason}\n\n------ STACK TRACE ------\n" + 120 * "open: Permission denied\n"
-    assert cause_in_log(log).name == "nodes-conf"
-    assert last_words(log, 2) == [reason]
+    assert find_exit_cause(log).name == "nodes-conf"
+    assert last_log_lines(log, 2) == [reason]
 
 
-def test_a_cause_of_an_earlier_death_does_not_count() -> None:
+def test_a_cause_of_an_earlier_exit_does_not_count() -> None:
     starting = "1:M 23 Nov 2026 10:00:00.000 * oO0OoO0OoO0Oo Valkey is starting oO0OoO0OoO0Oo\n"
     failed = f"{starting}# Could not create server TCP listening socket: bind: Address already in use\n"
-    assert cause_in_log(failed)[0] == "port-taken"
-    assert cause_in_log(f"{failed}{starting}* Ready to accept connections tcp\n")[0] == "died"
+    assert find_exit_cause(failed)[0] == "port-taken"
+    assert find_exit_cause(f"{failed}{starting}* Ready to accept connections tcp\n")[0] == "died"
 
 
 def test_a_container_that_ran_out_of_memory_gets_more_before_it_starts_again() -> None:
@@ -214,10 +220,10 @@ def test_a_container_that_ran_out_of_memory_gets_more_before_it_starts_again() -
 def test_a_container_without_its_network_does_not_make_others_suspicious() -> None:
     servers = {name: Server("running", container=name, addresses=("172.18.0.2",)) for name in ADDRESSES}
     servers["valkey3"] = Server("running", container="valkey3")
-    from_inside = replace(dial("valkey0", "bus", "unreachable"), source="valkey3")
+    from_inside = replace(probe("valkey0", "bus", "unreachable"), source="valkey3")
     views = healthy() | {"valkey3": PollFailure("cannot be reached: no route to host")}
-    found = causes(Evidence(views, (from_inside,), servers=servers, cluster="valkey"))
-    assert found == [("valkey3", "container-disconnected")]
+    detected = causes(Evidence(views, (from_inside,), servers=servers, cluster="valkey"))
+    assert detected == [("valkey3", "container-disconnected")]
 
 
 def test_a_replica_is_emptied_only_after_dead_nodes_are_removed() -> None:
@@ -225,7 +231,7 @@ def test_a_replica_is_emptied_only_after_dead_nodes_are_removed() -> None:
     views = without("valkey3") | {"valkey3": PollFailure("cannot be reached: connection refused")}
     views["valkey0"] = replace(view_of(views, "valkey0"), keys={"db0": 9})
     views["valkey1"] = replace(view_of(views, "valkey1"), keys={"db0": 9})
-    _, remove, reset, form = planned(Evidence(views, before=views, nodes=ADDRESSES))
+    _, remove, reset, form = planned(Evidence(views, previous_views=views, nodes=ADDRESSES))
     assert "remove-node" in remove
     assert reset.endswith("--node valkey2 CLUSTER RESET SOFT`")
     assert form.endswith("`valkey-bootstrap form --shard=valkey0 --shard=valkey1,valkey2`")
@@ -248,7 +254,7 @@ def test_a_server_with_far_more_keys_than_the_owner_of_their_slots_is_not_flushe
     myself = replace(old.myself, id="f" * 40, flags=frozenset({"myself", "master"}), primary=None, slots=((0, 9),))
     views["valkey3"] = replace(old, id=myself.id, peers={myself.id: myself}, keys={"db0": its_keys}, link="")
 
-    advice = " ".join(planned(Evidence(views, before=views, nodes=ADDRESSES)))
+    advice = " ".join(planned(Evidence(views, previous_views=views, nodes=ADDRESSES)))
     assert ("--node valkey3 FLUSHALL" in advice) == is_flushed
     assert advice.count("FLUSHALL") == int(is_flushed)
     assert ("decide which count" in advice) != is_flushed
@@ -264,9 +270,9 @@ def test_a_renamed_container_still_runs() -> None:
 def test_a_module_that_cannot_be_loaded_is_named() -> None:
     last = "# Can't load module from /x.so: server aborting"
     log = f"# Module /x.so failed to load: /x.so: cannot open: Permission denied\n{last}\n"
-    assert cause_in_log(log) == ("module", "it cannot load the module /x.so: cannot open: Permission denied")
-    assert cause_in_log(last) == ("module", "it cannot load the module /x.so: see its log")
-    assert cause_in_log(log.splitlines()[0])[0] == "permission", "the server itself went on"
+    assert find_exit_cause(log) == ("module", "it cannot load the module /x.so: cannot open: Permission denied")
+    assert find_exit_cause(last) == ("module", "it cannot load the module /x.so: see its log")
+    assert find_exit_cause(log.splitlines()[0])[0] == "permission", "the server itself went on"
 
 
 @pytest.mark.parametrize("answers", [True, False])
@@ -274,31 +280,31 @@ def test_a_slot_that_its_owner_gave_to_a_primary_that_has_not_taken_it(answers: 
     """Only the owner received `CLUSTER SETSLOT NODE`."""
     plan = build_plan(ClusterSpec(name="shop", nodes=6, replicas=1), Site.assumed())
     views = healthy_views(plan)
-    giver, taker = views["shop0"], views["shop2"]
-    assert isinstance(giver, NodeView)
-    assert isinstance(taker, NodeView)
-    [(first, last)] = giver.myself.slots
-    mine, theirs = replace(giver.myself, slots=((first + 1, last),)), giver.peers[taker.id]
+    source, target = views["shop0"], views["shop2"]
+    assert isinstance(source, NodeView)
+    assert isinstance(target, NodeView)
+    [(first, last)] = source.myself.slots
+    mine, theirs = replace(source.myself, slots=((first + 1, last),)), source.peers[target.id]
     theirs = replace(theirs, slots=((first, first), *theirs.slots))
-    views["shop0"] = replace(giver, peers={**giver.peers, giver.id: mine, taker.id: theirs})
+    views["shop0"] = replace(source, peers={**source.peers, source.id: mine, target.id: theirs})
     if not answers:
         views["shop2"] = PollFailure("does not answer in time", "no-answer")
-    found = {each.cause: each for each in diagnose(Evidence(views, cluster="shop"))}
+    by_cause = {finding.cause: finding for finding in diagnose(Evidence(views, cluster="shop"))}
     if answers:
-        assert found["slots-uncovered"].repair == "give them to a primary: `valkey-bootstrap start shop`"
+        assert by_cause["slots-uncovered"].repair == "give them to a primary: `valkey-bootstrap start shop`"
     else:
-        assert found.keys() == {"no-answer"}
+        assert by_cause.keys() == {"no-answer"}
 
 
 def test_a_half_moved_slot_is_reported_once_for_both_ends() -> None:
     views = healthy()
-    giver, taker = views["valkey0"], views["valkey1"]
-    assert isinstance(giver, NodeView)
-    assert isinstance(taker, NodeView)
-    for name, view, item in (("valkey0", giver, f"[7->-{taker.id}]"), ("valkey1", taker, f"[7-<-{giver.id}]")):
+    source, target = views["valkey0"], views["valkey1"]
+    assert isinstance(source, NodeView)
+    assert isinstance(target, NodeView)
+    for name, view, item in (("valkey0", source, f"[7->-{target.id}]"), ("valkey1", target, f"[7-<-{source.id}]")):
         views[name] = replace(view, peers={**view.peers, view.id: replace(view.myself, open_slots=(item,))})
     assert causes(Evidence(views)) == [("valkey0", "open-slots")]
-    assert causes(Evidence(views | {"valkey0": giver})) == [("valkey1", "open-slots")]
+    assert causes(Evidence(views | {"valkey0": source})) == [("valkey1", "open-slots")]
 
 
 @pytest.mark.parametrize(
@@ -326,16 +332,18 @@ def test_why_a_replica_cannot_replicate(
         name for name, view in views.items() if isinstance(view, NodeView) and view.id == replica.myself.primary
     )
     views["valkey3"] = replace(replica, link="down")
-    logins = {"valkey3": wrong} if wrong else {}
+    auth_failures = {"valkey3": wrong} if wrong else {}
     servers = {
         "valkey3": Server(
             "running", log=f"PRIMARY aborted replication: {line}\nReconnecting to PRIMARY" if line else ""
         )
     }
     details = {"valkey3": NodeDetails(settings={"masteruser": "repl"})}
-    found, *_ = diagnose(Evidence(views, wrong_logins=logins, servers=servers, details=details, cluster="valkey"))
-    assert (found.node, found.cause) == (node.replace("valkey1", primary), cause)
-    assert command.replace("valkey1", primary) in found.repair
+    finding, *_ = diagnose(
+        Evidence(views, auth_failures=auth_failures, servers=servers, details=details, cluster="valkey")
+    )
+    assert (finding.node, finding.cause) == (node.replace("valkey1", primary), cause)
+    assert command.replace("valkey1", primary) in finding.repair
     without_primary = diagnose(Evidence(views | {primary: PollFailure("stopped")}, servers=servers, cluster="valkey"))
     assert "replica-forbidden" not in {each.cause for each in without_primary}, "it is not known whom to tell"
 
@@ -353,10 +361,10 @@ def test_why_a_replica_cannot_replicate(
         ("app", "pw", None, "no-user"),
     ],
 )
-def test_whether_a_primary_accepts_the_login_of_a_replica(
+def test_whether_a_primary_accepts_the_credentials_of_a_replica(
     user: str, password: str, known: list[object] | None, wrong: AuthFailure | None
 ) -> None:
-    assert judge_login(user, password, known) == wrong
+    assert check_replica_credentials(user, password, known) == wrong
 
 
 def test_an_external_primary_that_does_not_let_its_replica_replicate() -> None:
@@ -364,12 +372,16 @@ def test_an_external_primary_that_does_not_let_its_replica_replicate() -> None:
     replica = views["valkey3"]
     assert isinstance(replica, NodeView)
     views["valkey3"] = replace(replica, link="down")
-    (found,) = (each for each in diagnose(Evidence(views, barred={"valkey3": "repl"})) if each.level == "error")
-    assert found.cause == "replica-forbidden"
-    assert "ACL SETUSER repl +psync" in found.repair
+    (finding,) = (
+        finding
+        for finding in diagnose(Evidence(views, denied_replicas={"valkey3": "repl"}))
+        if finding.level == "error"
+    )
+    assert finding.cause == "replica-forbidden"
+    assert "ACL SETUSER repl +psync" in finding.repair
 
 
-def test_a_replica_that_could_not_log_in_either_if_its_primary_answered() -> None:
+def test_a_replica_that_could_not_authenticate_either_if_its_primary_responded() -> None:
     views = healthy()
     replica = views["valkey3"]
     assert isinstance(replica, NodeView)
@@ -377,13 +389,13 @@ def test_a_replica_that_could_not_log_in_either_if_its_primary_answered() -> Non
     assert primary is not None
     views |= {"valkey3": replace(replica, link="down"), primary: PollFailure("does not answer in time")}
     log = "Unable to AUTH to PRIMARY: -ERR AUTH <password> called without any password configured for the default user."
-    found = diagnose(Evidence(views, servers={"valkey3": Server("running", log=log)}, cluster="valkey"))
-    repairs = {each.cause: each.repair for each in found}
+    findings = diagnose(Evidence(views, servers={"valkey3": Server("running", log=log)}, cluster="valkey"))
+    repairs = {each.cause: each.repair for each in findings}
     assert repairs.keys() >= {"silent", "replica-login"}
     assert repairs["replica-login"].endswith("--node valkey3 CONFIG SET masterauth ''`")
 
 
-def test_replicas_that_may_not_take_over() -> None:
+def test_replicas_that_may_not_be_promoted() -> None:
     barred = NodeDetails(settings={"cluster-replica-no-failover": "yes"})
     replicas = [node.name for node in PLAN.nodes if node.primary]
     everywhere = Evidence(healthy(), details=dict.fromkeys(replicas, barred))
@@ -392,15 +404,17 @@ def test_replicas_that_may_not_take_over() -> None:
     assert ("", "no-failover") not in warnings(Evidence(healthy(), details={"valkey0": barred})), "a primary"
 
 
-def test_a_server_whose_folder_was_deleted_is_not_ended_before_its_data_is_elsewhere() -> None:
+def test_a_server_whose_directory_was_deleted_is_not_stopped_before_its_data_is_elsewhere() -> None:
     replica = next(node for node in PLAN.nodes if node.primary)
     gone = Server("missing")
 
     def repair(node: str, views: dict[str, View], *others: str) -> str:
         servers = dict.fromkeys((node, *others), gone)
-        login = Credentials(user="app", password_file="FILE")
-        known = Evidence(views, servers=servers, nodes=ADDRESSES, cluster="valkey", credentials=login)
-        return next(each.repair for each in diagnose(known) if (each.node, each.cause) == (node, "folder-deleted"))
+        credentials = Credentials(user="app", password_file="FILE")
+        known = Evidence(views, servers=servers, nodes=ADDRESSES, cluster="valkey", credentials=credentials)
+        return next(
+            finding.repair for finding in diagnose(known) if (finding.node, finding.cause) == (node, "folder-deleted")
+        )
 
     views = healthy()
     assert replica.primary is not None
@@ -422,7 +436,7 @@ def test_a_server_whose_folder_was_deleted_is_not_ended_before_its_data_is_elsew
     ]
 
 
-def test_a_replica_whose_primary_does_not_answer_is_not_blamed() -> None:
+def test_a_replica_whose_primary_does_not_respond_is_not_blamed() -> None:
     views = healthy()
     replica = views["valkey3"]
     assert isinstance(replica, NodeView)
@@ -435,7 +449,7 @@ def test_a_replica_whose_primary_does_not_answer_is_not_blamed() -> None:
 
 
 def certificate_error(node: str, words: str) -> PortProbe:
-    return replace(dial(node, "data", "open"), contact=ProbeResult("open", f"-CERTIFICATE {words}"))
+    return replace(probe(node, "data", "open"), result=ProbeResult("open", f"-CERTIFICATE {words}"))
 
 
 def test_a_wrong_certificate_is_reported_once() -> None:
@@ -443,47 +457,49 @@ def test_a_wrong_certificate_is_reported_once() -> None:
     views = healthy() | {"valkey1": PollFailure(f"shows a certificate that is not accepted: {expired}", "certificate")}
     assert causes(Evidence(views, (certificate_error("valkey1", expired),))) == [("valkey1", "certificate-expired")]
     mismatch = certificate_error("valkey1", "Hostname mismatch, certificate is not valid for 'cache'")
-    (found,) = (each for each in diagnose(Evidence(healthy(), (mismatch,))) if each.level == "error")
-    assert (found.node, found.cause) == ("valkey1", "certificate-name")
-    assert str(mismatch.address) in found.evidence[0]
+    (finding,) = (finding for finding in diagnose(Evidence(healthy(), (mismatch,))) if finding.level == "error")
+    assert (finding.node, finding.cause) == ("valkey1", "certificate-name")
+    assert str(mismatch.address) in finding.evidence[0]
 
 
 def test_nodes_with_a_temporary_timeout_are_not_taken_as_an_example() -> None:
     right = {"cluster-node-timeout": "5000", "cluster-ping-interval": "0"}
     left = NodeDetails(settings={"cluster-node-timeout": "500", "cluster-ping-interval": "100"})
     details = {**dict.fromkeys(ADDRESSES, left), "valkey2": NodeDetails(settings=right)}
-    found = warnings(Evidence(healthy(), details=details, expected=dict.fromkeys(ADDRESSES, right)))
-    assert {cause for _, cause in found} >= {"formation-settings"}
-    assert "node-timeout" not in {cause for _, cause in found}
+    detected = warnings(Evidence(healthy(), details=details, expected_settings=dict.fromkeys(ADDRESSES, right)))
+    assert {cause for _, cause in detected} >= {"formation-settings"}
+    assert "node-timeout" not in {cause for _, cause in detected}
 
 
 def test_a_node_that_has_moved_is_met_at_its_data_port() -> None:
     moved = NodeDetails(settings={"cluster-announce-ip": "10.0.0.9"})
     evidence = Evidence(
         healthy(),
-        (dial("valkey3", "bus", "refused"),),
+        (probe("valkey3", "bus", "refused"),),
         details={"valkey3": moved},
         servers={"valkey3": Server("running")},
     )
-    (found,) = (each for each in diagnose(evidence) if each.cause == "stale-address")
-    assert found.repair.endswith(" valkey2 10.0.0.9:6382`")
+    (finding,) = (finding for finding in diagnose(evidence) if finding.cause == "stale-address")
+    assert finding.repair.endswith(" valkey2 10.0.0.9:6382`")
 
 
 def test_commands_for_a_single_server_have_the_flags_of_the_connection() -> None:
     tls = Credentials(tls=True, ca_file="ca.crt", password_file="all.txt")
     views = healthy() | {"valkey1": PollFailure("refuses the login: authentication required", "login")}
-    (found,) = (each for each in diagnose(Evidence(views, credentials=tls)) if each.cause == "password-differs")
+    (finding,) = (
+        finding for finding in diagnose(Evidence(views, credentials=tls)) if finding.cause == "password-differs"
+    )
     call = "valkey-bootstrap call --tls --password-file FILE --tls-ca ca.crt --node valkey1"
-    assert f"`{call} CONFIG SET requirepass ''`" in found.repair
+    assert f"`{call} CONFIG SET requirepass ''`" in finding.repair
     views = healthy()
     first = views["valkey0"]
     assert isinstance(first, NodeView)
-    stranger = replace(
+    foreign = replace(
         first.myself, id="f" * 40, address=Address("10.0.0.9", 7000), slots=(), flags=frozenset({"master"})
     )
-    views["valkey0"] = replace(first, peers={**first.peers, stranger.id: stranger})
-    (found,) = (each for each in diagnose(Evidence(views, credentials=tls)) if each.cause == "foreign-node")
-    assert "--tls --password-file all.txt --tls-ca ca.crt 10.0.0.9:7000`" in found.repair
+    views["valkey0"] = replace(first, peers={**first.peers, foreign.id: foreign})
+    (finding,) = (finding for finding in diagnose(Evidence(views, credentials=tls)) if finding.cause == "foreign-node")
+    assert "--tls --password-file all.txt --tls-ca ca.crt 10.0.0.9:7000`" in finding.repair
 
 
 @pytest.mark.parametrize("slots", [(), ((0, 5460),), ((0, 16383),)])
@@ -493,13 +509,13 @@ def test_two_clusters_that_met(slots: tuple[SlotRange, ...]) -> None:
     for name, view in views.items():
         assert isinstance(view, NodeView)
         flags = frozenset({"master"})
-        stranger = replace(view.myself, id="f" * 40, address=Address("10.0.0.9", 7000), slots=slots, flags=flags)
-        views[name] = replace(view, peers={**view.peers, stranger.id: stranger})
+        foreign = replace(view.myself, id="f" * 40, address=Address("10.0.0.9", 7000), slots=slots, flags=flags)
+        views[name] = replace(view, peers={**view.peers, foreign.id: foreign})
     evidence = Evidence(views, nodes=ADDRESSES, cluster="valkey")
-    (found,) = (each for each in diagnose(evidence) if each.cause == "foreign-node")
+    (finding,) = (finding for finding in diagnose(evidence) if finding.cause == "foreign-node")
     leaving = "valkey 10.0.0.9:7000" if slots != ((0, 16383),) else f"10.0.0.9:7000 {ADDRESSES['valkey0'].meet} "
-    assert f"`valkey-bootstrap remove-node -c {leaving}" in found.repair
-    assert ("are lost" in found.text) == bool(slots)
+    assert f"`valkey-bootstrap remove-node -c {leaving}" in finding.repair
+    assert ("are lost" in finding.text) == bool(slots)
 
 
 def test_the_password_of_the_only_node_that_runs() -> None:
@@ -534,7 +550,7 @@ def without(node: str) -> dict[str, View]:
     return views
 
 
-def test_the_keys_of_a_server_without_a_folder_are_saved_first() -> None:
+def test_the_keys_of_a_server_without_a_directory_are_saved_first() -> None:
     """Starting its stopped replica would change the cluster, which makes this server exit."""
     (replica,) = (node.name for node in PLAN.nodes if node.primary == "valkey0")
     servers = {replica: Server("stopped"), "valkey0": Server("missing")}
@@ -591,9 +607,11 @@ def test_a_node_that_was_reset_is_introduced_to_the_others() -> None:
     view = view_of(views, "valkey3")
     alone = replace(view.myself, flags=frozenset({"myself", "master"}), primary=None)
     views["valkey3"] = replace(view, peers={view.id: alone}, link="", state="fail")
-    (found,) = (each for each in diagnose(Evidence(views, nodes=ADDRESSES, cluster="valkey")) if each.level == "error")
-    assert (found.node, found.cause, found.text) == ("valkey3", "unknown", "knows no other node")
-    assert found.repair.endswith("`valkey-bootstrap start valkey --timeout 120`")
+    (finding,) = (
+        finding for finding in diagnose(Evidence(views, nodes=ADDRESSES, cluster="valkey")) if finding.level == "error"
+    )
+    assert (finding.node, finding.cause, finding.text) == ("valkey3", "unknown", "knows no other node")
+    assert finding.repair.endswith("`valkey-bootstrap start valkey --timeout 120`")
 
 
 def test_who_can_allow_a_user_all_commands() -> None:
@@ -601,7 +619,7 @@ def test_who_can_allow_a_user_all_commands() -> None:
     app = Credentials(user="app")
 
     def repair(evidence: Evidence) -> str:
-        return next(each.repair for each in diagnose(evidence) if each.cause == "acl-forbidden")
+        return next(finding.repair for finding in diagnose(evidence) if finding.cause == "acl-forbidden")
 
     plain, saved = ({"valkey0": NodeDetails(settings={"aclfile": file})} for file in ("", "users.acl"))
     own = repair(Evidence(views, credentials=app, cluster="valkey", details=plain))
@@ -635,19 +653,19 @@ def test_commands_for_an_external_cluster_go_through_a_node_that_knows_the_other
     views = healthy()
     alone = view_of(views, "valkey0")
     views["valkey0"] = replace(alone, peers={alone.id: alone.myself})
-    assert Evidence(views).command("wait") == "`valkey-bootstrap wait -c valkey1`"
+    assert Evidence(views).cli_command("wait") == "`valkey-bootstrap wait -c valkey1`"
 
 
 def errors(evidence: Evidence) -> dict[tuple[str, str], str]:
     """Return the repair of each error, by its node and cause."""
-    return {(each.node, each.cause): each.repair for each in diagnose(evidence) if each.level == "error"}
+    return {(finding.node, finding.cause): finding.repair for finding in diagnose(evidence) if finding.level == "error"}
 
 
 def test_a_dead_node_does_not_make_others_suspicious() -> None:
     """From a bastion, no bus port may be reachable."""
     replica = next(node.name for node in PLAN.nodes if node.primary)
     views = without(replica) | {replica: PollFailure("cannot be reached: no route to host")}
-    evidence = Evidence(views, tuple(dial(name, "bus", "silent") for name in views), nodes=ADDRESSES)
+    evidence = Evidence(views, tuple(probe(name, "bus", "silent") for name in views), nodes=ADDRESSES)
     assert errors(evidence).keys() == {(replica, "silent")}
     remove = f"remove it: `valkey-bootstrap remove-node -c valkey0 {replica}`"
     assert planned(evidence)[-1] == f"if {replica} is gone for good, {remove}"
@@ -660,7 +678,7 @@ def test_only_the_node_without_links_has_a_blocked_bus_port() -> None:
     for name in views.keys() - {"valkey3"}:
         view = view_of(views, name)
         views[name] = replace(view, peers={**view.peers, lost: replace(view.peers[lost], connected=False)})
-    assert causes(Evidence(views, tuple(dial(name, "bus", "silent") for name in views))) == [
+    assert causes(Evidence(views, tuple(probe(name, "bus", "silent") for name in views))) == [
         ("valkey3", "bus-port-blocked")
     ]
 
@@ -675,12 +693,12 @@ def test_only_the_node_without_links_has_a_blocked_bus_port() -> None:
 def test_an_external_node_that_others_look_for_at_a_wrong_address(announced: str, cause: str, command: str) -> None:
     views = healthy()
     reported("valkey1", views.keys() - {"valkey1"}, views)
-    wrong = replace(dial("valkey1", "data", "silent"), address=Address("10.0.0.55", 6380))
+    wrong = replace(probe("valkey1", "data", "silent"), address=Address("10.0.0.55", 6380))
     nodes = {**ADDRESSES, "valkey1": external_addresses(Address("cache", 6380), "10.0.0.5")}
     details = {"valkey1": NodeDetails(settings={"cluster-announce-ip": announced})}
-    found = errors(Evidence(views, (wrong,), nodes=nodes, details=details))
-    assert command in found["valkey1", cause]
-    assert ("valkey1", "data-port-blocked") not in found
+    repairs = errors(Evidence(views, (wrong,), nodes=nodes, details=details))
+    assert command in repairs["valkey1", cause]
+    assert ("valkey1", "data-port-blocked") not in repairs
 
 
 @pytest.mark.parametrize(
@@ -695,7 +713,7 @@ def test_an_external_node_that_others_look_for_at_a_wrong_address(announced: str
 )
 def test_a_server_does_not_listen_where_it_is_looked_for(bind: str, repair: str) -> None:
     """The address may be that of a router, with which the server would not start."""
-    refused = replace(dial("valkey1", "data", "refused"), address=Address("10.0.0.9", 6380))
+    refused = replace(probe("valkey1", "data", "refused"), address=Address("10.0.0.9", 6380))
     details = {"valkey1": NodeDetails(settings={"bind": bind})}
     assert repair in errors(Evidence(healthy(), (refused,), details=details))["valkey1", "not-bound"]
 
@@ -703,7 +721,7 @@ def test_a_server_does_not_listen_where_it_is_looked_for(bind: str, repair: str)
 def test_a_host_name_for_clients_that_this_machine_cannot_resolve() -> None:
     """This is so for a healthy cluster in Kubernetes, if the doctor runs outside. Its nodes use their IP addresses."""
     name = "valkey-1.valkey.svc"
-    unknown = replace(dial("valkey1", "data", "unresolvable"), address=Address(name, 6380))
+    unknown = replace(probe("valkey1", "data", "unresolvable"), address=Address(name, 6380))
     details = {"valkey1": NodeDetails(settings={"cluster-announce-hostname": name})}
     repair = errors(Evidence(healthy(), (unknown,), details=details))["valkey1", "announce-host-unresolvable"]
     assert repair.startswith("let clients map addresses: add `--client LIBRARY`")
@@ -713,14 +731,14 @@ def test_a_host_name_for_clients_that_this_machine_cannot_resolve() -> None:
 def test_a_protected_cluster_with_one_open_node_keeps_its_passwords() -> None:
     refused = PollFailure("refuses the login: NOAUTH Authentication required.", "login")
     views = healthy()
-    without_login = Evidence({name: view if name == "valkey1" else refused for name, view in views.items()})
-    assert causes(without_login)[0] == ("", "login-refused")
-    assert "password-differs" not in {cause for _, cause in causes(without_login)}
+    unauthenticated = Evidence({name: view if name == "valkey1" else refused for name, view in views.items()})
+    assert causes(unauthenticated)[0] == ("", "login-refused")
+    assert "password-differs" not in {cause for _, cause in causes(unauthenticated)}
     words = "refuses the login: AUTH <password> called without any password configured for the default user"
-    login = Credentials("secret", "default", "all.txt")
-    found = errors(Evidence(views | {"valkey1": PollFailure(words, "login")}, credentials=login))
+    credentials = Credentials("secret", "default", "all.txt")
+    repairs = errors(Evidence(views | {"valkey1": PollFailure(words, "login")}, credentials=credentials))
     command = '`valkey-bootstrap call --node valkey1 CONFIG SET requirepass "$(head -n 1 all.txt)"`'
-    assert command in found["valkey1", "password-differs"]
+    assert command in repairs["valkey1", "password-differs"]
 
 
 def test_nodes_that_do_not_agree_on_encryption() -> None:
@@ -736,13 +754,13 @@ def test_nodes_that_do_not_agree_on_encryption() -> None:
     assert ("valkey2", "tls-differs") in warnings(known), "tls-replication"
 
 
-def test_two_nodes_with_one_id_are_told_apart_by_their_keys() -> None:
+def test_two_nodes_with_one_id_are_distinguished_by_their_keys() -> None:
     views = healthy()
     original = replace(view_of(views, "valkey1"), keys={"db0": 7})
     evidence = Evidence(views | {"valkey1": original, "copy": replace(original, keys={}, run_id="another")})
-    (found,) = (each for each in diagnose(evidence) if each.cause == "same-node-id")
-    assert found.text == "has the same node id as valkey1: the nodes.conf of one of them is a copy"
-    assert found.evidence == ("copy has 0 keys, and valkey1 has 7",)
+    (finding,) = (finding for finding in diagnose(evidence) if finding.cause == "same-node-id")
+    assert finding.text == "has the same node id as valkey1: the nodes.conf of one of them is a copy"
+    assert finding.evidence == ("copy has 0 keys, and valkey1 has 7",)
 
 
 def test_new_containers_meet_at_their_own_addresses() -> None:
@@ -769,7 +787,7 @@ def name_unknown(hostname: str) -> Evidence:
 def test_waiting_helps_only_if_the_unknown_name_exists(hostname: str, lasts: bool) -> None:
     known = name_unknown(hostname)
     assert causes(known) == [("valkey0", "no-hostname")]
-    assert bool(lasting(known, diagnose(known))) == lasts
+    assert bool(find_permanent_failures(known, diagnose(known))) == lasts
 
 
 def test_a_setting_of_an_external_server_is_changed_in_its_file_too() -> None:
@@ -787,17 +805,17 @@ def test_a_container_without_a_bus_port_of_its_own_is_not_introduced_again() -> 
         views[name] = replace(other, peers={key: peer for key, peer in other.peers.items() if key != view.id})
     views["valkey1"] = replace(view, peers={view.id: view.myself})
     container = Server("running", container="cache", published={16379: (Address("10.0.0.5", 16380),)})
-    taken = replace(dial("valkey1", "bus", "open"), address=Address("10.0.0.5", 16379))
+    taken = replace(probe("valkey1", "bus", "open"), address=Address("10.0.0.5", 16379))
     details = {"valkey1": NodeDetails(settings={"port": "6379"})}
-    found = errors(Evidence(views, (taken,), servers={"valkey1": container}, details=details))
-    assert found.keys() == {("valkey1", "announced-port-differs")}
+    repairs = errors(Evidence(views, (taken,), servers={"valkey1": container}, details=details))
+    assert repairs.keys() == {("valkey1", "announced-port-differs")}
     command = "--node valkey1 CONFIG SET cluster-announce-bus-port 16380`"
-    assert command in found["valkey1", "announced-port-differs"]
+    assert command in repairs["valkey1", "announced-port-differs"]
 
 
 def test_a_container_with_tls_announces_its_published_port() -> None:
     published = {6380: (Address("10.0.0.5", 7000),)}
-    wrong = replace(dial("valkey1", "data", "refused"), address=Address("10.0.0.5", 6380))
+    wrong = replace(probe("valkey1", "data", "refused"), address=Address("10.0.0.5", 6380))
     evidence = Evidence(
         healthy(),
         (wrong,),

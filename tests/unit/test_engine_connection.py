@@ -16,12 +16,12 @@ from docker.utils import kwargs_from_env
 
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.runtimes.engine import connection
-from valkey_bootstrap.runtimes.engine.connection import connect, endpoint
+from valkey_bootstrap.runtimes.engine.connection import connect, engine_endpoint
 from valkey_bootstrap.runtimes.engine.failures import engine_errors
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
 
-class Answers(BaseHTTPRequestHandler):
+class StubHandler(BaseHTTPRequestHandler):
     """An engine that reports its version, and a proxy that lets nothing through."""
 
     def do_GET(self) -> None:
@@ -36,7 +36,7 @@ class Answers(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def server() -> Iterator[str]:
-    with HTTPServer(("127.0.0.1", 0), Answers) as server:
+    with HTTPServer(("127.0.0.1", 0), StubHandler) as server:
         threading.Thread(target=server.serve_forever).start()
         yield f"127.0.0.1:{server.server_port}"
         server.shutdown()
@@ -49,7 +49,7 @@ def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
 
 
-def test_no_proxy_is_asked_for_an_engine_on_this_machine(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_proxy_is_used_for_an_engine_on_this_machine(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:1")
     for host in (server, server.replace("127.0.0.1", "localhost")):
         monkeypatch.setenv("DOCKER_HOST", f"tcp://{host}")
@@ -57,7 +57,7 @@ def test_no_proxy_is_asked_for_an_engine_on_this_machine(server: str, monkeypatc
             assert engine.api_version == "1.41"
 
 
-async def test_a_proxy_that_does_not_lead_to_the_engine_is_named(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_proxy_that_does_not_reach_the_engine_is_named(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DOCKER_HOST", "tcp://engine.invalid:2375")
     monkeypatch.setenv("HTTP_PROXY", f"http://{server}")
     with pytest.raises(RuntimeUnavailable, match="cannot be reached through a proxy: 403") as caught:
@@ -67,32 +67,32 @@ async def test_a_proxy_that_does_not_lead_to_the_engine_is_named(server: str, mo
     assert not connection.uses_proxy()
 
 
-def store_context(folder: Path, host: str) -> Path:
+def store_context(directory: Path, host: str) -> Path:
     """Store the Docker context "far" as the Docker CLI does, and return the directory for its certificates."""
     stored = "contexts/{}/" + connection.sha256(b"far").hexdigest()
-    meta = folder / stored.format("meta") / "meta.json"
+    meta = directory / stored.format("meta") / "meta.json"
     meta.parent.mkdir(parents=True)
     meta.write_text(json.dumps({"Name": "far", "Metadata": {}, "Endpoints": {"docker": {"Host": host}}}))
-    return folder / stored.format("tls") / "docker"
+    return directory / stored.format("tls") / "docker"
 
 
 def test_a_context_needs_no_configuration_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store_context(tmp_path, "tcp://far:2375")
-    assert endpoint() == "unix:///var/run/docker.sock"
+    assert engine_endpoint() == "unix:///var/run/docker.sock"
     monkeypatch.setenv("DOCKER_CONTEXT", "far")
-    assert endpoint() == "tcp://far:2375"
-    assert kwargs_from_env(dict(connection._settings())) == {"base_url": "tcp://far:2375"}
+    assert engine_endpoint() == "tcp://far:2375"
+    assert kwargs_from_env(dict(connection._docker_environment())) == {"base_url": "tcp://far:2375"}
     monkeypatch.setenv("DOCKER_HOST", "tcp://near:2375")
-    assert endpoint() == "tcp://near:2375", "this variable goes first"
+    assert engine_endpoint() == "tcp://near:2375", "this variable goes first"
 
 
 def test_the_certificates_of_a_context_are_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = store_context(tmp_path, "tcp://far:2376")
-    folder.mkdir(parents=True)
+    directory = store_context(tmp_path, "tcp://far:2376")
+    directory.mkdir(parents=True)
     for name in ("ca", "cert", "key"):
-        (folder / f"{name}.pem").touch()
+        (directory / f"{name}.pem").touch()
     (tmp_path / "config.json").write_text('{"currentContext": "far"}')
-    ours = kwargs_from_env(dict(connection._settings()))["tls"]
+    ours = kwargs_from_env(dict(connection._docker_environment()))["tls"]
     theirs = Context.load_context("far").TLSConfig
     assert isinstance(ours, TLSConfig)
     assert (ours.cert, ours.ca_cert) == (theirs.cert, theirs.ca_cert)
@@ -113,9 +113,7 @@ async def test_a_context_that_does_not_exist_is_named(
     assert caught.value.code != "no-engine", "with this code, local processes would be started instead"
 
 
-def test_a_missing_program_for_credentials_is_named(
-    server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_missing_credential_helper_is_named(server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "config.json").write_text('{"credsStore": "desktop.exe"}')
     monkeypatch.setenv("DOCKER_HOST", f"tcp://{server}")
     with (

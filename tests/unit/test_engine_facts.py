@@ -15,22 +15,22 @@ from docker import APIClient
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_versions import Version
-from valkey_bootstrap.planning.site import Engine, EngineLocation, ServerInfo, server_of_tag
+from valkey_bootstrap.planning.site import Engine, EngineLocation, ServerInfo, server_from_tag
 from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.runtimes import addresses
 from valkey_bootstrap.runtimes.engine import facts, inventory
-from valkey_bootstrap.runtimes.engine.archives import pack, unpack_one
+from valkey_bootstrap.runtimes.engine.archives import pack_files, unpack_file
 from valkey_bootstrap.runtimes.engine.facts import (
-    engine_place,
-    find_place,
-    own_container,
-    subnets,
+    classify_location,
+    detect_location,
+    network_subnets,
+    own_container_id,
     taken_ports,
 )
-from valkey_bootstrap.runtimes.engine.images import Images, _note_layer
+from valkey_bootstrap.runtimes.engine.images import Images, _update_layer_progress
 from valkey_bootstrap.runtimes.engine.inventory import survey_engine
 from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin
-from valkey_bootstrap.runtimes.engine.sidecar import read_sign
+from valkey_bootstrap.runtimes.engine.sidecar import parse_probe_log
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 from valkey_bootstrap.runtimes.servers import ProbeResult
 
@@ -38,7 +38,7 @@ SOCKET = "unix:///var/run/docker.sock"
 LINUX = {"OperatingSystem": "Debian GNU/Linux 12 (bookworm)", "Name": "me", "SecurityOptions": ["name=seccomp"]}
 DESKTOP = {"OperatingSystem": "Docker Desktop", "Name": "docker-desktop", "SecurityOptions": ["name=seccomp"]}
 ROOTLESS = {**LINUX, "SecurityOptions": ["name=seccomp,profile=default", "name=rootless", "name=cgroupns"]}
-SILENT = {"Name": "me", "SecurityOptions": None}
+MINIMAL_INFO = {"Name": "me", "SecurityOptions": None}
 OURS = "0123456789ab"
 
 
@@ -46,7 +46,7 @@ OURS = "0123456789ab"
     ("host", "info", "system", "inside", "place"),
     [
         (SOCKET, LINUX, "linux", False, "local"),
-        (SOCKET, SILENT, "linux", False, "local"),
+        (SOCKET, MINIMAL_INFO, "linux", False, "local"),
         # An engine behind a local socket runs here, even if it has another name.
         (SOCKET, {**LINUX, "Name": "other"}, "linux", False, "local"),
         ("/run/docker.sock", {**LINUX, "Name": "other"}, "linux", False, "local"),
@@ -80,18 +80,21 @@ def test_where_an_engine_runs(
 ) -> None:
     containers = ["f" * 64, OURS + "0" * 52] if inside else ["f" * 64]
     container = OURS if inside else ""
-    assert engine_place(host, info, containers, machine=container or "me", system=system, container=container) == place
+    assert (
+        classify_location(host, info, containers, machine=container or "me", system=system, container=container)
+        == place
+    )
 
 
 @pytest.mark.parametrize(("host", "name"), [(SOCKET, "me"), ("tcp://localhost:2375", "b1946ac92492")])
 def test_an_engine_inside_a_container_is_local_there(host: str, name: str) -> None:
     info = {**LINUX, "Name": name}
-    assert engine_place(host, info, ["f" * 64], machine=OURS, system="linux", container=OURS) == "local"
+    assert classify_location(host, info, ["f" * 64], machine=OURS, system="linux", container=OURS) == "local"
 
 
-def test_a_machine_that_is_called_like_a_container_is_no_container() -> None:
-    found = engine_place(SOCKET, LINUX, [OURS + "0" * 52], machine=OURS, system="linux", container="")
-    assert found == "local"
+def test_a_machine_that_is_called_like_a_container_is_not_a_container() -> None:
+    location = classify_location(SOCKET, LINUX, [OURS + "0" * 52], machine=OURS, system="linux", container="")
+    assert location == "local"
 
 
 MOUNTS = f"""\
@@ -103,8 +106,8 @@ MOUNTS = f"""\
 
 
 def test_a_container_with_a_chosen_host_name_knows_its_id() -> None:
-    assert own_container(MOUNTS, "dev") == OURS + "0" * 52
-    assert own_container("", OURS) == OURS
+    assert own_container_id(MOUNTS, "dev") == OURS + "0" * 52
+    assert own_container_id("", OURS) == OURS
 
 
 @pytest.mark.parametrize(("network", "place"), [("bridge", "nested"), ("host", "local")])
@@ -112,15 +115,15 @@ def test_a_container_on_the_network_of_its_machine_reaches_what_the_machine_does
     network: str, place: EngineLocation, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / "mounts").write_text(MOUNTS)
-    monkeypatch.setattr(facts, "_CONTAINED", (tmp_path,))
+    monkeypatch.setattr(facts, "_CONTAINER_MARKERS", (tmp_path,))
     monkeypatch.setattr(facts, "_MOUNTS", tmp_path / "mounts")
     monkeypatch.setenv("DOCKER_HOST", SOCKET)
     listed = {"Id": OURS + "0" * 52, "HostConfig": {"NetworkMode": network}}
-    assert find_place(LINUX, [listed]) == place
+    assert detect_location(LINUX, [listed]) == place
 
 
 def test_no_cluster_is_planned_inside_a_container_of_docker_desktop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inventory, "find_place", lambda *_: "nested")
+    monkeypatch.setattr(inventory, "detect_location", lambda *_: "nested")
     api = SimpleNamespace(info=lambda: DESKTOP, version=lambda: {"Version": "28.0.0"}, networks=list)
     api.containers = lambda **_: []
     with pytest.raises(RuntimeUnavailable) as caught:
@@ -178,14 +181,14 @@ def test_subnets_of_networks() -> None:
         {"IPAM": {"Config": None}},
         {"IPAM": {"Config": [{}]}},
     ]
-    found = subnets(networks)
-    assert found == {"172.17.0.0/16", "172.28.0.0/26", "fd00::/64", "172.28.5.0/24"}
-    choose_network("valkey", 6, sorted(found))
+    taken = network_subnets(networks)
+    assert taken == {"172.17.0.0/16", "172.28.0.0/26", "fd00::/64", "172.28.5.0/24"}
+    choose_network("valkey", 6, sorted(taken))
 
 
 def test_names_are_resolved_as_on_this_machine() -> None:
-    found = addresses.resolve(["localhost", "127.0.0.1", "nowhere.invalid", "192.0.2.77"])
-    assert {name: each.whose for name, each in found.items()} == {
+    resolved = addresses.resolve_hosts(["localhost", "127.0.0.1", "nowhere.invalid", "192.0.2.77"])
+    assert {name: each.whose for name, each in resolved.items()} == {
         "localhost": "loopback",
         "127.0.0.1": "loopback",
         "192.0.2.77": "elsewhere",
@@ -193,10 +196,10 @@ def test_names_are_resolved_as_on_this_machine() -> None:
 
 
 def test_subnets_of_this_machine_can_be_used_for_planning() -> None:
-    found = addresses.routed_subnets()
-    assert "127.0.0.0/8" in found
-    assert not any(each.endswith(("/0", "/0.0.0.0")) for each in found)
-    choose_network("valkey", 6, found)
+    routed = addresses.routed_subnets()
+    assert "127.0.0.0/8" in routed
+    assert not any(each.endswith(("/0", "/0.0.0.0")) for each in routed)
+    choose_network("valkey", 6, routed)
 
 
 @pytest.mark.parametrize(
@@ -219,7 +222,7 @@ def test_the_major_version_of_an_engine(version: str, major: int) -> None:
     ],
 )
 def test_the_server_is_known_from_the_tag(image: str, flavor: Any, version: Version) -> None:
-    assert server_of_tag(image) == ServerInfo(flavor, version, image)
+    assert server_from_tag(image) == ServerInfo(flavor, version, image)
 
 
 @pytest.mark.parametrize(
@@ -234,7 +237,7 @@ def test_the_server_is_known_from_the_tag(image: str, flavor: Any, version: Vers
     ],
 )
 def test_tags_without_a_known_server(image: str) -> None:
-    assert server_of_tag(image) is None
+    assert server_from_tag(image) is None
 
 
 # Lines of a pull as an engine streams them, whether each is progress, and the bytes of all layers afterwards.
@@ -271,8 +274,8 @@ PULL: list[tuple[dict[str, Any], bool, dict[str, tuple[int, int]]]] = [
 
 def test_the_progress_of_a_pull() -> None:
     layers: dict[str, tuple[int, int]] = {}
-    for told, noted, then in PULL:
-        assert _note_layer(told, layers) == noted, told
+    for line, is_progress, then in PULL:
+        assert _update_layer_progress(line, layers) == is_progress, line
         assert layers == then
 
 
@@ -299,14 +302,14 @@ HOSTS = """127.0.0.1\tlocalhost
     ],
 )
 def test_a_name_in_the_hosts_of_a_container(name: str, address: str | None) -> None:
-    assert addresses.in_hosts_file(HOSTS, name) == address
+    assert addresses.find_in_hosts_file(HOSTS, name) == address
 
 
 def test_archives_hold_what_was_packed_for_the_server_alone() -> None:
     import io
     import tarfile
 
-    packed = pack("data/server", {"valkey.conf": b'port "6379"\n', "secret": b"\x00\xff"})
+    packed = pack_files("data/server", {"valkey.conf": b'port "6379"\n', "secret": b"\x00\xff"})
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
         entries = {each.name: (each.mode, each.uid, each.gid) for each in archive}
     assert entries == {
@@ -315,20 +318,20 @@ def test_archives_hold_what_was_packed_for_the_server_alone() -> None:
         "data/server/valkey.conf": (0o400, 999, 999),
         "data/server/secret": (0o400, 999, 999),
     }
-    assert unpack_one([packed[:700], packed[700:]]) == b'port "6379"\n'
+    assert unpack_file([packed[:700], packed[700:]]) == b'port "6379"\n'
 
 
 def test_an_archive_without_a_file() -> None:
     with pytest.raises(ValueError, match="holds no file"):
-        unpack_one([pack("server", {})])
+        unpack_file([pack_files("server", {})])
 
 
-async def test_a_vantage_that_cannot_be_entered_reaches_nothing(listener: int) -> None:
-    for vantage in (NamespaceOrigin("nowhere", "", lambda: None), NamespaceOrigin("nowhere", "", 2**22 + 1)):
-        assert await vantage.dial("127.0.0.1", listener, timeout=1) == ProbeResult("unreachable")
+async def test_a_probe_origin_that_cannot_be_entered_reaches_nothing(listener: int) -> None:
+    for origin in (NamespaceOrigin("nowhere", "", lambda: None), NamespaceOrigin("nowhere", "", 2**22 + 1)):
+        assert await origin.dial("127.0.0.1", listener, timeout=1) == ProbeResult("unreachable")
 
 
-async def test_this_machine_as_a_vantage(listener: int) -> None:
+async def test_this_machine_as_a_probe_origin(listener: int) -> None:
     here = LocalOrigin()
     assert await here.dial("127.0.0.1", listener, timeout=5) == ProbeResult("open")
     assert await here.dial("localhost", listener, timeout=5) == ProbeResult("open")
@@ -369,4 +372,7 @@ async def test_a_kernel_without_ipv6_uses_the_other_address_of_a_name(
     ],
 )
 def test_the_log_shows_whether_a_server_could_connect(line: str, contact: ProbeResult | None) -> None:
-    assert read_sign(f"1:S 23 Nov 2026 10:00:00.000 * Ready to accept connections unix\n1:S ... * {line}\n") == contact
+    assert (
+        parse_probe_log(f"1:S 23 Nov 2026 10:00:00.000 * Ready to accept connections unix\n1:S ... * {line}\n")
+        == contact
+    )

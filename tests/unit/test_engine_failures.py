@@ -30,15 +30,15 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
 from valkey_bootstrap.runtimes.engine.connection import connect
 from valkey_bootstrap.runtimes.engine.failures import (
-    bad_name,
     control_error,
     engine_errors,
-    gone,
-    lacks_program,
-    name_taken,
+    image_name_error,
+    is_binary_missing,
+    is_container_gone,
+    name_taken_error,
     pull_error,
     start_error,
-    unavailable,
+    unavailable_error,
 )
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
@@ -55,8 +55,8 @@ def refusal(status: int, message: str) -> APIError:
     except requests.HTTPError as error:
         try:
             create_api_error_from_http_exception(error)
-        except APIError as made:
-            return made
+        except APIError as api_error:
+            return api_error
     raise AssertionError(f"{status} is no refusal")
 
 
@@ -199,10 +199,10 @@ def test_a_full_disk_has_its_own_code() -> None:
 
 def test_a_more_exact_error_is_raised_instead() -> None:
     known = NodeFailed("it died")
-    with pytest.raises(NodeFailed) as caught, engine_errors("x", mapped=lambda error: known):
+    with pytest.raises(NodeFailed) as caught, engine_errors("x", map_error=lambda error: known):
         raise refusal(500, "no space left on device")
     assert caught.value is known
-    with pytest.raises(RuntimeUnavailable), engine_errors("x", mapped=lambda error: None):
+    with pytest.raises(RuntimeUnavailable), engine_errors("x", map_error=lambda error: None):
         raise refusal(500, "whatever")
 
 
@@ -222,8 +222,8 @@ def test_errors_that_the_engine_did_not_cause_are_not_changed(error: Exception) 
         (500, "no space left on device", False),
     ],
 )
-def test_an_image_that_lacks_a_program(status: int, message: str, lacks: bool) -> None:
-    assert lacks_program(refusal(status, message)) == lacks
+def test_an_image_that_lacks_a_binary(status: int, message: str, lacks: bool) -> None:
+    assert is_binary_missing(refusal(status, message)) == lacks
 
 
 DEAD = "5acc854b9f22bbf436a3b87587ad670e225b7bcffbfe4cc31eaa185443a9eee1"
@@ -240,15 +240,15 @@ DEAD = "5acc854b9f22bbf436a3b87587ad670e225b7bcffbfe4cc31eaa185443a9eee1"
         (500, "cannot kill container: permission denied", False, False),
     ],
 )
-def test_a_container_that_ended_meanwhile(status: int, message: str, ended: bool, removed: bool) -> None:
+def test_a_container_that_exited_meanwhile(status: int, message: str, ended: bool, removed: bool) -> None:
     error = refusal(status, message)
-    assert gone(error) == removed
-    told = control_error("valkey", "valkey0", error)
-    assert (told is not None) == ended
-    if told is not None:
-        assert isinstance(told, NodeFailed)
-        assert told.code == "not-running"
-        assert "`valkey-bootstrap start valkey`" in told.hint
+    assert is_container_gone(error) == removed
+    mapped = control_error("valkey", "valkey0", error)
+    assert (mapped is not None) == ended
+    if mapped is not None:
+        assert isinstance(mapped, NodeFailed)
+        assert mapped.code == "not-running"
+        assert "`valkey-bootstrap start valkey`" in mapped.hint
 
 
 def test_the_sdk_raises_the_errors_that_are_expected_here() -> None:
@@ -273,16 +273,16 @@ def test_a_pull_that_is_refused(message: str, code: str) -> None:
     assert error.hint
 
 
-def test_a_name_that_no_image_can_have() -> None:
-    error = bad_name("Valkey", refusal(500, "invalid reference format: repository name must be lowercase"))
+def test_an_invalid_image_name() -> None:
+    error = image_name_error("Valkey", refusal(500, "invalid reference format: repository name must be lowercase"))
     assert isinstance(error, UsageError)
     assert error.code == "invalid-image"
     assert error.message == "Valkey is not the name of an image: repository name must be lowercase"
-    assert bad_name("valkey", refusal(500, "whatever")) is None
+    assert image_name_error("valkey", refusal(500, "whatever")) is None
 
 
-def test_objects_of_others_are_named() -> None:
-    one, many = name_taken("volume", ["a-data"]), name_taken("network", [*"abcdef"])
+def test_foreign_objects_are_named() -> None:
+    one, many = name_taken_error("volume", ["a-data"]), name_taken_error("network", [*"abcdef"])
     assert (one.code, many.code) == ("volume-taken", "network-taken")
     assert "the volume a-data exists and does not belong to this cluster" in one.message
     assert "`docker volume rm a-data`" in one.hint
@@ -307,7 +307,7 @@ with_sdk = pytest.mark.usefixtures("sdk")
 
 def failed_to_reach(host: str, monkeypatch: pytest.MonkeyPatch) -> RuntimeUnavailable:
     monkeypatch.setenv("DOCKER_HOST", host)
-    with pytest.raises(RuntimeUnavailable) as caught, engine_errors("reach the engine", seconds=1):
+    with pytest.raises(RuntimeUnavailable) as caught, engine_errors("reach the engine", timeout=1):
         connect(timeout=1, max_pool_size=1)
     assert caught.value.exit_code == 3
     assert host in caught.value.message
@@ -341,7 +341,7 @@ def test_no_engine_at_a_socket_that_is_not_there(monkeypatch: pytest.MonkeyPatch
 @with_sdk
 def test_the_hint_names_docker_host_only_if_it_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("DOCKER_HOST", raising=False)
-    error = unavailable(FileNotFoundError("nope"), 1)
+    error = unavailable_error(FileNotFoundError("nope"), 1)
     assert error.code == "no-engine"
     assert "DOCKER_HOST" not in error.hint
     assert "--runtime process" in error.hint
@@ -367,7 +367,7 @@ def test_no_engine_at_a_port_that_nobody_listens_at(monkeypatch: pytest.MonkeyPa
 
 
 @contextmanager
-def without_rights() -> Iterator[None]:
+def unprivileged() -> Iterator[None]:
     """If the tests run as root, run the block as an unprivileged user."""
     root = os.geteuid() == 0
     if root:
@@ -380,13 +380,13 @@ def without_rights() -> Iterator[None]:
 
 
 @with_sdk
-def test_an_engine_that_does_not_let_us_in(
+def test_an_engine_that_denies_access(
     unix_socket: socket.socket, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     unix_socket.listen()
     tmp_path.chmod(0)
     try:
-        with without_rights():
+        with unprivileged():
             error = failed_to_reach(f"unix://{unix_socket.getsockname()}", monkeypatch)
     finally:
         tmp_path.chmod(0o700)
@@ -395,7 +395,7 @@ def test_an_engine_that_does_not_let_us_in(
 
 
 @with_sdk
-def test_an_engine_that_does_not_answer(unix_socket: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_engine_that_does_not_respond(unix_socket: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
     unix_socket.listen()
     error = failed_to_reach(f"unix://{unix_socket.getsockname()}", monkeypatch)
     assert error.code == "engine-silent"
@@ -412,7 +412,7 @@ def test_an_engine_that_does_not_answer(unix_socket: socket.socket, monkeypatch:
         (b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nnope", "cannot be used: "),
     ],
 )
-def test_answers_that_are_not_those_of_an_engine(
+def test_responses_that_are_not_those_of_an_engine(
     unix_socket: socket.socket, monkeypatch: pytest.MonkeyPatch, answer: bytes, words: str
 ) -> None:
     unix_socket.listen()
@@ -440,7 +440,7 @@ def test_answers_that_are_not_those_of_an_engine(
         ("tcp://nowhere.invalid:2375", ""),  # the message comes from the resolver
     ],
 )
-def test_an_address_that_cannot_be_asked(host: str, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_address_that_cannot_be_queried(host: str, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
     error = failed_to_reach(host, monkeypatch)
     assert error.code == "engine-gone"
     assert error.message.startswith(f"the Docker Engine at {host} cannot be used: {why}")
@@ -458,4 +458,4 @@ def test_certificates_that_are_missing(monkeypatch: pytest.MonkeyPatch, tmp_path
 def test_errors_that_name_each_other_as_their_cause() -> None:
     one, two = DockerException("one"), OSError(13, "Permission denied")
     one.__cause__, two.__context__ = two, one
-    assert unavailable(one, 1).code == "engine-permission"
+    assert unavailable_error(one, 1).code == "engine-permission"

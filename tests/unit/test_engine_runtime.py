@@ -29,14 +29,14 @@ from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import exit_wait
 from valkey_bootstrap.runtimes.engine import images, locks, runtime
-from valkey_bootstrap.runtimes.engine.archives import pack
+from valkey_bootstrap.runtimes.engine.archives import pack_files
 from valkey_bootstrap.runtimes.engine.containers import start_node
 from valkey_bootstrap.runtimes.engine.images import Images
-from valkey_bootstrap.runtimes.engine.inventory import engine_id, find_container, servers_at
+from valkey_bootstrap.runtimes.engine.inventory import engine_id, find_container, find_servers_at
 from valkey_bootstrap.runtimes.engine.labels import CLUSTER, NODE, network_labels, node_labels
-from valkey_bootstrap.runtimes.engine.logs import log_after
+from valkey_bootstrap.runtimes.engine.logs import read_log_after
 from valkey_bootstrap.runtimes.engine.preparation import prepare_network
-from valkey_bootstrap.runtimes.engine.removal import owned_by
+from valkey_bootstrap.runtimes.engine.removal import list_owned_resources
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 from valkey_bootstrap.runtimes.engine.sidecar import SidecarOrigin
 from valkey_bootstrap.runtimes.servers import Server
@@ -95,24 +95,24 @@ def planned() -> Plan:
 def test_a_port_published_at_all_addresses_is_not_one_of_another_machine(
     engine: Engine, host: str, place: Any, found: bool
 ) -> None:
-    assert bool(servers_at(cast("APIClient", engine), {"a": Address(host, 6379)}, place)) == found
+    assert bool(find_servers_at(cast("APIClient", engine), {"a": Address(host, 6379)}, place)) == found
 
 
-async def test_a_server_that_cannot_stop_yet_is_told_again_and_never_killed(
+async def test_a_server_that_cannot_stop_yet_is_signalled_again_and_never_killed(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(EngineRuntime, "_api", engine)
-    monkeypatch.setattr(exit_wait, "REPEAT_SECONDS", 0)
+    monkeypatch.setattr(exit_wait, "RESEND_SECONDS", 0)
     await EngineRuntime().control("t", "t0", "stop")
     assert engine.signals == ["SIGTERM", "SIGTERM"]
 
 
-class Pruned:
+class PrunedEngine:
     """An engine with the volume of a cluster, whose container and network were removed."""
 
     def __init__(self, labels: Mapping[str, str]) -> None:
         self.labels = labels
-        self.made: Mapping[str, str] = {}
+        self.network_labels: Mapping[str, str] = {}
 
     def containers(self, **_: Any) -> list[Any]:
         return []
@@ -123,24 +123,24 @@ class Pruned:
         return {"Volumes": [{"Name": "t0-data", "Labels": self.labels}]}
 
     def create_network(self, _name: str, *, labels: Mapping[str, str], **_: Any) -> None:
-        self.made = labels
+        self.network_labels = labels
 
 
 def test_a_new_network_for_an_old_cluster_says_when_the_cluster_was_created() -> None:
     plan = planned()
     before = network_labels(plan, created_at="2026-01-02T03:04:05+00:00", owner={})
-    engine = Pruned(node_labels(before, plan.nodes[0]))
+    engine = PrunedEngine(node_labels(before, plan.nodes[0]))
     api = cast("APIClient", engine)
     prepare_network(api, Images(lambda: api), plan, os.getpid())
-    assert engine.made == before
+    assert engine.network_labels == before
 
 
 async def test_locks_are_in_the_state_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", "/dev/null")
     monkeypatch.setattr(runtime, "engine_id", lambda _: "engine-x")
     monkeypatch.setattr(EngineRuntime, "_api", None)
-    monkeypatch.setattr(locks, "take", lambda *_: "mark")
-    monkeypatch.setattr(locks, "let_go", lambda *_: None)
+    monkeypatch.setattr(locks, "acquire", lambda *_: "mark")
+    monkeypatch.setattr(locks, "release", lambda *_: None)
     async with EngineRuntime(tmp_path).claim("t"):
         assert await anyio.Path(tmp_path / ".engine-x-t.lock").exists()
     assert await anyio.Path(tmp_path).exists(), "the user's own folder"
@@ -150,30 +150,30 @@ async def test_locks_are_in_the_state_root(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_a_forked_process_has_its_own_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runtime, "knock", lambda _: None)
+    monkeypatch.setattr(runtime, "check_socket", lambda _: None)
     monkeypatch.setattr(runtime, "connect", lambda **_: SimpleNamespace())
-    made = EngineRuntime()
-    before = made._api
-    assert made._api is before
+    engine_runtime = EngineRuntime()
+    before = engine_runtime._api
+    assert engine_runtime._api is before
     monkeypatch.setattr(os, "getpid", lambda: -1)
-    assert made._api is not before
+    assert engine_runtime._api is not before
 
 
 @pytest.mark.parametrize(("hours", "abandoned"), [(23, False), (25, True)])
 def test_a_lock_of_another_machine_holds_for_a_day(hours: int, abandoned: bool) -> None:
     owner = json.dumps({"pid": 1, "started": "then", "machine": "another"})
-    made = datetime.now(UTC) - timedelta(hours=hours)
-    volume = {"Labels": {locks.MARK: "theirs", locks.OWNER: owner}, "CreatedAt": made.isoformat()}
+    created_at = datetime.now(UTC) - timedelta(hours=hours)
+    volume = {"Labels": {locks.LOCK_ID_LABEL: "theirs", locks.OWNER_LABEL: owner}, "CreatedAt": created_at.isoformat()}
     assert locks._is_abandoned(volume) == abandoned
 
 
-def test_podman_keeps_its_id_although_every_answer_has_a_new_one() -> None:
+def test_podman_keeps_its_id_although_every_response_has_a_new_one() -> None:
     answers = [{"ID": new, "Name": "me", "DockerRootDir": "/here", "BuildahVersion": "1.33"} for new in ("a", "b")]
     api = cast("APIClient", SimpleNamespace(info=answers.pop))
     assert engine_id(api) == engine_id(api)
 
 
-class Volumes:
+class VolumeEngine:
     """An engine's volumes. `meanwhile` runs once, after the next volume was inspected."""
 
     def __init__(self) -> None:
@@ -186,38 +186,38 @@ class Volumes:
     def inspect_volume(self, name: str) -> Any:
         if name not in self.kept:
             raise NotFound(name)
-        found, meanwhile = self.kept[name], self.meanwhile
+        volume, meanwhile = self.kept[name], self.meanwhile
         self.meanwhile = lambda: None
         meanwhile()
-        return found
+        return volume
 
     def remove_volume(self, name: str) -> None:
         del self.kept[name]
 
 
-def test_an_abandoned_lock_is_taken_over_by_one_command_only() -> None:
-    engine = Volumes()
+def test_an_abandoned_lock_is_acquired_by_one_command_only() -> None:
+    engine = VolumeEngine()
     api = cast("APIClient", engine)
-    locks._held.discard(locks.take(api, "t"))
-    engine.meanwhile = lambda: locks.take(api, "t")
+    locks._held_tokens.discard(locks.acquire(api, "t"))
+    engine.meanwhile = lambda: locks.acquire(api, "t")
     with pytest.raises(Conflict):
-        locks.take(api, "t")
-    assert list(engine.kept) == [locks.volume_of("t")]
+        locks.acquire(api, "t")
+    assert list(engine.kept) == [locks.lock_volume_name("t")]
 
 
-class Shelf:
+class RetainingEngine:
     """An engine that never removes its containers."""
 
     def __init__(self) -> None:
-        self.made: list[Mapping[str, Any]] = []
+        self.created: list[Mapping[str, Any]] = []
 
     def create_container(self, *, labels: Mapping[str, str], name: str = "calm_fox", **_: Any) -> Mapping[str, Any]:
-        self.made.append({"Id": name, "Names": [f"/{name}"], "Labels": labels})
-        return self.made[-1]
+        self.created.append({"Id": name, "Names": [f"/{name}"], "Labels": labels})
+        return self.created[-1]
 
     def containers(self, *, filters: Mapping[str, str], **_: Any) -> list[Mapping[str, Any]]:
         label, value = filters["label"].split("=")
-        return [each for each in self.made if each["Labels"].get(label) == value]
+        return [each for each in self.created if each["Labels"].get(label) == value]
 
     def networks(self, **_: Any) -> list[Any]:
         return []
@@ -236,7 +236,7 @@ class Shelf:
 
 
 async def test_a_cluster_has_its_nodes_and_what_a_killed_doctor_left() -> None:
-    engine = Shelf()
+    engine = RetainingEngine()
     api = cast("APIClient", engine)
     of_node = {CLUSTER: "t", NODE: "t0"}
     engine.create_container(name="t0", labels=of_node)
@@ -244,10 +244,10 @@ async def test_a_cluster_has_its_nodes_and_what_a_killed_doctor_left() -> None:
     engine.create_container(name="mine", labels=of_node)
     node = {"Id": "t0", "Image": "valkey", "Config": {"Entrypoint": ["valkey-server"], "User": "", "Labels": of_node}}
     await SidecarOrigin("", "t0", lambda: api, lambda: node).dial("127.0.0.1", 6379, timeout=1)
-    assert [each.name for each in owned_by(api, "t", None)] == ["t0", "calm_fox"]
+    assert [each.name for each in list_owned_resources(api, "t", None)] == ["t0", "calm_fox"]
 
 
-class Stopped:
+class StoppedContainerEngine:
     """An engine with the network `t-net`, and with a stopped container on the network that it reports."""
 
     def __init__(self, network: str, nodes_file: bytes = b"") -> None:
@@ -269,7 +269,7 @@ class Stopped:
     def get_archive(self, _container: str, path: str) -> tuple[list[bytes], None]:
         if not self.nodes_file:
             raise NotFound(path)
-        return [pack("data", {NODES_FILE: self.nodes_file})], None
+        return [pack_files("data", {NODES_FILE: self.nodes_file})], None
 
     def put_archive(self, _container: str, _path: str, content: bytes) -> None:
         self.copied = content
@@ -278,10 +278,10 @@ class Stopped:
 
 
 @pytest.mark.parametrize(("shard", "written"), [("1" * 40, False), ("2" * 40, True)], ids=["right", "wrong"])
-def test_the_file_with_the_state_of_the_cluster_is_written_only_to_repair_it(shard: str, written: bool) -> None:
+def test_nodes_conf_is_written_only_to_repair_it(shard: str, written: bool) -> None:
     primary, replica = "a" * 40, "b" * 40
     content = f"{primary} h:1,,shard-id={'1' * 40} master -\n{replica} h:2,,shard-id={shard} slave {primary} 0\n"
-    engine = Stopped("5e1f", content.encode())
+    engine = StoppedContainerEngine("5e1f", content.encode())
     start_node(cast("APIClient", engine), "t", planned().nodes[0], {}, {})
     assert (NODES_FILE.encode() in engine.copied) == written
 
@@ -290,35 +290,35 @@ def test_the_file_with_the_state_of_the_cluster_is_written_only_to_repair_it(sha
     ("reported", "joined"), [("5e1f", []), ("t-net", []), ("0ld", ["5e1f"])], ids=["docker", "podman", "pruned"]
 )
 def test_a_container_joins_the_network_that_replaces_a_pruned_one(reported: str, joined: list[str]) -> None:
-    engine = Stopped(reported)
+    engine = StoppedContainerEngine(reported)
     start_node(cast("APIClient", engine), "t", planned().nodes[0], {}, {})
     assert engine.joined == joined
 
 
-async def test_a_server_without_its_container_is_no_local_process(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_server_without_its_container_is_not_a_local_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EngineRuntime, "_api", None)
     monkeypatch.setattr(runtime, "list_records", lambda *_: [planned()])
-    monkeypatch.setattr(runtime, "locate", lambda _: "local")
+    monkeypatch.setattr(runtime, "locate_engine", lambda _: "local")
     monkeypatch.setattr(runtime, "list_servers", lambda *_: {})
     assert await EngineRuntime().inspect("t") == {"t0": Server("missing", container="t0")}
 
 
-class Podman(Shelf):
+class Podman(RetainingEngine):
     """An engine that ignores the labels of mounts, and compares the names of containers without a slash."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.volumes_made: dict[str, Mapping[str, str]] = {}
+        self.created_volumes: dict[str, Mapping[str, str]] = {}
 
     def containers(self, *, filters: Mapping[str, str], **_: Any) -> list[Mapping[str, Any]]:
-        found = super().containers(filters=filters)
-        return [each for each in found if re.search(filters["name"], each["Names"][0].removeprefix("/"))]
+        listed = super().containers(filters=filters)
+        return [each for each in listed if re.search(filters["name"], each["Names"][0].removeprefix("/"))]
 
     def networks(self, **_: Any) -> list[Any]:
         return [{"Name": "t-net", "Labels": network_labels(planned(), created_at="", owner={})}]
 
     def create_volume(self, name: str, *, labels: Mapping[str, str]) -> None:
-        self.volumes_made[name] = labels
+        self.created_volumes[name] = labels
 
     def create_endpoint_config(self, **_: Any) -> None: ...
 
@@ -329,14 +329,14 @@ def test_podman_finds_the_containers_and_volumes_of_a_cluster() -> None:
     engine = Podman()
     api = cast("APIClient", engine)
     start_node(api, "t", planned().nodes[0], {}, {})
-    assert find_container(api, "t", "t0") == engine.made[0]
-    assert engine.volumes_made == {"t0-data": engine.made[0]["Labels"]}
+    assert find_container(api, "t", "t0") == engine.created[0]
+    assert engine.created_volumes == {"t0-data": engine.created[0]["Labels"]}
 
 
-def test_the_log_is_read_on_from_a_time_with_a_local_offset(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_log_resumes_from_a_time_with_a_local_offset(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: dict[str, Any] = {}
     monkeypatch.setattr(engine, "logs", lambda _, **wanted: asked.update(wanted))
-    log_after(cast("APIClient", engine), "t", "t0", "1970-01-01T02:00:07.123456789+02:00", None)
+    read_log_after(cast("APIClient", engine), "t", "t0", "1970-01-01T02:00:07.123456789+02:00", None)
     assert asked["since"] == 7
 
 
@@ -344,23 +344,23 @@ async def test_a_cluster_does_not_get_the_secrets_of_an_earlier_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They remain if another user deleted the earlier one, or if it was removed with Docker's own commands."""
-    found = [SimpleNamespace(created_at="2000")]
+    records = [SimpleNamespace(created_at="2000")]
     monkeypatch.setattr(runtime, "engine_id", lambda _: "engine-x")
     monkeypatch.setattr(EngineRuntime, "_api", None)
-    monkeypatch.setattr(runtime, "list_records", lambda *_: tuple(found))
+    monkeypatch.setattr(runtime, "list_records", lambda *_: tuple(records))
     monkeypatch.setattr(runtime, "prepare_network", lambda *_: None)
-    made = EngineRuntime(tmp_path)
+    engine_runtime = EngineRuntime(tmp_path)
     old, new = {"users.acl": b"user old on"}, {"password": b"new"}
-    await made.store_secrets("t", old)
-    await made.prepare(planned())
-    assert (await made.stored_secrets("t")).files == old
-    found[0].created_at = "2001"
-    assert not (await made.stored_secrets("t")).files
-    await made.prepare(planned())
-    await made.store_secrets("t", new)
-    assert (await made.stored_secrets("t")).files == new
-    found.clear()
-    assert not (await made.stored_secrets("t")).files
+    await engine_runtime.store_secrets("t", old)
+    await engine_runtime.prepare(planned())
+    assert (await engine_runtime.stored_secrets("t")).files == old
+    records[0].created_at = "2001"
+    assert not (await engine_runtime.stored_secrets("t")).files
+    await engine_runtime.prepare(planned())
+    await engine_runtime.store_secrets("t", new)
+    assert (await engine_runtime.stored_secrets("t")).files == new
+    records.clear()
+    assert not (await engine_runtime.stored_secrets("t")).files
 
 
 LAYER = {"status": "Downloading", "id": "5acc854b9f22"}
@@ -368,7 +368,7 @@ LAYER = {"status": "Downloading", "id": "5acc854b9f22"}
 
 def pull_from(lines: Iterable[dict[str, Any]], monkeypatch: pytest.MonkeyPatch) -> Awaitable[None]:
     """Pull an image from an engine that sends these messages."""
-    monkeypatch.setattr(images, "SILENT_SECONDS", 0.3)
+    monkeypatch.setattr(images, "PULL_STALL_SECONDS", 0.3)
     monkeypatch.setattr(EngineRuntime, "_api", SimpleNamespace(pull=lambda *_, **__: iter(lines)))
     return EngineRuntime(image="x", pull="always").fetch(None, Reporter("x", lambda _: None))
 
@@ -379,14 +379,14 @@ def progress(numbers: Iterable[int]) -> Iterator[dict[str, Any]]:
         yield {**LAYER, "progressDetail": {"current": number, "total": 1000}}
 
 
-async def test_a_pull_whose_numbers_stay_the_same_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_pull_without_progress_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(RuntimeUnavailable, match="no data arrived"):
         await pull_from(progress(itertools.repeat(7, 20)), monkeypatch)
     await pull_from(progress(range(1, 20)), monkeypatch)
 
 
 @pytest.mark.parametrize("message", [{"errorDetail": {"message": "no such host"}}, {"error": "no such host"}])
-async def test_a_pull_fails_with_the_words_of_every_engine(
+async def test_a_pull_fails_with_the_message_of_every_engine(
     message: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(RuntimeUnavailable, match="x could not be pulled: no such host"):

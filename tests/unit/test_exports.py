@@ -14,11 +14,11 @@ from tree_sitter import Language, Parser
 import valkey_bootstrap
 from tests.support.paths import PROJECT
 from valkey_bootstrap import ClusterSpec, Plan, Site, UsageError
-from valkey_bootstrap.cli.connection_hints import command_lines
-from valkey_bootstrap.cli.environment import environment_text
-from valkey_bootstrap.exports.client_access import FIRST_NODES, ClientAccess, make_client_access
+from valkey_bootstrap.cli.connection_hints import connection_hint_lines
+from valkey_bootstrap.cli.environment import format_env_vars
+from valkey_bootstrap.exports.client_access import MAX_SEED_NODES, ClientAccess, make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, Client, snippet, snippet_lines
-from valkey_bootstrap.exports.compose import compose_file
+from valkey_bootstrap.exports.compose import render_compose_file
 from valkey_bootstrap.operations.observe.status import make_status
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses, local_addresses
@@ -40,20 +40,20 @@ PASSWORD_FILE = '/a "place"/password'
 CA_FILE = "/a place/ca.crt"
 QUOTED = {PASSWORD_FILE: '"/a \\"place\\"/password"', CA_FILE: '"/a place/ca.crt"'}
 
-LOGIN: dict[str, Any] = {"user": "app", "password_file": PASSWORD_FILE}
+CREDENTIALS: dict[str, Any] = {"user": "app", "password_file": PASSWORD_FILE}
 TLS: dict[str, Any] = {"tls": True, "ca_file": CA_FILE}
 ACCESSES = {
     "plain": ClientAccess(HERE),
-    "login": ClientAccess(HERE, {}, Credentials(**LOGIN)),
+    "login": ClientAccess(HERE, {}, Credentials(**CREDENTIALS)),
     "default-user": ClientAccess(HERE, {}, Credentials(user="default", password_file=PASSWORD_FILE)),
     "login-of-the-environment": ClientAccess(HERE, {}, Credentials(user="app")),
     "tls": ClientAccess(HERE, {}, Credentials(**TLS)),
     "system-tls": ClientAccess(HERE, {}, Credentials(tls=True)),
     "tls-without-a-file": ClientAccess(HERE, {}, Credentials(tls=True, ca="-----BEGIN CERTIFICATE-----")),
     "planned-tls": ClientAccess(HERE, {}, Credentials(user="app", tls=True), planned=True),
-    "login-tls": ClientAccess(HERE, {}, Credentials(**LOGIN, **TLS)),
+    "login-tls": ClientAccess(HERE, {}, Credentials(**CREDENTIALS, **TLS)),
     "map": ClientAccess(HERE, MAP),
-    "all": ClientAccess(HERE, MAP, Credentials(**LOGIN, **TLS), elsewhere=True),
+    "all": ClientAccess(HERE, MAP, Credentials(**CREDENTIALS, **TLS), elsewhere=True),
 }
 STANDALONE = ModeInfo("standalone")
 ACCESSES |= {
@@ -69,7 +69,7 @@ ACCESSES |= {
 }
 
 
-def programs(clients: tuple[Client, ...]) -> list[tuple[Client, str]]:
+def snippet_cases(clients: tuple[Client, ...]) -> list[tuple[Client, str]]:
     """Each of these libraries with each kind of access that it supports."""
     pairs = [(client, kind) for client in clients for kind in ACCESSES]
     return [(client, kind) for client, kind in pairs if not (client == "glide" and kind.startswith("sentinel"))]
@@ -97,20 +97,20 @@ WORDS: dict[str, dict[Client, str]] = {
 
 
 def wanted(access: ClientAccess) -> dict[str, bool]:
-    login = access.credentials
+    credentials = access.credentials
     return {
-        "user": login.user == "app",
-        "password_file": bool(login.user and login.password_file),
-        "VALKEY_PASSWORD": bool(login.user) and not login.password_file,
-        "VALKEY_CA_FILE": login.tls and not login.ca_file and (access.planned or bool(login.ca)),
-        "ca_file": login.tls and bool(login.ca_file),
-        "tls": login.tls,
+        "user": credentials.user == "app",
+        "password_file": bool(credentials.user and credentials.password_file),
+        "VALKEY_PASSWORD": bool(credentials.user) and not credentials.password_file,
+        "VALKEY_CA_FILE": credentials.tls and not credentials.ca_file and (access.planned or bool(credentials.ca)),
+        "ca_file": credentials.tls and bool(credentials.ca_file),
+        "tls": credentials.tls,
         "map": bool(access.remap),
         "elsewhere": access.elsewhere,
     }
 
 
-@pytest.mark.parametrize(("client", "kind"), programs(CLIENTS))
+@pytest.mark.parametrize(("client", "kind"), snippet_cases(CLIENTS))
 def test_everything_that_is_needed_and_nothing_else(client: Client, kind: str) -> None:
     access = ACCESSES[kind]
     text = snippet(client, access)
@@ -133,7 +133,7 @@ def test_everything_that_is_needed_and_nothing_else(client: Client, kind: str) -
     )
 
 
-@pytest.mark.parametrize(("client", "kind"), programs(PYTHON))
+@pytest.mark.parametrize(("client", "kind"), snippet_cases(PYTHON))
 def test_python_compiles_and_imports_what_it_uses(client: Client, kind: str) -> None:
     text = snippet(client, ACCESSES[kind])
     compile(text, client, "exec")
@@ -186,7 +186,7 @@ def test_sentinels_get_the_password_only_if_they_ask_for_it_and_never_the_user(c
     assert with_password.count('"app"') == without.count('"app"') == 1
 
 
-def test_glide_has_no_program_for_sentinels() -> None:
+def test_glide_has_no_snippet_for_sentinels() -> None:
     with pytest.raises(UsageError, match="GLIDE cannot ask Sentinels") as refused:
         snippet("glide", ACCESSES["sentinel-plain"])
     assert refused.value.code == "no-such-client"
@@ -212,11 +212,11 @@ EACH: dict[str, Any] = {"name": "shop", "nodes": 4, "replicas": 1, "base_port": 
 def test_the_documentation_shows_the_usual_compose_file() -> None:
     text = (PROJECT / "docs" / "image.md").read_text()
     (shown,) = re.findall(r"```yaml\n(services:.*?)```", text, re.DOTALL)
-    assert compose_file(ClusterSpec()).partition("services:")[1:] == shown.partition("services:")[1:]
+    assert render_compose_file(ClusterSpec()).partition("services:")[1:] == shown.partition("services:")[1:]
 
 
 def test_a_compose_file_names_what_is_not_usual() -> None:
-    service = yaml.safe_load(compose_file(ClusterSpec(**EACH)))["services"]["shop"]
+    service = yaml.safe_load(render_compose_file(ClusterSpec(**EACH)))["services"]["shop"]
     assert service["ports"] == ["127.0.0.1:7000-7003:7000-7003"]
     assert service["volumes"] == ["shop-data:/data"]
     assert service["environment"] == {
@@ -225,14 +225,16 @@ def test_a_compose_file_names_what_is_not_usual() -> None:
 
 
 def test_a_compose_file_publishes_the_free_ports_that_were_chosen() -> None:
-    service = yaml.safe_load(compose_file(ClusterSpec(name="shop", nodes=1, base_port="auto")))["services"]["shop"]
+    service = yaml.safe_load(render_compose_file(ClusterSpec(name="shop", nodes=1, base_port="auto")))["services"][
+        "shop"
+    ]
     port = service["environment"]["VALKEY_BOOTSTRAP_BASE_PORT"]
     assert service["ports"] == [f"127.0.0.1:{port}:{port}"]
 
 
 @pytest.mark.parametrize("audience", get_args(Audience))
 def test_a_compose_file_with_a_container_for_each_node(audience: Audience) -> None:
-    services = yaml.safe_load(compose_file(ClusterSpec(**EACH), audience, per_node=True))["services"]
+    services = yaml.safe_load(render_compose_file(ClusterSpec(**EACH), audience, per_node=True))["services"]
     assert list(services) == ["shop0", "shop1", "shop2", "shop3", "form"]
     assert services["form"]["command"] == "shop0:7000 shop1:7001 shop2:7002 shop3:7003"
     for port, name in enumerate(services["form"]["depends_on"], 7000):
@@ -245,7 +247,7 @@ def test_a_compose_file_with_a_container_for_each_node(audience: Audience) -> No
 
 
 def service_of(audience: Audience = "host", **fields: Any) -> Any:
-    return yaml.safe_load(compose_file(ClusterSpec(**fields), audience))["services"]["valkey"]
+    return yaml.safe_load(render_compose_file(ClusterSpec(**fields), audience))["services"]["valkey"]
 
 
 def test_a_compose_file_for_plain_servers() -> None:
@@ -288,31 +290,31 @@ def planned(place: Any = "local", **fields: Any) -> Plan:
 
 def test_a_plan_for_this_machine() -> None:
     assert make_client_access(planned(base_port=7000)) == ClientAccess(
-        tuple(Address("127.0.0.1", 7000 + index) for index in range(FIRST_NODES)), planned=True
+        tuple(Address("127.0.0.1", 7000 + index) for index in range(MAX_SEED_NODES)), planned=True
     )
 
 
-def test_a_plan_for_programs_on_the_network_of_the_servers() -> None:
-    found = make_client_access(planned(base_port=7000), "network")
-    assert found.addresses == tuple(Address(f"valkey{index}", 7000 + index) for index in range(FIRST_NODES))
-    assert found.elsewhere
+def test_a_plan_for_applications_on_the_network_of_the_servers() -> None:
+    access = make_client_access(planned(base_port=7000), "network")
+    assert access.addresses == tuple(Address(f"valkey{index}", 7000 + index) for index in range(MAX_SEED_NODES))
+    assert access.elsewhere
 
 
 def test_clients_begin_with_the_sentinels_or_with_the_plain_primary() -> None:
     watched = planned("desktop", audience="network", mode="sentinel", sentinels=2)
-    found = make_client_access(watched)
-    assert found.addresses == (Address("127.0.0.1", 26379), Address("127.0.0.1", 26380))
-    assert {address.port for address in found.remap} == {node.port for node in watched.nodes}
-    assert make_client_access(watched, remap=found.remap) == found
+    access = make_client_access(watched)
+    assert access.addresses == (Address("127.0.0.1", 26379), Address("127.0.0.1", 26380))
+    assert {address.port for address in access.remap} == {node.port for node in watched.nodes}
+    assert make_client_access(watched, remap=access.remap) == access
 
     plain = planned("desktop", audience="network", mode="standalone", replicas=1)
     assert make_client_access(plain) == ClientAccess((Address("127.0.0.1", 6379),), planned=True, discovery=STANDALONE)
     assert make_client_access(plain, "network", primary="valkey1").addresses == (Address("valkey1", 6380),)
 
 
-def test_a_plan_knows_who_logs_in_and_no_file() -> None:
-    found = make_client_access(planned(user="app", tls=True))
-    assert (found.credentials, found.planned) == (Credentials(user="app", tls=True), True)
+def test_a_plan_knows_the_user_and_no_file() -> None:
+    access = make_client_access(planned(user="app", tls=True))
+    assert (access.credentials, access.planned) == (Credentials(user="app", tls=True), True)
     text = valkey_bootstrap.snippet("redis-py", planned(user="app", tls=True))
     assert 'os.environ["VALKEY_PASSWORD"]' in text
     assert 'os.environ["VALKEY_CA_FILE"]' in text
@@ -325,9 +327,9 @@ def test_no_address_is_mapped_if_clients_here_can_use_it(strategy: str) -> None:
 
 def test_addresses_that_only_containers_can_use_are_mapped_for_this_machine() -> None:
     plan = planned("desktop", audience="network", base_port=7000)
-    found = make_client_access(plan)
+    access = make_client_access(plan)
     inside = [node.container.address for node in plan.nodes if node.container]
-    assert found.remap == {
+    assert access.remap == {
         Address(address, 7000 + index): Address("127.0.0.1", 7000 + index) for index, address in enumerate(inside)
     }
     assert make_client_access(plan, "network").remap == {}
@@ -346,7 +348,7 @@ async def test_clients_of_the_api_start_with_any_node_and_map_addresses() -> Non
     assert [remap(node.addresses.meet.host, node.port) for node in plan.nodes] == here
     assert remap("elsewhere", 7000) == ("elsewhere", 7000)
     status = make_status(deployment, ClusterState(), healthy_views(plan))
-    text = "\n".join(command_lines(status, plan, program="valkey-bootstrap", where=""))
+    text = "\n".join(connection_hint_lines(status, plan, program="valkey-bootstrap", lookup_flags=""))
     assert 'RedisCluster(host="127.0.0.1", port=7000, address_remap=lambda node: ("127.0.0.1", node[1]))' in text
 
 
@@ -365,25 +367,25 @@ class Node:
 class Running:
     name: str = "running"
     nodes: list[Node] = field(default_factory=lambda: [Node(local_addresses(7000 + index)) for index in range(6)])
-    credentials: Credentials = field(default_factory=lambda: Credentials(**LOGIN, **TLS))
+    credentials: Credentials = field(default_factory=lambda: Credentials(**CREDENTIALS, **TLS))
 
 
 @pytest.mark.parametrize("audience", get_args(Audience))
 def test_a_running_cluster_knows_its_files(audience: Audience) -> None:
-    found = make_client_access(Running(), audience)
-    assert found == ClientAccess(
-        tuple(Address("127.0.0.1", 7000 + index) for index in range(FIRST_NODES)), {}, Credentials(**LOGIN, **TLS),
-        elsewhere=audience == "network",
+    access = make_client_access(Running(), audience)
+    assert access == ClientAccess(
+        tuple(Address("127.0.0.1", 7000 + index) for index in range(MAX_SEED_NODES)), {},
+        Credentials(**CREDENTIALS, **TLS), elsewhere=audience == "network",
     )  # fmt: skip
     assert ("copy or mount" in snippet("ioredis", Running(), audience)) == (audience == "network")
-    assert snippet("ioredis", found) == snippet("ioredis", Running(), audience)
+    assert snippet("ioredis", access) == snippet("ioredis", Running(), audience)
 
 
-def test_a_map_gives_the_first_contacts() -> None:
+def test_a_map_gives_the_startup_nodes() -> None:
     assert make_client_access(Running(), remap=MAP).addresses == HERE
 
 
-def test_external_servers_may_have_a_certificate_of_a_known_authority() -> None:
+def test_external_servers_may_have_a_certificate_of_a_known_ca() -> None:
     text = snippet("redis-py", Running(credentials=Credentials(tls=True)))
     assert "ssl=True" in text
     assert "ssl_ca_certs" not in text
@@ -391,5 +393,5 @@ def test_external_servers_may_have_a_certificate_of_a_known_authority() -> None:
 
 
 def test_a_path_with_a_space_is_quoted_for_the_shell() -> None:
-    lines = environment_text({"VALKEY_PORT": "7000", "VALKEY_PASSWORD_FILE": "/the state/password", "VALKEY_USER": ""})
+    lines = format_env_vars({"VALKEY_PORT": "7000", "VALKEY_PASSWORD_FILE": "/the state/password", "VALKEY_USER": ""})
     assert list(lines) == ["VALKEY_PORT=7000", "VALKEY_PASSWORD_FILE='/the state/password'"]

@@ -24,7 +24,7 @@ ATTEMPT = "* Full resync from primary: 1f0c:14\n"
 SUCCESS = "* PRIMARY <-> REPLICA sync: Finished with success\n"
 
 
-def look(*, replica=None, settings=None, **primary):
+def sample(*, replica=None, settings=None, **primary):
     def as_info(figures):
         return {name: str(value) for name, value in figures.items()}
 
@@ -37,41 +37,41 @@ def finding(first, last=None, **logs):
     views[REPLICA] = replace(views[REPLICA], link="down")
     views[PRIMARY] = replace(views[PRIMARY], attached=(views[REPLICA].myself.address.port,))
     copies = {REPLICA: SyncObservation(PRIMARY, first, last or first)}
-    (found,) = diagnose(Evidence(views, copies=copies, logs=logs, cluster="shop"))
-    return found
+    (result,) = diagnose(Evidence(views, syncs=copies, logs=logs, cluster="shop"))
+    return result
 
 
-def test_waiting_is_advised_while_the_copy_advances():
-    first = look(rdb_current_bgsave_time_sec=100, current_save_keys_processed=1000)
-    last = look(rdb_current_bgsave_time_sec=101, current_save_keys_processed=3000)
+def test_waiting_is_advised_while_the_sync_progresses():
+    first = sample(rdb_current_bgsave_time_sec=100, current_save_keys_processed=1000)
+    last = sample(rdb_current_bgsave_time_sec=101, current_save_keys_processed=3000)
     assert finding(first, last).repair == "wait until it is done: `valkey-bootstrap wait shop`"
 
 
-def test_a_copy_that_stands_still_is_an_error():
-    found = finding(look(rdb_current_bgsave_time_sec=100, current_save_keys_processed=1000))
-    assert (found.cause, found.level) == ("copy-stands", "error")
+def test_a_stalled_sync_is_an_error():
+    result = finding(sample(rdb_current_bgsave_time_sec=100, current_save_keys_processed=1000))
+    assert (result.cause, result.level) == ("copy-stands", "error")
 
 
 @pytest.mark.parametrize(("delay", "cause"), [("5", "redundancy"), ("3600", "copy-stands")])
 def test_a_primary_that_waits_for_further_replicas(delay, cause):
-    waiting = look(connected_slaves=1, slave0="state=wait_bgsave", settings={"repl-diskless-sync-delay": delay})
-    found = finding(waiting)
-    assert found.cause == cause
-    assert ("set shop repl-diskless-sync-delay=5`" in found.repair) == (cause == "copy-stands")
+    waiting = sample(connected_slaves=1, slave0="state=wait_bgsave", settings={"repl-diskless-sync-delay": delay})
+    result = finding(waiting)
+    assert result.cause == cause
+    assert ("set shop repl-diskless-sync-delay=5`" in result.repair) == (cause == "copy-stands")
 
 
-def test_the_log_of_the_primary_names_the_buffer_also_if_the_replica_loads_each_copy():
-    found = finding(look(settings=SMALL_BUFFER), shop0=3 * CUT_OFF, shop4=3 * (ATTEMPT + SUCCESS))
-    assert (found.cause, found.setting) == ("copy-repeats", "client-output-buffer-limit")
-    assert "`valkey-bootstrap set shop 'client-output-buffer-limit=replica 256mb 0 0'`" in found.repair
+def test_the_log_of_the_primary_names_the_buffer_also_if_the_replica_loads_each_snapshot():
+    result = finding(sample(settings=SMALL_BUFFER), shop0=3 * CUT_OFF, shop4=3 * (ATTEMPT + SUCCESS))
+    assert (result.cause, result.setting) == ("copy-repeats", "client-output-buffer-limit")
+    assert "`valkey-bootstrap set shop 'client-output-buffer-limit=replica 256mb 0 0'`" in result.repair
 
 
 def test_a_limit_that_was_raised_is_not_raised_again():
-    assert finding(look(settings=LARGE_BUFFER), shop0=3 * CUT_OFF, shop4=4 * ATTEMPT).cause == "redundancy"
+    assert finding(sample(settings=LARGE_BUFFER), shop0=3 * CUT_OFF, shop4=4 * ATTEMPT).cause == "redundancy"
 
 
 def test_attempts_before_a_success_do_not_count():
-    assert finding(look(), shop0="* Ready", shop4=5 * ATTEMPT + SUCCESS + ATTEMPT).cause == "redundancy"
+    assert finding(sample(), shop0="* Ready", shop4=5 * ATTEMPT + SUCCESS + ATTEMPT).cause == "redundancy"
 
 
 @pytest.mark.parametrize(
@@ -84,26 +84,26 @@ def test_attempts_before_a_success_do_not_count():
     ],
 )
 def test_the_logs_of_both_nodes_are_read(of_primary, of_replica, change):
-    on_disk = look(settings={"repl-diskless-sync": "no"})
-    found = finding(on_disk, shop0=of_primary, shop4=3 * ATTEMPT + of_replica)
-    assert f"`valkey-bootstrap set shop {change}`" in found.repair
+    on_disk = sample(settings={"repl-diskless-sync": "no"})
+    result = finding(on_disk, shop0=of_primary, shop4=3 * ATTEMPT + of_replica)
+    assert f"`valkey-bootstrap set shop {change}`" in result.repair
 
 
 @pytest.mark.parametrize(
     ("cut_off", "written", "cause"), [(0, 90_000, "redundancy"), (8, 90_000, "copy-repeats"), (8, 14, "redundancy")]
 )
-def test_without_logs_the_counters_decide_as_long_as_the_writes_go_on(cut_off, written, cause):
-    counted = partial(look, sync_full=9, client_output_buffer_limit_disconnections=cut_off, settings=SMALL_BUFFER)
+def test_without_logs_the_counters_decide_as_long_as_the_writes_continue(cut_off, written, cause):
+    counted = partial(sample, sync_full=9, client_output_buffer_limit_disconnections=cut_off, settings=SMALL_BUFFER)
     assert finding(counted(), counted(server_time_usec=1_200_000, master_repl_offset=written)).cause == cause
 
 
 def test_a_file_with_large_keys_shows_no_progress_for_a_while():
-    assert finding(look(rdb_current_bgsave_time_sec=20, settings={"repl-diskless-sync": "no"})).cause == "redundancy"
+    assert finding(sample(rdb_current_bgsave_time_sec=20, settings={"repl-diskless-sync": "no"})).cause == "redundancy"
 
 
-def test_a_server_without_that_counter_is_seen_to_begin_anew():
-    first = look(sync_full=8, settings=SMALL_BUFFER, replica={"master_sync_in_progress": 1})
-    assert finding(first, look(sync_full=9, settings=SMALL_BUFFER)).setting == "client-output-buffer-limit"
+def test_a_server_without_that_counter_is_seen_to_begin_again():
+    first = sample(sync_full=8, settings=SMALL_BUFFER, replica={"master_sync_in_progress": 1})
+    assert finding(first, sample(sync_full=9, settings=SMALL_BUFFER)).setting == "client-output-buffer-limit"
 
 
 def poll(keys, *, behind=0):
@@ -127,5 +127,5 @@ def poll(keys, *, behind=0):
     ids=["empty", "one more", "under load", "writes are on their way", "only once", "catches up"],
 )
 def test_copies_are_compared(before, now, differs):
-    causes = [found.cause for found in diagnose(Evidence(now, before=before))]
+    causes = [result.cause for result in diagnose(Evidence(now, previous_views=before))]
     assert causes == (["copy-differs"] if differs else [])

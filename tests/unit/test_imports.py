@@ -37,13 +37,13 @@ NOT_NEEDED = {
 @pytest.fixture
 def path(monkeypatch):
     """The socket of the engine. Its path has to be shorter than those of `tmp_path`."""
-    with TemporaryDirectory() as folder:
-        monkeypatch.setenv("DOCKER_HOST", f"unix://{folder}/engine")
-        yield f"{folder}/engine"
+    with TemporaryDirectory() as directory:
+        monkeypatch.setenv("DOCKER_HOST", f"unix://{directory}/engine")
+        yield f"{directory}/engine"
 
 
 @contextmanager
-def engine(path, answers):
+def engine(path, responses):
     """Run an engine with these responses, and yield the filters that it receives."""
     filters = []
 
@@ -51,9 +51,9 @@ def engine(path, answers):
         def do_GET(self):
             url = urlsplit(self.path)
             filters.extend(map(json.loads, parse_qs(url.query).get("filters", ())))
-            self.send_response(200 if url.path in answers else 500)
+            self.send_response(200 if url.path in responses else 500)
             self.end_headers()
-            self.wfile.write(json.dumps(answers.get(url.path, [])).encode())
+            self.wfile.write(json.dumps(responses.get(url.path, [])).encode())
 
         def log_message(self, *_):
             pass
@@ -101,7 +101,7 @@ def test_status_of_local_processes_loads_nothing_heavy(path, tmp_path):
         ({name: answer for name, answer in EMPTY.items() if name != "/networks"}, ("by the SDK",)),
     ],
 )
-async def test_the_sdk_is_asked_unless_the_engine_surely_has_nothing(path, monkeypatch, answers, listed):
+async def test_the_sdk_is_used_unless_the_engine_surely_has_nothing(path, monkeypatch, answers, listed):
     async def inventory(_runtime, _name):
         return ("by the SDK",)
 
@@ -111,8 +111,8 @@ async def test_the_sdk_is_asked_unless_the_engine_surely_has_nothing(path, monke
     assert filters == [{"label": ["valkey-bootstrap.cluster=shop"]}] * 3
 
 
-async def test_an_engine_that_is_missing_or_silent(path, monkeypatch):
-    monkeypatch.setattr(deferred, "CONTACT_SECONDS", 0.01)
+async def test_an_engine_that_is_missing_or_unresponsive(path, monkeypatch):
+    monkeypatch.setattr(deferred, "CONNECT_SECONDS", 0.01)
     with pytest.raises(RuntimeUnavailable) as caught:
         await runtime_for(ClusterSpec(), "docker").inventory()
     assert caught.value.code == "no-engine"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from valkey_bootstrap import UsageError
-from valkey_bootstrap.cli.input_files import MOST_MEGABYTES, read_config, read_first_line, read_text
+from valkey_bootstrap.cli.input_files import MAX_MEGABYTES, read_config, read_first_line, read_text
 
 CONFIGURATION = """\
 # Servers of the shop
@@ -91,7 +91,7 @@ def test_a_password_that_was_written_on_windows(tmp_path: Path, encoding: str) -
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        (bytes(MOST_MEGABYTES * 10**6 + 1), f"is larger than {MOST_MEGABYTES} MB"),
+        (bytes(MAX_MEGABYTES * 10**6 + 1), f"is larger than {MAX_MEGABYTES} MB"),
         (b"0\x82\x03\xe8", "is not text in UTF-8"),
     ],
     ids=["large", "binary"],

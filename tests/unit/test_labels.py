@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.planned_nodes import identity_of_nodes, member
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.members import counted_spec
+from valkey_bootstrap.planning.members import with_node_counts
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Engine, Host, ResolvedAddress, ServerInfo, Site
 from valkey_bootstrap.planning.slots import SLOTS
@@ -91,7 +91,7 @@ def test_a_record_keeps_choices_that_could_be_different_today() -> None:
     network, _ = labels_of(planned)
     kept = read_record(network, [], runtime="docker").kept
     taken = replace(SITE, names={}, engine=Engine("desktop", "28.0.0", "me.lan", ("172.28.0.0/15",)))
-    assert build_plan(planned.spec, taken, kept=kept).nodes == planned.nodes
+    assert build_plan(planned.spec, taken, retained=kept).nodes == planned.nodes
 
 
 def test_labels_are_found_by_cluster_and_node() -> None:
@@ -114,14 +114,14 @@ def test_only_the_network_has_the_record_of_all_nodes() -> None:
 def test_the_remaining_containers_give_a_record() -> None:
     planned = plan()
     _, containers = labels_of(planned)
-    found = read_record(None, [containers[7], containers[2]], runtime="docker")
-    assert [(node.name, node.primary) for node in found.nodes] == [("web1-2", None), ("web1-7", "web1-0")]
-    assert found.network == planned.network
-    assert found.base_port == 6379
+    record = read_record(None, [containers[7], containers[2]], runtime="docker")
+    assert [(node.name, node.primary) for node in record.nodes] == [("web1-2", None), ("web1-7", "web1-0")]
+    assert record.network == planned.network
+    assert record.base_port == 6379
 
 
 def test_an_owner_that_is_gone_makes_an_orphan() -> None:
-    here = daemons.owner()
+    here = daemons.owner_info()
     for owner, orphan in [
         ({}, False),
         (here, False),
@@ -132,17 +132,17 @@ def test_an_owner_that_is_gone_makes_an_orphan() -> None:
         (here | {"pid": 2**22 + 1, "machine": f"{platform.node()} pid:[1]"}, False),
     ]:
         network, containers = labels_of(plan(), owner=owner)
-        for found in (read_record(network, [], runtime="docker"), read_record(None, containers, runtime="docker")):
-            assert (found.owner, found.orphan) == (owner, orphan)
+        for record in (read_record(network, [], runtime="docker"), read_record(None, containers, runtime="docker")):
+            assert (record.owner, record.orphan) == (owner, orphan)
     assert here["pid"] == os.getpid()
 
 
-def grown(made: Plan) -> Plan:
+def grown(original: Plan) -> Plan:
     """With a further replica of the first node, and without the last node."""
-    network, _ = labels_of(made)
-    nodes = (*made.nodes[:-1], member(13, 7000, "vm", primary=made.nodes[0].name, cluster=made.name))
+    network, _ = labels_of(original)
+    nodes = (*original.nodes[:-1], member(13, 7000, "vm", primary=original.nodes[0].name, cluster=original.name))
     kept = replace(read_record(network, [], runtime="docker").kept, nodes=nodes)
-    return build_plan(counted_spec(made.spec, nodes), SITE, kept=kept)
+    return build_plan(with_node_counts(original.spec, nodes), SITE, retained=kept)
 
 
 def renewal(plan: Plan, generation: int) -> dict[str, str]:
@@ -150,64 +150,64 @@ def renewal(plan: Plan, generation: int) -> dict[str, str]:
 
 
 def test_the_latest_renewal_of_a_record_counts() -> None:
-    made = plan()
-    network, members = labels_of(made)
-    there = [renewal(made, 9), renewal(grown(made), 10)]
+    original = plan()
+    network, members = labels_of(original)
+    there = [renewal(original, 9), renewal(grown(original), 10)]
     for order in (there, there[::-1]):
         for of_network in (network, None):
-            found = read_record(of_network, members, runtime="docker", renewals=order)
-            assert identity_of_nodes(found.nodes) == identity_of_nodes(grown(made).nodes)
+            record = read_record(of_network, members, runtime="docker", record_volumes=order)
+            assert identity_of_nodes(record.nodes) == identity_of_nodes(grown(original).nodes)
 
 
 @pytest.mark.parametrize("generation", ["", "x", "1.5", ...])
-def test_a_renewal_without_a_number_is_no_record(generation: Any) -> None:
-    made = plan()
-    labels = {**renewal(made, 1), GENERATION: generation}
-    there = [{key: value for key, value in labels.items() if value is not ...}, renewal(made, 1)]
+def test_a_renewal_without_a_number_is_rejected(generation: Any) -> None:
+    original = plan()
+    labels = {**renewal(original, 1), GENERATION: generation}
+    there = [{key: value for key, value in labels.items() if value is not ...}, renewal(original, 1)]
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
-        read_record(labels_of(made)[0], [], runtime="docker", renewals=there)
+        read_record(labels_of(original)[0], [], runtime="docker", record_volumes=there)
 
 
 def test_new_nodes_are_found_by_their_own_labels_if_the_new_record_is_gone() -> None:
-    made = plan()
-    network, members = labels_of(made)
-    newcomer = node_labels(network, grown(made).nodes[-1])
+    original = plan()
+    network, members = labels_of(original)
+    newcomer = node_labels(network, grown(original).nodes[-1])
     for there in (read_record(network, [*members[1:], newcomer], runtime="docker"),
                   read_record(None, [newcomer, *members], runtime="docker")):  # fmt: skip
         assert [node.index for node in there.nodes] == [*range(12), 13]
         assert (there.spec["nodes"], there.spec["replicas"]) == (13, 1)
-        again = build_plan(counted_spec(made.spec, there.nodes), SITE, kept=there.kept)
-        assert again.nodes[-1].addresses == grown(made).nodes[-1].addresses
+        again = build_plan(with_node_counts(original.spec, there.nodes), SITE, retained=there.kept)
+        assert again.nodes[-1].addresses == grown(original).nodes[-1].addresses
         assert again.arithmetic == "13 nodes = 6 primaries + 6 replicas + 1 extra replica"
 
 
 @pytest.mark.parametrize("primary", ["web1-6", "web1-14"])
 def test_a_record_made_from_parts_of_different_ages_does_not_contradict_itself(primary: str) -> None:
-    made = plan()
-    network, members = labels_of(made)
+    original = plan()
+    network, members = labels_of(original)
     # The new primary took slots from others. When the new replica was added, a failover had made web1-6 a primary, and
     # the cluster had another new primary, web1-14.
-    leader = member(12, 7000, "vm", slots=((0, 99), (5000, 5099)), cluster="web1")
+    new_primary = member(12, 7000, "vm", slots=((0, 99), (5000, 5099)), cluster="web1")
     replica = member(13, 7001, "vm", primary=primary, cluster="web1")
-    larger = replace(made, spec=replace(made.spec, nodes=14))
-    new = [node_labels(network_labels(larger, created_at=MADE, owner={}), node) for node in (leader, replica)]
+    larger = replace(original, spec=replace(original.spec, nodes=14))
+    new = [node_labels(network_labels(larger, created_at=MADE, owner={}), node) for node in (new_primary, replica)]
     for of_network, there in [(network, new), (None, [*members, *new]), (None, [*new, *members])]:
-        found = read_record(of_network, there, runtime="docker")
-        again = build_plan(counted_spec(made.spec, found.nodes), SITE, kept=found.kept)
-        assert again.nodes[12].slots == leader.slots
+        record = read_record(of_network, there, runtime="docker")
+        again = build_plan(with_node_counts(original.spec, record.nodes), SITE, retained=record.kept)
+        assert again.nodes[12].slots == new_primary.slots
         assert again.layout.slots == SLOTS
 
 
 def test_a_record_made_from_parts_has_no_replica_of_a_removed_primary() -> None:
     network, members = labels_of(plan())
     newcomer = node_labels(network, member(13, 7000, "vm", primary="web1-7", cluster="web1"))
-    found = read_record(None, [newcomer, *members[2:]], runtime="docker")
-    names = {node.name for node in found.nodes}
-    assert found.spec["nodes"] == len(names) == len(members) - 1
-    assert {node.primary for node in found.nodes} - {None} <= names
+    record = read_record(None, [newcomer, *members[2:]], runtime="docker")
+    names = {node.name for node in record.nodes}
+    assert record.spec["nodes"] == len(names) == len(members) - 1
+    assert {node.primary for node in record.nodes} - {None} <= names
 
 
-def test_a_newcomer_that_cannot_be_read_is_no_record() -> None:
+def test_a_newcomer_that_cannot_be_read_is_rejected() -> None:
     network, _ = labels_of(plan())
     for text in ("", "7", "[]", "{}"):
         with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
@@ -233,14 +233,14 @@ GARBAGE: list[Any] = [
 
 
 @pytest.mark.parametrize("text", GARBAGE)
-def test_garbage_on_a_network_is_no_record(text: str) -> None:
+def test_garbage_on_a_network_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
         read_record({CLUSTER: "web1", RECORD: text}, [], runtime="docker")
 
 
 @pytest.mark.parametrize("label", [RECORD, MEMBER])
 @pytest.mark.parametrize("text", GARBAGE)
-def test_garbage_on_a_container_is_no_record(label: str, text: str) -> None:
+def test_garbage_on_a_container_is_rejected(label: str, text: str) -> None:
     _, containers = labels_of(plan())
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
         read_record(
@@ -249,7 +249,7 @@ def test_garbage_on_a_container_is_no_record(label: str, text: str) -> None:
 
 
 @pytest.mark.parametrize("label", [RECORD, MEMBER])
-def test_a_label_that_is_missing_is_no_record(label: str) -> None:
+def test_a_label_that_is_missing_is_rejected(label: str) -> None:
     _, containers = labels_of(plan())
     bare = {key: value for key, value in containers[0].items() if key != label}
     with pytest.raises(ValueError, match="record"):
@@ -279,7 +279,7 @@ def test_a_label_that_is_missing_is_no_record(label: str) -> None:
     ],
     ids=str,
 )
-def test_damage_to_a_record_is_no_record(damage: dict[str, Any]) -> None:
+def test_a_corrupt_record_is_rejected(damage: dict[str, Any]) -> None:
     network, _ = labels_of(plan())
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
         read_record({**network, RECORD: changed(network[RECORD], **damage)}, [], runtime="docker")
@@ -290,7 +290,7 @@ def test_damage_to_a_record_is_no_record(damage: dict[str, Any]) -> None:
     [{"host": 7}, {"host": "nonsense"}, {"network": "a:b"}, {"announced": "1"}, {"meet": ...}, {"bus_port": ...}],
     ids=str,
 )
-def test_addresses_that_cannot_be_read_are_no_record(where: dict[str, Any]) -> None:
+def test_addresses_that_cannot_be_read_are_rejected(where: dict[str, Any]) -> None:
     _, containers = labels_of(plan())
     member = json.loads(containers[0][MEMBER])
     member["addresses"] = json.loads(changed(json.dumps(member["addresses"]), **where))
@@ -299,7 +299,7 @@ def test_addresses_that_cannot_be_read_are_no_record(where: dict[str, Any]) -> N
 
 
 @pytest.mark.parametrize("owner", [{"pid": "x", "started": 1.0}, {"started": 1.0}, 7, [1], {"pid": 1, "started": 1.0}])
-def test_an_owner_that_cannot_be_read_is_no_record(owner: Any) -> None:
+def test_an_owner_that_cannot_be_read_is_rejected(owner: Any) -> None:
     network, _ = labels_of(plan())
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
         read_record({**network, RECORD: changed(network[RECORD], owner=owner)}, [], runtime="docker")

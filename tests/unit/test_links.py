@@ -35,6 +35,6 @@ def test_the_architecture_names_existing_files() -> None:
     assert [name for name in named if not any(f"/{name}" in file for file in files)] == []
 
 
-def test_the_readme_leads_to_every_page() -> None:
+def test_the_readme_links_to_every_page() -> None:
     linked = {PROJECT / path for path, _ in LINK.findall((PROJECT / "README.md").read_text())}
     assert set((PROJECT / "docs").glob("*.md")) <= linked

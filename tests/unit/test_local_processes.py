@@ -21,7 +21,7 @@ import pytest
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.ports import ENDED, lasting_holders
+from valkey_bootstrap.planning.ports import TIME_WAIT_HOLDER, without_time_wait
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import daemons, exit_wait, listening, process
@@ -68,16 +68,16 @@ while True:
 
 
 @contextmanager
-def running(folder: Path, program: str = SAVING, *, child: bool = False) -> Iterator[subprocess.Popen[bytes]]:
+def running(directory: Path, program: str = SAVING, *, child: bool = False) -> Iterator[subprocess.Popen[bytes]]:
     """Run a script in a node's directory. It exits once the file `may-end` exists.
 
     With `child`, the script belongs to the session of another process, like the child of a server.
     """
-    log = folder / daemons.LOG_FILE
+    log = directory / daemons.LOG_FILE
     with (
         log.open("wb") as output,
         subprocess.Popen(
-            [sys.executable, "-c", program], cwd=folder, stdout=output, start_new_session=not child
+            [sys.executable, "-c", program], cwd=directory, stdout=output, start_new_session=not child
         ) as server,
     ):
         while not log.stat().st_size:
@@ -88,14 +88,14 @@ def running(folder: Path, program: str = SAVING, *, child: bool = False) -> Iter
             server.kill()
 
 
-def spawn_sleeper(program: Path, folder: Path) -> int:
+def spawn_sleeper(program: Path, directory: Path) -> int:
     """Write a script that only sleeps, start it as the server of a directory, and return its process id."""
     program.write_text("#!/bin/sh\nexec sleep 60\n")
     program.chmod(0o700)
-    return daemons.spawn(str(program), [str(folder / "valkey.conf")], folder)
+    return daemons.spawn_server(str(program), [str(directory / "valkey.conf")], directory)
 
 
-async def test_a_server_is_recognised_behind_a_link(tmp_path: Path) -> None:
+async def test_a_server_is_recognised_behind_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
     runtime = await prepared(tmp_path / "link")
@@ -105,12 +105,12 @@ async def test_a_server_is_recognised_behind_a_link(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, a server is found by its working folder")
-async def test_a_server_is_found_before_it_has_entered_its_folder(tmp_path: Path) -> None:
+async def test_a_server_is_found_before_it_has_entered_its_directory(tmp_path: Path) -> None:
     """The command was killed right after it started the server, which has not read its configuration yet."""
     runtime = await prepared(tmp_path / "s")
-    folder = tmp_path / "s/t/t0"
-    pid = spawn_sleeper(tmp_path / "server", folder)
-    (folder / daemons.PROCESS_FILE).unlink()
+    directory = tmp_path / "s/t/t0"
+    pid = spawn_sleeper(tmp_path / "server", directory)
+    (directory / daemons.PROCESS_FILE).unlink()
     (record,) = await runtime.inventory("t")
     assert record.running == {"t0"}
     assert await runtime.remove("t") == ()
@@ -122,29 +122,31 @@ async def test_a_server_that_still_saves_its_data_is_not_killed(
 ) -> None:
     monkeypatch.setattr(daemons, "KILL_SECONDS", 0)
     runtime = await prepared(tmp_path)
-    folder = tmp_path / "t/t0"
-    with running(folder) as server:
+    directory = tmp_path / "t/t0"
+    with running(directory) as server:
         with pytest.raises(NodeFailed, match=r"t0 did not stop within 0\.01 s"):
             await runtime.control("t", "t0", "stop", timeout=0.01)
-        (folder / "may-end").touch()
+        (directory / "may-end").touch()
         await in_thread(server.wait)
-        assert (folder / daemons.LOG_FILE).read_text() == "ready\nsaved\n"
+        assert (directory / daemons.LOG_FILE).read_text() == "ready\nsaved\n"
 
 
-async def test_a_server_that_cannot_stop_yet_is_told_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exit_wait, "REPEAT_SECONDS", 0.01)
+async def test_a_server_that_cannot_stop_yet_is_signalled_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exit_wait, "RESEND_SECONDS", 0.01)
     runtime = await prepared(tmp_path)
-    folder = tmp_path / "t/t0"
-    with running(folder, REFUSING) as server:
+    directory = tmp_path / "t/t0"
+    with running(directory, REFUSING) as server:
         async with anyio.create_task_group() as group:
             group.start_soon(runtime.control, "t", "t0", "stop")
-            while "can't exit" not in (folder / daemons.LOG_FILE).read_text():
+            while "can't exit" not in (directory / daemons.LOG_FILE).read_text():
                 await anyio.sleep(0.01)
-            (folder / "may-end").touch()
+            (directory / "may-end").touch()
         assert server.poll() is not None
 
 
-async def test_servers_whose_folders_were_deleted_by_hand_are_removed_with_their_cluster(tmp_path: Path) -> None:
+async def test_servers_whose_directories_were_deleted_manually_are_removed_with_their_cluster(tmp_path: Path) -> None:
     runtime = await prepared(tmp_path)
     (tmp_path / "u/u0").mkdir(parents=True)
     with running(tmp_path / "t/t0") as ours, running(tmp_path / "u/u0") as others:
@@ -160,7 +162,7 @@ async def test_servers_whose_folders_were_deleted_by_hand_are_removed_with_their
         assert others.poll() is not None
 
 
-async def test_a_child_that_outlives_its_server_is_no_server(tmp_path: Path) -> None:
+async def test_a_child_that_outlives_its_server_is_not_a_server(tmp_path: Path) -> None:
     runtime = await prepared(tmp_path)
     with running(tmp_path / "t/t0", child=True):
         (record,) = await runtime.inventory("t")
@@ -181,26 +183,26 @@ async def test_servers_that_cannot_be_seen_from_here_keep_their_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runtime = await prepared(tmp_path / "s")
-    folder = tmp_path / "s/t/t0"
-    pid = spawn_sleeper(tmp_path / "server", folder)
+    directory = tmp_path / "s/t/t0"
+    pid = spawn_sleeper(tmp_path / "server", directory)
     (record,) = await runtime.inventory("t")
     assert record.running == {"t0"}
     shutil.copytree(tmp_path / "s", tmp_path / "copy")
     (copied,) = await ProcessRuntime(tmp_path / "copy").inventory("t")
     assert not copied.running, "the server belongs to the original"
     # As on another machine that has the same home directory.
-    monkeypatch.setattr(daemons, "running", lambda _: {})
-    monkeypatch.setattr(daemons, "END_SECONDS", 0.01)
+    monkeypatch.setattr(daemons, "find_running", lambda _: {})
+    monkeypatch.setattr(daemons, "LOG_RELEASE_SECONDS", 0.01)
     with pytest.raises(Conflict, match="t0 runs on another machine"):
         await runtime.start("t", record.nodes[0], {})
     with pytest.raises(Conflict, match="t0 runs on another machine"):
         await runtime.remove("t")
-    assert (folder / daemons.PROCESS_FILE).exists()
-    assert daemons.kill([pid]) == ()
+    assert (directory / daemons.PROCESS_FILE).exists()
+    assert daemons.kill_processes([pid]) == ()
     assert await runtime.remove("t") == ()
 
 
-async def test_a_new_cluster_keeps_its_folder_while_one_with_a_shorter_name_is_removed(tmp_path: Path) -> None:
+async def test_a_new_cluster_keeps_its_directory_while_one_with_a_shorter_name_is_removed(tmp_path: Path) -> None:
     runtime = await prepared(tmp_path)
     new = tmp_path / ".new-t-a.x"
     new.mkdir()
@@ -209,14 +211,14 @@ async def test_a_new_cluster_keeps_its_folder_while_one_with_a_shorter_name_is_r
     assert new.exists()
 
 
-def test_a_folder_of_another_user_is_refused_with_both_users(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_directory_of_another_user_is_refused_with_both_users(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.getuid", lambda: 999)
     error = state_error(Path("/"), PermissionError(errno.EACCES, "Permission denied", "/missing/file"))
     assert error.message == "cannot store files in /missing/file: / belongs to user 0, and this is user 999"
     assert "make user 999 the owner" in error.hint
 
 
-async def test_folders_that_cannot_be_read_are_not_listed(tmp_path: Path) -> None:
+async def test_directories_that_cannot_be_read_are_not_listed(tmp_path: Path) -> None:
     runtime = await prepared(tmp_path)
     # Reading this fails for root, too.
     (tmp_path / "other" / process.RECORD_FILE).mkdir(parents=True)
@@ -224,30 +226,30 @@ async def test_folders_that_cannot_be_read_are_not_listed(tmp_path: Path) -> Non
 
 
 def test_the_owner_of_a_cluster_still_runs_when_the_clock_was_set(monkeypatch: pytest.MonkeyPatch) -> None:
-    owner = daemons.owner()
+    owner = daemons.owner_info()
     monkeypatch.setattr(psutil.Process, "create_time", lambda _: 1.0)
-    assert not daemons.owner_gone(owner)
+    assert not daemons.has_owner_exited(owner)
 
 
 def test_an_owner_on_a_machine_with_the_same_name_counts_as_alive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    owner = {**daemons.owner(), "started": "earlier"}
-    assert daemons.owner_gone(owner)
+    owner = {**daemons.owner_info(), "started": "earlier"}
+    assert daemons.has_owner_exited(owner)
     (tmp_path / "machine-id").write_text("another\n")
     monkeypatch.setattr(daemons, "_MACHINE_ID", tmp_path / "machine-id")
-    assert not daemons.owner_gone(owner)
+    assert not daemons.has_owner_exited(owner)
 
 
 def test_a_process_of_another_user_that_proc_hides_still_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(pid: int, signum: int) -> None:
         raise PermissionError(pid, signum)
 
-    owner = daemons.owner()
-    monkeypatch.setattr(daemons, "process_start", lambda _: None)
-    assert daemons.owner_gone(owner)
+    owner = daemons.owner_info()
+    monkeypatch.setattr(daemons, "process_start_time", lambda _: None)
+    assert daemons.has_owner_exited(owner)
     monkeypatch.setattr(os, "kill", refuse)
-    assert not daemons.owner_gone(owner)
+    assert not daemons.has_owner_exited(owner)
 
 
 def test_a_server_does_not_get_the_variable_with_the_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -255,10 +257,10 @@ def test_a_server_does_not_get_the_variable_with_the_password(tmp_path: Path, mo
     server = tmp_path / "server"
     server.write_text("#!/bin/sh\nenv\n")
     server.chmod(0o700)
-    os.waitpid(daemons.spawn(str(server), [str(tmp_path / "valkey.conf")], tmp_path), 0)
-    told = (tmp_path / daemons.LOG_FILE).read_text()
-    assert "PATH=" in told
-    assert "needle" not in told
+    os.waitpid(daemons.spawn_server(str(server), [str(tmp_path / "valkey.conf")], tmp_path), 0)
+    log = (tmp_path / daemons.LOG_FILE).read_text()
+    assert "PATH=" in log
+    assert "needle" not in log
 
 
 def test_a_server_gets_signals_that_its_creator_blocks(tmp_path: Path) -> None:
@@ -267,7 +269,7 @@ def test_a_server_gets_signals_that_its_creator_blocks(tmp_path: Path) -> None:
     server.chmod(0o700)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:
-        os.waitpid(daemons.spawn(str(server), [str(tmp_path / "valkey.conf")], tmp_path), 0)
+        os.waitpid(daemons.spawn_server(str(server), [str(tmp_path / "valkey.conf")], tmp_path), 0)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
     assert (tmp_path / daemons.LOG_FILE).read_text() == "set()\n"
@@ -275,16 +277,16 @@ def test_a_server_gets_signals_that_its_creator_blocks(tmp_path: Path) -> None:
 
 def test_a_server_that_the_system_does_not_start_is_named(tmp_path: Path) -> None:
     with pytest.raises(RuntimeUnavailable, match=f"cannot start {tmp_path}/server: no such file"):
-        daemons.spawn(f"{tmp_path}/server", [str(tmp_path / "valkey.conf")], tmp_path)
+        daemons.spawn_server(f"{tmp_path}/server", [str(tmp_path / "valkey.conf")], tmp_path)
 
 
 def test_the_exit_code_of_an_owner_is_left_to_its_parent() -> None:
     with subprocess.Popen([sys.executable, "-c", "input(); exit(3)"], stdin=subprocess.PIPE) as child:
-        owner = daemons.owner(child.pid)
+        owner = daemons.owner_info(child.pid)
         assert child.stdin is not None
         child.stdin.write(b"\n")
         child.stdin.close()
-        while not daemons.owner_gone(owner):
+        while not daemons.has_owner_exited(owner):
             time.sleep(0.01)
         assert child.wait() == 3
 
@@ -317,11 +319,11 @@ def test_the_port_of_a_closed_connection_is_not_tried() -> None:
         assert port not in listening.taken_ports()
 
 
-def test_a_port_that_only_an_ended_connection_holds_becomes_free() -> None:
+def test_a_port_that_only_a_closed_connection_holds_becomes_free() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         client = socket.create_connection(server.getsockname())
         port = client.getsockname()[1]
         with server.accept()[0]:
             client.close()
-    assert listening.held([port]) == {port: ENDED}
-    assert not lasting_holders({port: ENDED})
+    assert listening.busy_port_holders([port]) == {port: TIME_WAIT_HOLDER}
+    assert not without_time_wait({port: TIME_WAIT_HOLDER})

@@ -13,7 +13,7 @@ from tests.support.hypothesis_examples import examples
 from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, member
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.members import counted_spec
+from valkey_bootstrap.planning.members import with_node_counts
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import PortUse, next_ports
 from valkey_bootstrap.planning.site import Site
@@ -33,9 +33,9 @@ FIVE = (
 
 
 def planned(members: tuple[PlannedNode, ...] = FIVE, site: Site = HERE, **fields: Any) -> Plan:
-    asked = replace(counted_spec(PROCESSES if site is HERE else ClusterSpec(), members), **fields)
-    made = build_plan(replace(asked, nodes=6, replicas=1), site)
-    return build_plan(asked, site, kept=RetainedChoices(6379, made.announcement, made.network, members))
+    asked = replace(with_node_counts(PROCESSES if site is HERE else ClusterSpec(), members), **fields)
+    original = build_plan(replace(asked, nodes=6, replicas=1), site)
+    return build_plan(asked, site, retained=RetainedChoices(6379, original.announcement, original.network, members))
 
 
 def test_exactly_the_kept_nodes_are_planned_in_the_order_of_their_indexes() -> None:
@@ -75,7 +75,7 @@ def test_the_texts_of_a_plan_describe_its_present_nodes() -> None:
     )
     scale = "`valkey-bootstrap scale valkey --nodes 6 --replicas 1`"
     assert plan.warnings == (f"no automatic failover: that needs 3 primaries (use {scale})",)
-    assert [each.name for each in plan.creations] == ["valkey", *(node.name for node in plan.nodes)]
+    assert [resource.name for resource in plan.creations] == ["valkey", *(node.name for node in plan.nodes)]
     assert (plan.spec.nodes, plan.spec.replicas) == (5, 1)
 
 
@@ -113,10 +113,10 @@ def test_the_nodes_of_any_plan_make_the_same_plan(nodes: int, replicas: int, zon
         asked = PROCESSES if site is HERE else ClusterSpec()
         spec = replace(asked, nodes=max(nodes, replicas + 1), replicas=replicas, zones=zones)
         plan = build_plan(spec, site)
-        assert counted_spec(spec, plan.nodes) == spec
-        assert counted_spec(replace(spec, replicas=9), plan.nodes).replicas_each >= replicas
+        assert with_node_counts(spec, plan.nodes) == spec
+        assert with_node_counts(replace(spec, replicas=9), plan.nodes).replicas_each >= replicas
         again = build_plan(
-            spec, site, kept=RetainedChoices(plan.base_port, plan.announcement, plan.network, plan.nodes)
+            spec, site, retained=RetainedChoices(plan.base_port, plan.announcement, plan.network, plan.nodes)
         )
         assert (again.nodes, again.placement, again.creations) == (plan.nodes, plan.placement, plan.creations)
 
@@ -135,7 +135,9 @@ def test_the_nodes_of_any_plan_make_the_same_plan(nodes: int, replicas: int, zon
 )
 def test_nodes_that_make_no_cluster_are_refused(members: tuple[PlannedNode, ...], why: str) -> None:
     with pytest.raises(Conflict, match=why) as caught:
-        build_plan(replace(PROCESSES, nodes=len(members), replicas=0), HERE, kept=RetainedChoices(6379, nodes=members))
+        build_plan(
+            replace(PROCESSES, nodes=len(members), replicas=0), HERE, retained=RetainedChoices(6379, nodes=members)
+        )
     assert caught.value.code == "bad-record"
     assert "delete valkey" in caught.value.hint
 
@@ -152,10 +154,13 @@ def test_a_network_without_an_address_left_says_so() -> None:
 
 
 def test_a_cluster_at_the_highest_ports_may_grow_all_the_same() -> None:
-    made = replace(PROCESSES, base_port=55530)
-    plan = build_plan(made, HERE)
+    highest = replace(PROCESSES, base_port=55530)
+    plan = build_plan(highest, HERE)
     members = (*plan.nodes, member(6, 6379, "localhost", primary="valkey0"))
-    assert len(build_plan(counted_spec(made, members), HERE, kept=RetainedChoices(55530, nodes=members)).nodes) == 7
+    assert (
+        len(build_plan(with_node_counts(highest, members), HERE, retained=RetainedChoices(55530, nodes=members)).nodes)
+        == 7
+    )
 
 
 @pytest.mark.parametrize(
@@ -165,8 +170,8 @@ def test_a_cluster_at_the_highest_ports_may_grow_all_the_same() -> None:
 def test_further_nodes_get_the_lowest_free_ports(use: PortUse, expected: tuple[int, ...]) -> None:
     taken = {6379: "the cluster", 16379: "the cluster", 6383: "x", 16384: "y", 6386: "z"}
     site = replace(HERE, taken_ports=taken, reserved_ports={6381: "the cluster", 6388: "w"})
-    found = next_ports(site, {6379, 6380, 6381}, 3, use, base=6379)
-    assert found == expected
+    ports = next_ports(site, {6379, 6380, 6381}, 3, use, base=6379)
+    assert ports == expected
     assert next_ports(site, (), 0, use, base=6379) == ()
 
 
@@ -174,7 +179,7 @@ def test_a_port_that_was_given_back_is_the_next_one() -> None:
     assert next_ports(HERE, {6380, 6381}, 2, "all", base=6379) == (6379, 6382)
 
 
-def test_bus_ports_of_further_nodes_are_no_data_ports() -> None:
+def test_bus_ports_of_further_nodes_are_not_data_ports() -> None:
     assert next_ports(HERE, {16380}, 2, "all", base=6379) == (6379, 6381)
     assert next_ports(HERE, {6379}, 1, "all", base=16379) == (16380,)
 

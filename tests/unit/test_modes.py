@@ -9,25 +9,36 @@ import pytest
 import yaml
 
 from valkey_bootstrap import ClusterSpec, PortTaken, Site, SpecError, UsageError, plan
-from valkey_bootstrap.operations.state.table import ONLY_FOR_CLUSTERS, TABLE, refuse_in_mode
+from valkey_bootstrap.operations.state.table import CLUSTER_ONLY_ROWS, POLICY_TABLE, require_supported_mode
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.configuration import render_config, role_lines
-from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, read_current_epoch, read_lead, sentinel_lines
+from valkey_bootstrap.planning.configuration import render_config, replicaof_lines
+from valkey_bootstrap.planning.sentinel_file import (
+    PrimaryRecord,
+    parse_current_epoch,
+    parse_monitored_primary,
+    sentinel_lines,
+)
 from valkey_bootstrap.planning.site import Engine
 from valkey_bootstrap.planning.spec import SENTINEL_FIELDS
 from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.runtimes.engine import labels
-from valkey_bootstrap.runtimes.records import differences, dump_record, load_record, reserved_ports, spec_of
+from valkey_bootstrap.runtimes.records import (
+    dump_record,
+    load_record,
+    reserved_ports,
+    spec_differences,
+    spec_from_record,
+)
 
 QUEUE = ClusterSpec(name="queue", mode="sentinel", runtime="process")
 
 
-def recorded(made):
-    return load_record(dump_record(made, created_at="", owner={}), runtime=made.runtime, folder="")
+def recorded(planned):
+    return load_record(dump_record(planned, created_at="", owner={}), runtime=planned.runtime, directory="")
 
 
-def ports(made):
-    return [node.port for node in made.nodes]
+def ports(planned):
+    return [node.port for node in planned.nodes]
 
 
 @pytest.mark.parametrize(
@@ -42,8 +53,12 @@ def ports(made):
     ],
 )
 def test_the_numbers_follow_from_the_mode(fields, servers, sentinels):
-    for made in (plan(**fields), plan(ClusterSpec(**fields)), plan(parse_spec({k: str(v) for k, v in fields.items()}))):
-        assert (len(made.primaries), len(made.servers), len(made.sentinels)) == (1, servers, sentinels)
+    for planned in (
+        plan(**fields),
+        plan(ClusterSpec(**fields)),
+        plan(parse_spec({k: str(v) for k, v in fields.items()})),
+    ):
+        assert (len(planned.primaries), len(planned.servers), len(planned.sentinels)) == (1, servers, sentinels)
 
 
 def test_a_number_of_nodes_that_was_not_given_follows_later_changes():
@@ -77,14 +92,14 @@ def test_each_mistake_names_its_field(fields, wrong):
 
 
 def test_names_and_ports():
-    made = plan(QUEUE)
-    assert [node.name for node in made.nodes[2:4]] == ["queue2", "queue-sentinel0"]
-    assert ports(made) == [6379, 6380, 6381, 26379, 26380, 26381]
-    assert not any(key.startswith("cluster-") for node in made.nodes for key, _ in node.settings)
-    assert sorted(reserved_ports([recorded(made)])) == ports(made)
+    planned = plan(QUEUE)
+    assert [node.name for node in planned.nodes[2:4]] == ["queue2", "queue-sentinel0"]
+    assert ports(planned) == [6379, 6380, 6381, 26379, 26380, 26381]
+    assert not any(key.startswith("cluster-") for node in planned.nodes for key, _ in node.settings)
+    assert sorted(reserved_ports([recorded(planned)])) == ports(planned)
 
 
-def test_a_plain_server_needs_no_room_for_a_bus():
+def test_a_plain_server_needs_no_port_for_a_bus():
     assert ports(plan(mode="standalone", base_port=65535)) == [65535]
 
 
@@ -118,9 +133,9 @@ def test_sentinels_are_refused_where_their_addresses_would_not_work():
 
 def test_a_sentinel_knows_everything_from_its_file():
     settings = {"down-after-milliseconds": "700", "loglevel": "debug"}
-    made = plan(mode="sentinel", announce_host="here.local", primary_name="shop", sentinel_settings=settings)
-    node = made.sentinels[0]
-    content = render_config(node, sentinel_lines(made, node, PrimaryRecord("valkey1", 7)))
+    planned = plan(mode="sentinel", announce_host="here.local", primary_name="shop", sentinel_settings=settings)
+    node = planned.sentinels[0]
+    content = render_config(node, sentinel_lines(planned, node, PrimaryRecord("valkey1", 7)))
     lines = content.decode().replace('"', "").splitlines()
     assert {
         "loglevel debug",
@@ -131,15 +146,15 @@ def test_a_sentinel_knows_everything_from_its_file():
         "sentinel known-replica shop here.local 6381",
     } <= set(lines)
     assert sum("known-sentinel" in line for line in lines) == 2
-    assert read_lead(content, {6380: "valkey1"}) == PrimaryRecord("valkey1", 7)
-    assert read_lead(content, {6379: "valkey0"}) is None
-    assert read_current_epoch(content) == 7
+    assert parse_monitored_primary(content, {6380: "valkey1"}) == PrimaryRecord("valkey1", 7)
+    assert parse_monitored_primary(content, {6379: "valkey0"}) is None
+    assert parse_current_epoch(content) == 7
 
 
 @pytest.mark.parametrize("line", [b'replicaof "10.0.0.1" "6379"', b"replicaof 10.0.0.1 6379"])
 def test_the_role_is_read_as_this_tool_and_a_server_write_it(line):
-    assert role_lines(b"port 1\n" + line + b"\n") == [("replicaof", "10.0.0.1", "6379")]
-    assert role_lines(b"# " + line + b"\n") == []
+    assert replicaof_lines(b"port 1\n" + line + b"\n") == [("replicaof", "10.0.0.1", "6379")]
+    assert replicaof_lines(b"# " + line + b"\n") == []
 
 
 def test_only_records_without_cluster_mode_have_the_new_format():
@@ -151,37 +166,37 @@ def test_only_records_without_cluster_mode_have_the_new_format():
 
 @pytest.mark.parametrize("runtime", ["process", "docker"])
 def test_a_record_gives_the_same_plan_again(runtime):
-    made = plan(QUEUE, runtime=runtime, sentinel_port=7100, base_port=7000)
-    record = recorded(made)
-    assert build_plan(spec_of(record), Site.assumed(made.spec), kept=record.kept).nodes == made.nodes
+    planned = plan(QUEUE, runtime=runtime, sentinel_port=7100, base_port=7000)
+    record = recorded(planned)
+    assert build_plan(spec_from_record(record), Site.assumed(planned.spec), retained=record.kept).nodes == planned.nodes
 
 
 def test_pruned_containers_are_planned_again_as_they_were():
-    made = plan(QUEUE, runtime="docker")
-    network = labels.network_labels(made, created_at="", owner={})
-    left = [labels.node_labels(network, made.nodes[index]) for index in (1, 4)]
+    planned = plan(QUEUE, runtime="docker")
+    network = labels.network_labels(planned, created_at="", owner={})
+    left = [labels.node_labels(network, planned.nodes[index]) for index in (1, 4)]
     record = labels.read_record(None, left, runtime="docker")
-    assert build_plan(spec_of(record), Site.assumed(made.spec), kept=record.kept).nodes == made.nodes
+    assert build_plan(spec_from_record(record), Site.assumed(planned.spec), retained=record.kept).nodes == planned.nodes
 
 
 def test_an_existing_deployment_is_compared_with_what_is_in_effect():
     record = recorded(plan(QUEUE))
     same = replace(QUEUE, sentinels=3, quorum=2, sentinel_port=26379, primary_name="mymaster")
-    assert differences(same, record) == {}
-    assert differences(replace(QUEUE, quorum=1), record) == {"quorum": (2, 1)}
-    assert "mode" in differences(ClusterSpec(name="queue"), record, {"mode"})
+    assert spec_differences(same, record) == {}
+    assert spec_differences(replace(QUEUE, quorum=1), record) == {"quorum": (2, 1)}
+    assert "mode" in spec_differences(ClusterSpec(name="queue"), record, {"mode"})
 
 
-@pytest.mark.parametrize("row", TABLE)
+@pytest.mark.parametrize("row", POLICY_TABLE)
 def test_each_row_of_the_table_works_in_every_mode_or_is_refused(row):
-    refuse_in_mode(row, "shop", "cluster")
+    require_supported_mode(row, "shop", "cluster")
     for mode in ("standalone", "sentinel"):
-        if row in ONLY_FOR_CLUSTERS:
+        if row in CLUSTER_ONLY_ROWS:
             with pytest.raises(UsageError, match=f"`{row.split()[0]}` is only for clusters"):
-                refuse_in_mode(row, "shop", mode)
+                require_supported_mode(row, "shop", mode)
         else:
-            refuse_in_mode(row, "shop", mode)
-    assert TABLE.keys() >= ONLY_FOR_CLUSTERS
+            require_supported_mode(row, "shop", mode)
+    assert POLICY_TABLE.keys() >= CLUSTER_ONLY_ROWS
 
 
 @pytest.mark.parametrize(("mode", "nodes"), [("cluster", 6), ("standalone", 1), ("sentinel", 3)])

@@ -2,9 +2,9 @@
 
 import pytest
 
-from valkey_bootstrap.data.snapshot import Snapshot, UnknownData
+from valkey_bootstrap.data.snapshot import Snapshot, UnsupportedData
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.transfer.save import Saved, _finish
+from valkey_bootstrap.operations.transfer.save import Saved, _finalize_backup
 
 ID = "0000000000000001" * 2
 TIME = "259ff2b3a2010000"
@@ -54,20 +54,20 @@ def test_a_newer_format_with_known_types_is_read(tmp_path):
 )
 def test_what_is_not_known_is_named_and_still_saved(tmp_path, magic, kind, words):
     path = snapshot_file(tmp_path, magic, bytes([kind]) + b"\x01a\x00")
-    with pytest.raises(UnknownData, match=words):
+    with pytest.raises(UnsupportedData, match=words):
         key_names(path)
     with path.open("r+b") as file:
-        (reason,) = _finish(Saved("shop", str(tmp_path), {}, 1, None), {tmp_path / "dump.rdb": file})
+        (reason,) = _finalize_backup(Saved("shop", str(tmp_path), {}, 1, None), {tmp_path / "dump.rdb": file})
     assert words in reason
     assert (tmp_path / "dump.rdb").exists()
 
 
-def test_keys_of_slots_that_were_being_imported_are_left_out(tmp_path):
+def test_keys_of_slots_that_were_being_imported_are_skipped(tmp_path):
     # `b` is in slot 3300.
     importing = b"\xf3\x03job\x01" + b"\x4c\xe4" * 2
     assert key_names(snapshot_file(tmp_path, b"VALKEY080", importing, b"\x00\x01a\x01x", b"\x00\x01b\x01x")) == [b"a"]
 
 
-def test_an_unknown_byte_in_an_old_format_is_damage(tmp_path):
+def test_an_unknown_byte_in_an_old_format_is_corruption(tmp_path):
     with pytest.raises(UsageError, match="is damaged"):
         key_names(snapshot_file(tmp_path, b"REDIS0011", b"\x40\x01a\x00"))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from valkey_bootstrap.runtimes.nodes_conf import with_equal_shards
+from valkey_bootstrap.runtimes.nodes_conf import repair_shard_ids
 
 PRIMARY, REPLICA, ALONE = "a" * 40, "b" * 40, "c" * 40
 FILE = """\
@@ -20,9 +20,9 @@ def nodes_file(of_replica: str) -> bytes:
 
 
 def test_a_replica_gets_the_shard_id_of_its_primary() -> None:
-    assert with_equal_shards(nodes_file("2" * 40)) == nodes_file("1" * 40)
+    assert repair_shard_ids(nodes_file("2" * 40)) == nodes_file("1" * 40)
 
 
 def test_a_consistent_file_stays_as_it_is() -> None:
-    assert with_equal_shards(nodes_file("1" * 40)) == nodes_file("1" * 40)
-    assert with_equal_shards(b"") == b""
+    assert repair_shard_ids(nodes_file("1" * 40)) == nodes_file("1" * 40)
+    assert repair_shard_ids(b"") == b""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from valkey_bootstrap import ClusterSpec, Site
-from valkey_bootstrap.operations.observe.timeout_causes import not_converged
+from valkey_bootstrap.operations.observe.timeout_causes import not_converged_error
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.testing.simulation import Simulation, settle
@@ -17,7 +17,7 @@ def planned() -> tuple[Plan, Simulation]:
 
 def test_the_error_says_for_each_node_what_is_missing() -> None:
     plan, simulation = planned()
-    error = not_converged(
+    error = not_converged_error(
         plan, simulation.views(), seconds=1.5, causes={"valkey1": "its bus port is shut"}, hint="open it"
     )
     assert str(error) == '"valkey" was not ready after 1.5 s: valkey1: its bus port is shut'
@@ -28,6 +28,6 @@ def test_the_error_says_for_each_node_what_is_missing() -> None:
 def test_the_error_says_if_the_cluster_is_ready_by_now() -> None:
     plan, simulation = planned()
     settle(plan, simulation)
-    error = not_converged(plan, simulation.views(), seconds=1.5, causes={}, hint="")
+    error = not_converged_error(plan, simulation.views(), seconds=1.5, causes={}, hint="")
     assert str(error) == '"valkey" was not ready after 1.5 s: it took a little longer'
     assert "--timeout" in error.hint

@@ -7,7 +7,7 @@ from dataclasses import replace
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.open_slots import MarkStable, StuckSlot, repair
+from valkey_bootstrap.reconcile.rules.open_slots import MarkStable, StuckSlot, plan_slot_repairs
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.testing.simulation import healthy_views
 
@@ -28,14 +28,14 @@ def half_moved(node: str, direction: str) -> dict[str, View]:
 
 def test_a_slot_is_not_claimed_while_its_owner_may_come_back() -> None:
     views = half_moved(TARGET, "<")
-    assert repair(views, {}) == (MarkStable(SLOT, TARGET, OWNER),)
+    assert plan_slot_repairs(views, {}) == (MarkStable(SLOT, TARGET, OWNER),)
     for name, view in views.items():
         assert isinstance(view, NodeView)
         peers = {key: replace(peer, slots=()) if key == owner_id(views) else peer for key, peer in view.peers.items()}
         views[name] = replace(view, peers=peers)
-    (stuck,) = repair({**views, OWNER: PollFailure("is gone")}, {})
+    (stuck,) = plan_slot_repairs({**views, OWNER: PollFailure("is gone")}, {})
     assert isinstance(stuck, StuckSlot)
-    assert stuck.needs_silent
+    assert stuck.needs_unresponsive
 
 
 def owner_id(views: dict[str, View]) -> str:
@@ -44,10 +44,12 @@ def owner_id(views: dict[str, View]) -> str:
     return view.id
 
 
-def test_a_move_to_a_node_that_does_not_answer_stays_open() -> None:
+def test_a_move_to_a_node_that_does_not_respond_stays_open() -> None:
     views = half_moved(OWNER, ">")
-    (stuck,) = repair({**views, TARGET: PollFailure("is gone")}, {})
+    (stuck,) = plan_slot_repairs({**views, TARGET: PollFailure("is gone")}, {})
     assert isinstance(stuck, StuckSlot), "clients may have written new keys at the target"
-    assert stuck.needs_silent
+    assert stuck.needs_unresponsive
     del views[TARGET]
-    assert repair(views, {}) == (MarkStable(SLOT, OWNER, OWNER),), "every node answers, so the target was removed"
+    assert plan_slot_repairs(views, {}) == (MarkStable(SLOT, OWNER, OWNER),), (
+        "every node answers, so the target was removed"
+    )

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.rules.permanent_failures import lasting
+from valkey_bootstrap.doctor.rules.permanent_failures import find_permanent_failures
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -15,7 +15,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
-LOGIN = Finding("valkey2", "replica-login", "cannot log in to its primary", setting="masterauth")
+AUTH_FAILURE = Finding("valkey2", "replica-login", "cannot log in to its primary", setting="masterauth")
 PORT = Finding("valkey0", "data-port-blocked", "its data port refuses connections")
 
 
@@ -40,7 +40,7 @@ def primary_of(views: dict[str, View], name: str) -> str:
 def test_a_cause_that_keeps_nodes_apart_is_certain() -> None:
     views = without_link()
     port = replace(PORT, node=primary_of(views, "valkey2"))
-    assert lasting(Evidence(views), [LOGIN, port]) == [LOGIN, port]
+    assert find_permanent_failures(Evidence(views), [AUTH_FAILURE, port]) == [AUTH_FAILURE, port]
 
 
 @pytest.mark.parametrize(
@@ -52,13 +52,13 @@ def test_a_cause_that_keeps_nodes_apart_is_certain() -> None:
     ],
 )
 def test_waiting_may_help(views: dict[str, View]) -> None:
-    assert lasting(Evidence(views), [LOGIN, PORT]) == []
+    assert find_permanent_failures(Evidence(views), [AUTH_FAILURE, PORT]) == []
 
 
 def test_findings_that_keep_no_nodes_apart_do_not_count() -> None:
     views = without_link()
     name = Finding("valkey2", "announce-host-unresolvable", "for clients", setting="cluster-announce-hostname")
-    warning = replace(LOGIN, level="warning")
+    warning = replace(AUTH_FAILURE, level="warning")
     other = replace(PORT, node="valkey3")
-    unknown = replace(LOGIN, cause="replication-down")
-    assert lasting(Evidence(views), [name, warning, other, unknown]) == []
+    unknown = replace(AUTH_FAILURE, cause="replication-down")
+    assert find_permanent_failures(Evidence(views), [name, warning, other, unknown]) == []

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from valkey_bootstrap.planning.placement import FailureDomain, Placement, attach, describe, interleave, place
+from valkey_bootstrap.planning.placement import (
+    FailureDomain,
+    Placement,
+    describe_placement,
+    interleave,
+    place_nodes,
+    place_replicas,
+)
 
 
 def on(*hosts: str) -> list[FailureDomain]:
@@ -12,9 +19,9 @@ def on(*hosts: str) -> list[FailureDomain]:
     return [FailureDomain(*name.split("@")) for name in hosts]
 
 
-def shards(places: list[FailureDomain], result: Placement, primaries: int) -> list[tuple[str, str]]:
+def shards(domains: list[FailureDomain], result: Placement, primaries: int) -> list[tuple[str, str]]:
     """Return, for each shard, its primary's host and its replicas' hosts joined."""
-    hosts = [places[index].host for index in result.order]
+    hosts = [domains[index].host for index in result.order]
     pairs = list(zip(result.primary_of, hosts[primaries:], strict=True))
     return [(hosts[shard], "".join(host for at, host in pairs if at == shard)) for shard in range(primaries)]
 
@@ -25,17 +32,17 @@ def shards(places: list[FailureDomain], result: Placement, primaries: int) -> li
 )
 def test_one_host_is_paired_as_valkey_cli_does(replicas: list[int], primary_of: tuple[int, ...]) -> None:
     nodes = len(replicas) + sum(replicas)
-    result = place(on(*["h"] * nodes), replicas)
+    result = place_nodes(on(*["h"] * nodes), replicas)
     assert result.order == tuple(range(nodes))
     assert result.primary_of == primary_of
 
 
 def test_hosts_are_interleaved() -> None:
-    places = on("h1", "h1", "h2", "h2", "h3", "h3")
-    result = place(places, [1, 1, 1])
+    domains = on("h1", "h1", "h2", "h2", "h3", "h3")
+    result = place_nodes(domains, [1, 1, 1])
     assert result.order == (0, 2, 4, 1, 3, 5)
     assert result.primary_of == (2, 0, 1)
-    assert shards(places, result, 3) == [("h1", "h2"), ("h2", "h3"), ("h3", "h1")]
+    assert shards(domains, result, 3) == [("h1", "h2"), ("h2", "h3"), ("h3", "h1")]
 
 
 def test_zones_are_interleaved() -> None:
@@ -44,39 +51,39 @@ def test_zones_are_interleaved() -> None:
 
 
 def test_a_zone_is_left_though_valkey_cli_would_stay_in_it() -> None:
-    places = on("a1@a", "a2@a", "b1@b", "b2@b")
-    assert shards(places, place(places, [1, 1]), 2) == [("a1", "b2"), ("b1", "a2")]
+    domains = on("a1@a", "a2@a", "b1@b", "b2@b")
+    assert shards(domains, place_nodes(domains, [1, 1]), 2) == [("a1", "b2"), ("b1", "a2")]
 
 
 def test_both_primaries_share_a_host_if_that_keeps_the_replicas_off_it() -> None:
-    places = on("X", "X", "Y", "Y", "Y", "Y")
-    result = place(places, [2, 2])
-    assert shards(places, result, 2) == [("X", "YY"), ("X", "YY")]
+    domains = on("X", "X", "Y", "Y", "Y", "Y")
+    result = place_nodes(domains, [2, 2])
+    assert shards(domains, result, 2) == [("X", "YY"), ("X", "YY")]
     assert result.order == (0, 1, 2, 3, 4, 5)
 
 
 def test_the_primarys_host_matters_more_than_pairs() -> None:
-    places = on(*["X"] * 4, *["Y"] * 4)
-    result = place(places, [3, 3])
-    assert shards(places, result, 2) == [("X", "YYY"), ("Y", "XXX")]
+    domains = on(*["X"] * 4, *["Y"] * 4)
+    result = place_nodes(domains, [3, 3])
+    assert shards(domains, result, 2) == [("X", "YYY"), ("Y", "XXX")]
 
 
 def test_new_replicas_are_on_other_hosts_than_their_primaries() -> None:
-    assert attach([on("x"), on("y"), on("z")], on("x", "y", "z")) == [2, 0, 1]
-    assert attach([on("h@a"), on("h@b"), on("h@c")], on("h@a", "h@b", "h@c")) == [2, 0, 1]
-    assert attach([on("x"), on("y")], on("x")) == [1]
+    assert place_replicas([on("x"), on("y"), on("z")], on("x", "y", "z")) == [2, 0, 1]
+    assert place_replicas([on("h@a"), on("h@b"), on("h@c")], on("h@a", "h@b", "h@c")) == [2, 0, 1]
+    assert place_replicas([on("x"), on("y")], on("x")) == [1]
 
 
 def test_shards_with_fewer_nodes_get_new_replicas_first() -> None:
-    assert attach([on("h", "h"), on("h"), on("h")], on("h", "h", "h", "h")) == [1, 2, 0, 1]
-    assert attach([on("x"), on("y", "z")], on("x")) == [0]
-    assert attach([on("x"), on("y")], []) == []
+    assert place_replicas([on("h", "h"), on("h"), on("h")], on("h", "h", "h", "h")) == [1, 2, 0, 1]
+    assert place_replicas([on("x"), on("y", "z")], on("x")) == [0]
+    assert place_replicas([on("x"), on("y")], []) == []
 
 
 @pytest.mark.parametrize(("nodes", "replicas"), [(0, []), (3, [1]), (2, [1, 1]), (2, [2, -1]), (1, [])])
-def test_places_and_replicas_must_match(nodes: int, replicas: list[int]) -> None:
+def test_failure_domains_and_replicas_must_match(nodes: int, replicas: list[int]) -> None:
     with pytest.raises(ValueError, match=f"{nodes} places"):
-        place(on(*["h"] * nodes), replicas)
+        place_nodes(on(*["h"] * nodes), replicas)
 
 
 @pytest.mark.parametrize(
@@ -94,4 +101,4 @@ def test_places_and_replicas_must_match(nodes: int, replicas: list[int]) -> None
     ],
 )
 def test_sentences(shards: list[list[FailureDomain]], lines: tuple[str, ...]) -> None:
-    assert describe(shards) == lines
+    assert describe_placement(shards) == lines

@@ -76,13 +76,13 @@ def test_a_node_and_its_container() -> None:
         "cluster-announce-human-nodename": "valkey1",
         "availability-zone": "b",
     }
-    assert planned.announced == {each.name: each.addresses.control for each in planned.nodes}
-    assert len({each.container.address for each in planned.nodes if each.container}) == 2
+    assert planned.announced == {planned_node.name: planned_node.addresses.control for planned_node in planned.nodes}
+    assert len({planned_node.container.address for planned_node in planned.nodes if planned_node.container}) == 2
 
 
 def test_what_is_created_is_listed_in_order() -> None:
     planned = plan(nodes=2, replicas=0)
-    assert [(each.kind, each.name) for each in planned.creations] == [
+    assert [(resource.kind, resource.name) for resource in planned.creations] == [
         ("network", "valkey-net"),
         ("volume", "valkey0-data"),
         ("volume", "valkey1-data"),
@@ -91,7 +91,7 @@ def test_what_is_created_is_listed_in_order() -> None:
     ]
     assert planned.network is not None
     assert planned.network.subnet in planned.creations[0].detail
-    kinds = [each.kind for each in plan(nodes=2, replicas=0, ephemeral=True).creations]
+    kinds = [resource.kind for resource in plan(nodes=2, replicas=0, ephemeral=True).creations]
     assert kinds == ["network", "container", "container"]
 
 
@@ -159,7 +159,7 @@ KEPT = RetainedChoices(
 def test_an_existing_cluster_keeps_its_ports_and_subnet_though_they_are_taken() -> None:
     ours = dict.fromkeys(block_ports(7000, 6), 'the cluster "valkey"')
     crowded = site(subnets=("172.28.0.0/15",), taken_ports=ours, reserved_ports=ours)
-    planned = build_plan(ClusterSpec(), crowded, kept=KEPT)
+    planned = build_plan(ClusterSpec(), crowded, retained=KEPT)
     assert (planned.announcement, planned.network) == (KEPT.announcement, KEPT.network)
     assert [node.addresses.control for node in planned.nodes] == [
         Address("172.28.0.1", 7000 + index) for index in range(6)
@@ -168,7 +168,7 @@ def test_an_existing_cluster_keeps_its_ports_and_subnet_though_they_are_taken() 
         f"172.28.0.{index + 2}" for index in range(6)
     ]
     # The engine's current location does not change how the cluster was created.
-    moved = build_plan(ClusterSpec(), replace(crowded, engine=Engine("rootless", "28.0.0")), kept=KEPT)
+    moved = build_plan(ClusterSpec(), replace(crowded, engine=Engine("rootless", "28.0.0")), retained=KEPT)
     assert [node.addresses for node in moved.nodes] == [node.addresses for node in planned.nodes]
 
 
@@ -177,7 +177,7 @@ def test_an_existing_cluster_gets_no_warnings_about_its_creation() -> None:
     fresh = plan(full, announce="fixed-address")
     assert any("neighbour table" in warning for warning in fresh.warnings)
     kept = RetainedChoices(6379, fresh.announcement, fresh.network, fresh.nodes)
-    assert not build_plan(ClusterSpec(announce="fixed-address"), full, kept=kept).warnings
+    assert not build_plan(ClusterSpec(announce="fixed-address"), full, retained=kept).warnings
 
 
 def test_a_new_cluster_needs_a_free_subnet_and_free_ports() -> None:
@@ -212,7 +212,7 @@ def test_in_a_container_of_the_same_engine_nothing_is_published_on_our_own_loopb
         assert node.addresses.host == node.addresses.control
     # The containers stay as they are when the machine itself plans the cluster again.
     again = build_plan(
-        ClusterSpec(), site(), kept=RetainedChoices(6379, planned.announcement, planned.network, planned.nodes)
+        ClusterSpec(), site(), retained=RetainedChoices(6379, planned.announcement, planned.network, planned.nodes)
     )
     assert again.nodes == planned.nodes
 
@@ -255,7 +255,7 @@ def test_only_plans_with_a_host_name_have_symbols(announce: Strategy) -> None:
     assert fill_symbols(planned, SymbolValues({})) == planned
 
 
-def test_a_fact_that_is_missing_is_a_mistake() -> None:
+def test_a_fact_that_is_missing_is_an_error() -> None:
     with pytest.raises(KeyError, match="host_gateway"):
         fill_symbols(named(), SymbolValues({}))
 
@@ -307,10 +307,10 @@ def test_bus_ports_that_are_not_published_cannot_be_taken() -> None:
         plan(busy, base_port=6379, announce="gateway")
 
 
-def test_a_port_is_published_once_where_a_name_leads_to_the_host_gateway() -> None:
+def test_a_port_is_published_once_where_a_name_resolves_to_the_host_gateway() -> None:
     engine = Engine("nested", "28.0.0", taken_subnets=("172.17.0.0/16",))
     nested = replace(site(), engine=engine, names={"host.lan": ResolvedAddress("172.17.0.1", "elsewhere")})
-    made = fill_symbols(plan(nested, announce_host="host.lan"), SymbolValues({"host_gateway": "172.17.0.1"}))
-    (node, *_) = made.nodes
+    filled = fill_symbols(plan(nested, announce_host="host.lan"), SymbolValues({"host_gateway": "172.17.0.1"}))
+    (node, *_) = filled.nodes
     assert node.container is not None
     assert [str(each) for each in node.container.published] == ["172.17.0.1:6379", "172.17.0.1:16379"]

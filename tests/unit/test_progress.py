@@ -8,18 +8,18 @@ from dataclasses import asdict, replace
 import pytest
 
 from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.cli.progress import choose
+from valkey_bootstrap.cli.progress import make_progress
 from valkey_bootstrap.events import Event, Reporter
-from valkey_bootstrap.reconcile.move_by_job import JobTexts
+from valkey_bootstrap.reconcile.move_by_job import JobFormatter
 from valkey_bootstrap.reconcile.rules.migrations import Migration
 
 
-def test_a_wait_for_the_same_reason_is_reported_again_and_again(
+def test_a_wait_for_the_same_reason_is_reported_repeatedly(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     now = 0.0
     monkeypatch.setattr("time.monotonic", lambda: now)
-    reporter = Reporter("shop", choose(OutputOptions(progress="plain", color="never")))
+    reporter = Reporter("shop", make_progress(OutputOptions(progress="plain", color="never")))
     with reporter.phase("agree", "Waiting", "Every node reports ok") as phase:
         while now < 22:
             phase.progress(0, "shop1 does not answer")
@@ -36,15 +36,15 @@ def test_an_observer_can_copy_events_and_send_them_to_another_process() -> None:
     assert pickle.loads(pickle.dumps(seen)) == seen
 
 
-def test_the_text_about_a_slot_migration_changes_as_long_as_it_gets_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_message_about_a_slot_migration_changes_as_long_as_it_progresses(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr("anyio.current_time", lambda: now)
-    job, texts = Migration("job", ((0, 9),), "source", "target", "snapshotting"), JobTexts()
-    assert texts.of(job) == "10 slots, snapshotting"
+    job, texts = Migration("job", ((0, 9),), "source", "target", "snapshotting"), JobFormatter()
+    assert texts.describe(job) == "10 slots, snapshotting"
     now = 61
     # Until the snapshot is complete, clients' writes add to what is left.
-    assert texts.of(replace(job, remaining=700)) == "10 slots, snapshotting for 61 s"
+    assert texts.describe(replace(job, remaining=700)) == "10 slots, snapshotting for 61 s"
     pausing = replace(job, state="waiting-to-pause", remaining=500)
-    assert texts.of(pausing) == "10 slots, waiting to pause, 500 bytes to send"
+    assert texts.describe(pausing) == "10 slots, waiting to pause, 500 bytes to send"
     now = 99
-    assert texts.of(replace(pausing, remaining=800)) == "10 slots, waiting to pause, 500 bytes to send"
+    assert texts.describe(replace(pausing, remaining=800)) == "10 slots, waiting to pause, 500 bytes to send"

@@ -12,14 +12,14 @@ import pytest
 
 from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, member
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.operations.plan_inputs import refuse_differences
+from valkey_bootstrap.operations.plan_inputs import require_matching_spec
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.members import counted_spec
+from valkey_bootstrap.planning.members import with_node_counts
 from valkey_bootstrap.planning.plan import Plan, RetainedChoices
 from valkey_bootstrap.planning.site import Engine, ResolvedAddress, Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
 from valkey_bootstrap.runtimes.base import Record
-from valkey_bootstrap.runtimes.records import differences, dump_record, load_record, reserved_ports
+from valkey_bootstrap.runtimes.records import dump_record, load_record, reserved_ports, spec_differences
 
 NAMES = {"me.lan": ResolvedAddress("127.0.0.1", "loopback")}
 
@@ -27,7 +27,7 @@ NAMES = {"me.lan": ResolvedAddress("127.0.0.1", "loopback")}
 def recorded(spec: ClusterSpec, site: Site | None = None) -> Record:
     plan = build_plan(spec, site or Site.assumed(spec))
     text = dump_record(plan, created_at="2026-01-02T03:04:05+00:00", owner={})
-    return load_record(text, runtime=plan.runtime, folder="/x")
+    return load_record(text, runtime=plan.runtime, directory="/x")
 
 
 def asked(**fields: Any) -> ClusterSpec:
@@ -46,7 +46,7 @@ def test_a_record_keeps_modules() -> None:
     site = replace(LINUX, server=replace(LINUX.server, modules=("/x.so",)))
     record = recorded(ClusterSpec(modules=("/y.so a",)), site)
     assert (record.server_modules, record.spec["modules"]) == (("/x.so",), ["/y.so a"])
-    assert not differences(ClusterSpec(), record), "no modules are asked for"
+    assert not spec_differences(ClusterSpec(), record), "no modules are asked for"
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_a_record_keeps_modules() -> None:
     ids=str,
 )
 def test_a_specification_that_fits_the_cluster_has_no_differences(fields: dict[str, Any]) -> None:
-    assert not differences(asked(**fields), recorded(ClusterSpec(), LINUX))
+    assert not spec_differences(asked(**fields), recorded(ClusterSpec(), LINUX))
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_a_specification_that_fits_the_cluster_has_no_differences(fields: dict[s
     ids=str,
 )
 def test_differences_are_listed_by_field(fields: dict[str, Any], told: dict[str, Any]) -> None:
-    assert differences(asked(**fields), recorded(ClusterSpec(), LINUX)) == told
+    assert spec_differences(asked(**fields), recorded(ClusterSpec(), LINUX)) == told
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_the_recorded_specification_is_compared_with_the_new_one(
     had: dict[str, Any], wanted: dict[str, Any], told: dict[str, Any]
 ) -> None:
     site = replace(LINUX, server=replace(LINUX.server, path=had.get("image", DEFAULT_IMAGE)), names=NAMES)
-    assert differences(asked(**wanted), recorded(asked(**had), site)) == told
+    assert spec_differences(asked(**wanted), recorded(asked(**had), site)) == told
 
 
 @pytest.mark.parametrize(
@@ -124,10 +124,10 @@ def test_the_recorded_specification_is_compared_with_the_new_one(
     ],
     ids=str,
 )
-def test_differences_are_told_as_flags(had: dict[str, Any], wanted: dict[str, Any], told: str) -> None:
+def test_differences_are_reported_as_flags(had: dict[str, Any], wanted: dict[str, Any], told: str) -> None:
     site = None if "runtime" in had else LINUX
     with pytest.raises(Conflict) as caught:
-        refuse_differences(asked(**wanted), recorded(asked(**had), site))
+        require_matching_spec(asked(**wanted), recorded(asked(**had), site))
     assert caught.value.message == f'the cluster "valkey" exists, but {told}'
 
 
@@ -135,11 +135,11 @@ def test_a_server_may_be_given_by_any_of_its_paths(monkeypatch: pytest.MonkeyPat
     path = Path(sys.executable)
     spec = asked(server=str(path))
     record = recorded(spec)
-    assert not differences(spec, record)
-    assert not differences(PROCESSES, record)
+    assert not spec_differences(spec, record)
+    assert not spec_differences(PROCESSES, record)
     monkeypatch.setenv("PATH", str(path.parent))
-    assert not differences(asked(server=path.name), record)
-    assert differences(asked(server="/bin/false"), record) == {"server": (str(path), "/bin/false")}
+    assert not spec_differences(asked(server=path.name), record)
+    assert spec_differences(asked(server="/bin/false"), record) == {"server": (str(path), "/bin/false")}
 
 
 @pytest.mark.parametrize(
@@ -164,12 +164,12 @@ def test_ports_that_a_record_takes_are_reserved_by_name(fields: dict[str, Any], 
 def test_a_name_that_was_chosen_automatically_may_be_given_later() -> None:
     desktop = replace(LINUX, engine=Engine("desktop", "28.0.0", machine="me.lan"), names=NAMES)
     record = recorded(asked(), desktop)
-    assert not differences(asked(announce_host="me.lan"), record)
-    assert differences(asked(announce_host="you.lan"), record) == {"announce_host": ("me.lan", "you.lan")}
+    assert not spec_differences(asked(announce_host="me.lan"), record)
+    assert spec_differences(asked(announce_host="you.lan"), record) == {"announce_host": ("me.lan", "you.lan")}
 
 
 def test_equal_amounts_of_memory_are_no_difference() -> None:
-    assert not differences(asked(memory="1024m"), recorded(asked(memory="1g")))
+    assert not spec_differences(asked(memory="1024m"), recorded(asked(memory="1g")))
 
 
 @pytest.mark.parametrize(
@@ -183,30 +183,30 @@ def test_equal_amounts_of_memory_are_no_difference() -> None:
 )
 def test_only_given_settings_and_modules_are_compared(wanted: dict[str, Any], told: dict[str, Any]) -> None:
     had = asked(settings={"hz": "30", "maxclients": "100"}, modules=("/a.so", "/b.so"))
-    assert differences(asked(**wanted), recorded(had), wanted.keys()) == told
+    assert spec_differences(asked(**wanted), recorded(had), wanted.keys()) == told
 
 
 def changed_members(spec: ClusterSpec = PROCESSES, site: Site | None = None) -> Plan:
     """The second of six nodes was removed, with its replica, and a replica was added to the third."""
     site = site or Site.assumed(spec)
-    made = build_plan(spec, site)
-    nodes = [node for node in made.nodes if made.nodes[1].name not in (node.name, node.primary)]
+    original = build_plan(spec, site)
+    nodes = [node for node in original.nodes if original.nodes[1].name not in (node.name, node.primary)]
     nodes[1] = replace(nodes[1], slots=((5461, 16383),))
-    nodes.append(member(9, 6400, "localhost", primary=made.nodes[2].name))
+    nodes.append(member(9, 6400, "localhost", primary=original.nodes[2].name))
     kept = replace(recorded(spec, site).kept, nodes=tuple(nodes))
-    return build_plan(counted_spec(spec, nodes), site, kept=kept)
+    return build_plan(with_node_counts(spec, nodes), site, retained=kept)
 
 
 @pytest.mark.parametrize(("spec", "site"), [(PROCESSES, None), (ClusterSpec(), LINUX)], ids=["process", "docker"])
 def test_a_record_of_changed_members_gives_the_same_plan_again(spec: ClusterSpec, site: Site | None) -> None:
     plan = changed_members(spec, site)
     text = dump_record(plan, created_at="2026-01-02T03:04:05+00:00", owner={})
-    record = load_record(text, runtime=plan.runtime, folder="/x")
+    record = load_record(text, runtime=plan.runtime, directory="/x")
     assert (record.base_port, identity_of_nodes(record.nodes)) == (6379, identity_of_nodes(plan.nodes))
-    again = build_plan(plan.spec, site or Site.assumed(spec), kept=record.kept)
+    again = build_plan(plan.spec, site or Site.assumed(spec), retained=record.kept)
     assert again == plan
-    assert not differences(replace(spec, nodes=5, base_port=6379), record)
-    assert differences(spec, record) == {"nodes": (5, 6)}
+    assert not spec_differences(replace(spec, nodes=5, base_port=6379), record)
+    assert spec_differences(spec, record) == {"nodes": (5, 6)}
 
 
 def test_ports_are_reserved_by_node_where_members_were_changed() -> None:
@@ -215,7 +215,7 @@ def test_ports_are_reserved_by_node_where_members_were_changed() -> None:
     ports = {node.addresses.control.port for node in plan.nodes}
     assert max(ports) == 6400
     assert len(ports) == 5
-    reserved = reserved_ports([load_record(text, runtime="process", folder="/x")])
+    reserved = reserved_ports([load_record(text, runtime="process", directory="/x")])
     assert reserved.keys() == ports | {port + 10000 for port in ports}
 
 
@@ -239,12 +239,12 @@ def test_ports_are_reserved_by_node_where_members_were_changed() -> None:
     ],
     ids=str,
 )
-def test_a_member_that_cannot_be_read_is_no_record(change: dict[str, Any]) -> None:
+def test_a_member_that_cannot_be_read_is_rejected(change: dict[str, Any]) -> None:
     text = dump_record(changed_members(), created_at="2026-01-02T03:04:05+00:00", owner={})
     document = json.loads(text)
     document["nodes"][0] |= change
     with pytest.raises(ValueError, match="not"):
-        load_record(json.dumps(document), runtime="process", folder="/x")
+        load_record(json.dumps(document), runtime="process", directory="/x")
 
 
 @pytest.mark.parametrize(
@@ -260,8 +260,8 @@ def test_a_member_that_cannot_be_read_is_no_record(change: dict[str, Any]) -> No
     ],
     ids=str,
 )
-def test_a_damaged_record_is_no_record(change: dict[str, Any]) -> None:
+def test_a_corrupt_record_is_rejected(change: dict[str, Any]) -> None:
     plan = build_plan(PROCESSES, Site.assumed(PROCESSES))
     document = json.loads(dump_record(plan, created_at="2026-01-02T03:04:05+00:00", owner={}))
     with pytest.raises(ValueError, match="not"):
-        load_record(json.dumps(document | change), runtime="process", folder="/x")
+        load_record(json.dumps(document | change), runtime="process", directory="/x")

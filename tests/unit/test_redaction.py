@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from valkey_bootstrap.cli.style import for_terminal
+from valkey_bootstrap.cli.style import sanitize_for_terminal
 from valkey_bootstrap.errors import NodeFailed, Problem, SpecError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.redaction import guarded, is_secret_name, shown_command, shown_command_line
+from valkey_bootstrap.redaction import is_secret_name, mask_command, mask_command_line, redact
 
 
 @pytest.mark.parametrize(
@@ -39,8 +39,8 @@ from valkey_bootstrap.redaction import guarded, is_secret_name, shown_command, s
     ],
 )
 def test_what_is_hidden(text, shown):
-    assert guarded(text) == shown
-    assert guarded(shown) == shown
+    assert redact(text) == shown
+    assert redact(shown) == shown
 
 
 @pytest.mark.parametrize(
@@ -60,17 +60,17 @@ def test_what_is_hidden(text, shown):
     ],
 )
 def test_what_stays(text):
-    assert guarded(text) == text
+    assert redact(text) == text
 
 
 @given(st.text(st.characters(exclude_categories=["Z", "C"])))
 def test_any_password_in_a_url_is_hidden(text):
-    assert guarded(f"`redis://app:x{text[:150]}needle@host:1` fails") == "`redis://***@host:1` fails"
+    assert redact(f"`redis://app:x{text[:150]}needle@host:1` fails") == "`redis://***@host:1` fails"
 
 
 @given(st.text())
 def test_no_control_character_is_left(text):
-    plain = guarded(text).replace("\r\n", "").replace("\n", "").replace("\t", "")
+    plain = redact(text).replace("\r\n", "").replace("\n", "").replace("\t", "")
     assert not [char for char in plain if ord(char) < 0x20 or 0x7F <= ord(char) < 0xA0]
 
 
@@ -90,13 +90,13 @@ def test_no_control_character_is_left(text):
     ],
 )
 def test_commands(command, shown):
-    assert shown_command(command.split()) == shown.split()
+    assert mask_command(command.split()) == shown.split()
 
 
 def test_command_lines():
     typed = "--generate-password call -a one --password two --password-file f AUTH three"
     assert (
-        shown_command_line(typed.split())
+        mask_command_line(typed.split())
         == typed.replace("one", "***").replace("two", "***").replace("three", "***").split()
     )
 
@@ -118,7 +118,7 @@ def test_command_lines():
     ],
 )
 def test_settings_urls_and_server_commands_in_command_lines(typed, shown):
-    assert shown_command_line(typed.split()) == shown.split()
+    assert mask_command_line(typed.split()) == shown.split()
 
 
 def test_names_of_secrets():
@@ -126,7 +126,7 @@ def test_names_of_secrets():
     assert not any(map(is_secret_name, ["tls-auth-clients", "bypass", "masteruser", "--password-file"]))
 
 
-def test_errors_and_events_are_guarded_in_the_library():
+def test_errors_and_events_are_redacted_in_the_library():
     text = "redis://a:needle@host \x1b[2J"
     error = pickle.loads(pickle.dumps(NodeFailed(text, hint=text, nodes={text: text})))
     error.hint += text
@@ -139,8 +139,8 @@ def test_errors_and_events_are_guarded_in_the_library():
 
 def test_only_this_programs_colours_reach_a_terminal():
     text = "\x1b[31mred\x1b[0m \x1b[8mhidden \x1b[2J"
-    assert for_terminal(text, color=True) == "\x1b[31mred\x1b[0m \\x1b[8mhidden \\x1b[2J"
-    assert "\x1b" not in for_terminal(text, color=False)
+    assert sanitize_for_terminal(text, color=True) == "\x1b[31mred\x1b[0m \\x1b[8mhidden \\x1b[2J"
+    assert "\x1b" not in sanitize_for_terminal(text, color=False)
 
 
 @pytest.mark.parametrize(
@@ -153,4 +153,4 @@ def test_only_this_programs_colours_reach_a_terminal():
     ],
 )
 def test_a_hint_hides_the_secret_arguments_of_a_module(typed, shown):
-    assert shown_command_line([typed]) == [shown]
+    assert mask_command_line([typed]) == [shown]

@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
-from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, only_reads, refusals, write_probes
+from valkey_bootstrap.reconcile.rules.writes import PROBE_TIMED_OUT, filter_refusals, is_read_only_user, write_probes
 from valkey_bootstrap.runtimes.servers import Server
 from valkey_bootstrap.testing.simulation import healthy_views
 
@@ -26,18 +26,18 @@ healthy = partial(healthy_views, PLAN)
 
 def test_every_primary_that_serves_is_tried_with_a_key_of_its_own() -> None:
     views = healthy()
-    found = write_probes(views)
-    assert list(found) == ["shop0", "shop1", "shop2"]
+    probes = write_probes(views)
+    assert list(probes) == ["shop0", "shop1", "shop2"]
     for node in PLAN.primaries:
         [(first, last)] = node.slots
-        assert first <= key_slot(found[node.name][1]) <= last
+        assert first <= key_slot(probes[node.name][1]) <= last
     down = views["shop1"]
     assert isinstance(down, NodeView)
     views |= {"shop0": PollFailure("does not answer"), "shop1": replace(down, state="fail")}
     assert list(write_probes(views)) == ["shop1", "shop2"], "a cluster that is down may refuse writes for other reasons"
 
 
-def test_errors_that_do_not_concern_other_writes_are_no_refusals() -> None:
+def test_errors_that_do_not_concern_other_writes_are_not_refusals() -> None:
     harmless = [
         "MOVED 5 127.0.0.1:7000",
         "ASK 5 127.0.0.1:7000",
@@ -45,9 +45,9 @@ def test_errors_that_do_not_concern_other_writes_are_no_refusals() -> None:
         "WRONGTYPE Operation against a key holding the wrong kind of value",
         "unknown command 'SETRANGE', with args beginning with: 'x' ",
     ]
-    assert refusals(dict(zip("abcde", harmless, strict=True))) == {}
-    refused = {"a": "NOREPLICAS Not enough good replicas to write.", "b": "READONLY x", "c": NO_ANSWER}
-    assert refusals(refused) == refused
+    assert filter_refusals(dict(zip("abcde", harmless, strict=True))) == {}
+    refused = {"a": "NOREPLICAS Not enough good replicas to write.", "b": "READONLY x", "c": PROBE_TIMED_OUT}
+    assert filter_refusals(refused) == refused
 
 
 APP = Credentials(user="app")
@@ -72,7 +72,7 @@ CALL = "`valkey-bootstrap call -c shop --node shop1 "
         ("NOPERM No permissions to access a key", "acl-no-writes", "ACL SETUSER app '~*'"),
         ("BUSY Valkey is busy running a script. You can only call SCRIPT KILL", "busy", "SCRIPT KILL"),
         ("BUSY Valkey is busy running a script. You can only call FUNCTION KILL", "busy", "FUNCTION KILL"),
-        (NO_ANSWER, "writes-paused", "CLIENT UNPAUSE"),
+        (PROBE_TIMED_OUT, "writes-paused", "CLIENT UNPAUSE"),
     ],
 )
 def test_each_refusal_has_a_cause_and_a_complete_command(words: str, cause: str, cure: str) -> None:
@@ -80,63 +80,63 @@ def test_each_refusal_has_a_cause_and_a_complete_command(words: str, cause: str,
     info = {"used_memory": "2200000", "total_system_memory": "6000000", "rdb_last_bgsave_status": status}
     details = {"shop1": NodeDetails(info)}
     evidence = Evidence(healthy(), refusals={"shop1": words}, details=details, cluster="shop", credentials=APP)
-    (found,) = diagnose(replace(evidence, recorded={"maxmemory": "2mb", "min-replicas-to-write": "2"}))
-    assert (found.node, found.cause, found.level, found.evidence) == ("shop1", cause, "error", (words,))
+    (finding,) = diagnose(replace(evidence, recorded_settings={"maxmemory": "2mb", "min-replicas-to-write": "2"}))
+    assert (finding.node, finding.cause, finding.level, finding.evidence) == ("shop1", cause, "error", (words,))
     program = "`valkey-bootstrap " if cure.startswith("set ") else CALL
-    assert f"{program}{cure}`" in found.repair
+    assert f"{program}{cure}`" in finding.repair
 
 
-def test_a_limit_that_was_set_by_hand_is_not_given_to_all_nodes() -> None:
-    (found,) = diagnose(Evidence(healthy(), refusals={"shop1": "OOM command not allowed"}, cluster="shop"))
-    assert found.repair.endswith("`valkey-bootstrap set shop maxmemory=0`")
+def test_a_limit_that_was_set_manually_is_not_given_to_all_nodes() -> None:
+    (finding,) = diagnose(Evidence(healthy(), refusals={"shop1": "OOM command not allowed"}, cluster="shop"))
+    assert finding.repair.endswith("`valkey-bootstrap set shop maxmemory=0`")
 
 
 def test_a_user_that_this_tool_did_not_create_keeps_its_own_keys() -> None:
     refused = Evidence(healthy(), refusals={"shop1": "NOPERM No permissions to access a key"}, credentials=APP)
     for evidence in (refused, replace(refused, cluster="shop", watcher="app")):
-        (found,) = diagnose(evidence)
-        assert "ACL SETUSER app '~*valkey-bootstrap:probe'`" in found.repair
+        (finding,) = diagnose(evidence)
+        assert "ACL SETUSER app '~*valkey-bootstrap:probe'`" in finding.repair
 
 
 def test_no_server_is_allowed_more_memory_than_its_machine_has() -> None:
     """If all nodes are on one machine, the others may need as much."""
     details = {"shop1": NodeDetails({"used_memory": "2200000", "total_system_memory": "6000000"})}
     alone = Evidence(healthy(), refusals={"shop1": "OOM command not allowed"}, details=details)
-    (found,) = diagnose(alone)
-    assert "maxmemory 5mb`, and change the configuration file, too" in found.repair
+    (finding,) = diagnose(alone)
+    assert "maxmemory 5mb`, and change the configuration file, too" in finding.repair
     nodes = {node.name: node.addresses for node in PLAN.nodes}
-    (found,) = diagnose(replace(alone, nodes=nodes, cluster="shop", recorded={"maxmemory": "2mb"}))
-    assert found.repair == "delete keys, or add primaries on other machines"
+    (finding,) = diagnose(replace(alone, nodes=nodes, cluster="shop", recorded_settings={"maxmemory": "2mb"}))
+    assert finding.repair == "delete keys, or add primaries on other machines"
 
 
 def test_no_command_is_given_for_a_full_disk() -> None:
     words = "MISCONF Errors writing to the AOF file: No space left on device"
-    (found,) = diagnose(Evidence(healthy(), refusals={"shop1": words}, cluster="shop"))
-    assert found.repair == "free some space, and make its folder writable"
+    (finding,) = diagnose(Evidence(healthy(), refusals={"shop1": words}, cluster="shop"))
+    assert finding.repair == "free some space, and make its folder writable"
 
 
-def test_a_snapshot_that_fails_is_no_error_where_writes_succeed() -> None:
+def test_a_snapshot_that_fails_is_not_an_error_where_writes_succeed() -> None:
     details = {"shop1": NodeDetails({"rdb_last_bgsave_status": "err"})}
     last = "# Can't save in background: fork: Cannot allocate memory"
     servers = {"shop1": Server("running", log=f"* 1 changes in 3600 seconds. Saving...\n{last}\n")}
-    (found,) = diagnose(Evidence(healthy(), details=details, servers=servers))
-    assert (found.node, found.cause, found.level, found.text) == (
+    (finding,) = diagnose(Evidence(healthy(), details=details, servers=servers))
+    assert (finding.node, finding.cause, finding.level, finding.text) == (
         "shop1", "cannot-save", "warning", "cannot write a snapshot to its disk"
     )  # fmt: skip
-    assert found.evidence == (last,)
-    assert found.repair.endswith("or, if its log says `fork`, set `vm.overcommit_memory=1` on its machine")
+    assert finding.evidence == (last,)
+    assert finding.repair.endswith("or, if its log says `fork`, set `vm.overcommit_memory=1` on its machine")
 
 
-def test_an_external_cluster_is_named_by_a_node_that_answers() -> None:
+def test_an_external_cluster_is_named_by_a_node_that_responds() -> None:
     views = healthy() | {"shop0": PollFailure.busy("BUSY running a script")}
-    found = next(each for each in diagnose(Evidence(views, credentials=APP)) if each.cause == "busy")
-    assert found.repair.startswith("stop it: `valkey-bootstrap call -c shop1 --user app --node shop0 SCRIPT KILL`")
+    finding = next(finding for finding in diagnose(Evidence(views, credentials=APP)) if finding.cause == "busy")
+    assert finding.repair.startswith("stop it: `valkey-bootstrap call -c shop1 --user app --node shop0 SCRIPT KILL`")
 
 
-def test_a_user_that_only_watches_the_cluster_is_no_fault() -> None:
+def test_a_user_that_only_monitors_the_cluster_is_not_a_fault() -> None:
     views = healthy()
     everywhere = dict.fromkeys(write_probes(views), "NOPERM User watch has no permissions to run 'setrange'")
-    assert only_reads(everywhere, views, "watch")
-    assert not only_reads(everywhere, views, ""), "clients log in as this user, too"
-    assert not only_reads({"shop1": everywhere["shop1"]}, views, "watch"), "one ACL differs from the others"
-    assert not only_reads({}, views, "watch")
+    assert is_read_only_user(everywhere, views, "watch")
+    assert not is_read_only_user(everywhere, views, ""), "clients log in as this user, too"
+    assert not is_read_only_user({"shop1": everywhere["shop1"]}, views, "watch"), "one ACL differs from the others"
+    assert not is_read_only_user({}, views, "watch")

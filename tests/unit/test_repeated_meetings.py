@@ -6,25 +6,25 @@ from dataclasses import replace
 
 import valkey_bootstrap
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.loop import MEETING_SECONDS, ReconcileLoop
+from valkey_bootstrap.reconcile.loop import MEET_RETRY_SECONDS, ReconcileLoop
 from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.testing.simulation import Simulation, settle
 
 
 def meet(node: str, peer: str, *, again: bool = True) -> Meet:
-    return Meet(node, peer, Address("127.0.0.1", 7000), 17000, again=again)
+    return Meet(node, peer, Address("127.0.0.1", 7000), 17000, confirm=again)
 
 
-def test_a_repeated_meeting_is_not_repeated_at_once(monkeypatch):
+def test_a_repeated_meeting_is_not_repeated_immediately(monkeypatch):
     now = 100.0
     monkeypatch.setattr("anyio.current_time", lambda: now)
     loop = ReconcileLoop(None, None, None)
-    loop._note_meetings([meet("a", "b"), meet("a", "c", again=False)])
+    loop._record_meet_retries([meet("a", "b"), meet("a", "c", again=False)])
     wanted = [meet("a", "b"), meet("b", "a"), meet("a", "c")]
-    assert loop._due(wanted) == wanted[1:]
-    now += MEETING_SECONDS
-    assert loop._due(wanted) == wanted
+    assert loop._due_steps(wanted) == wanted[1:]
+    now += MEET_RETRY_SECONDS
+    assert loop._due_steps(wanted) == wanted
 
 
 def test_two_nodes_that_have_both_moved_meet_each_other():

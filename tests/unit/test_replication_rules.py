@@ -9,11 +9,11 @@ from valkey_bootstrap.operations.drivers.replication.faults import require_succe
 from valkey_bootstrap.operations.state.fault_kinds import FaultTargets
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.replication_health import (
-    agree_replicated,
-    judge_replicated,
-    present_primary,
-    replicated_gaps,
-    why_unserved,
+    check_replication_converged,
+    current_primary,
+    evaluate_replication_health,
+    find_replication_gaps,
+    replication_unserved_reason,
 )
 from valkey_bootstrap.reconcile.rules.replication_views import (
     MonitoredInstance,
@@ -22,7 +22,7 @@ from valkey_bootstrap.reconcile.rules.replication_views import (
     make_sentinel_view,
     make_server_view,
 )
-from valkey_bootstrap.reconcile.rules.sentinel_state import last_primary, sentinels_are_calm, unproven_replicas
+from valkey_bootstrap.reconcile.rules.sentinel_state import are_sentinels_stable, last_primary, unsynced_replicas
 from valkey_bootstrap.reconcile.rules.views import STOPPED
 
 SOFTWARE = {"flavor": "valkey", "version": (9, 1, 0)}
@@ -36,13 +36,17 @@ def replica(name, of="a", link="up", **fields):
     return primary(name, follows=of, link=link, **fields)
 
 
-def watched(name, follows=None, **changes):
+def monitored_instance(name, follows=None, **changes):
     usual = MonitoredInstance(name, Address("127.0.0.1", 1), (), f"run of {name}", follows, linked=True, pinged=False)
     return replace(usual, **changes)
 
 
 def sentinel(name, peer, **changes):
-    knows = {"leader": watched("a"), "replicas": {"b": watched("b", "a")}, "others": {peer: watched(peer)}}
+    knows = {
+        "leader": monitored_instance("a"),
+        "replicas": {"b": monitored_instance("b", "a")},
+        "others": {peer: monitored_instance(peer)},
+    }
     return SentinelView(id=name, **SOFTWARE, **{"tilt": False, **knows, **changes})
 
 
@@ -53,10 +57,10 @@ PROMOTED = [primary("b", was_replica=True, offset=5), primary("c", was_replica=T
 ORPHANS = [replica("b", link="down", offset=9), replica("c", link="down", offset=5)]
 
 
-def shard(answering, *, silent=(), written=ALL_FILES, saves_every_write=True):
+def shard(answering, *, silent=(), written=ALL_FILES, aof_enabled=True):
     views = {view.id: view for view in answering}
     files = {name: DataFiles(("file",), written_at=time) for name, time in written.items()}
-    settings = {"appendonly": "yes" if saves_every_write else "no"}
+    settings = {"appendonly": "yes" if aof_enabled else "no"}
     return ShardState(last_primary("a", views), settings, views, silent, files)
 
 
@@ -75,9 +79,9 @@ def shard(answering, *, silent=(), written=ALL_FILES, saves_every_write=True):
         pytest.param("a", [replica("a", of="b", link="down")], {"written": {}}, id="an interrupted hand-over"),
         pytest.param("a", ORPHANS, {}, id="its files have every write"),
         pytest.param("b", ORPHANS, {"written": WITHOUT_A}, id="only replicas have the keys"),
-        pytest.param("b", ORPHANS, {"saves_every_write": False}, id="its snapshot is old"),
-        pytest.param("a", [replica("b", link="down", synced=False)], {"saves_every_write": False}, id="never in sync"),
-        pytest.param("b", [], {"silent": ["b"], "saves_every_write": False}, id="a frozen replica has the keys"),
+        pytest.param("b", ORPHANS, {"aof_enabled": False}, id="its snapshot is old"),
+        pytest.param("a", [replica("b", link="down", synced=False)], {"aof_enabled": False}, id="never in sync"),
+        pytest.param("b", [], {"silent": ["b"], "aof_enabled": False}, id="a frozen replica has the keys"),
         pytest.param("b", [], {"silent": ["b"], "written": {"c": 2.0}}, id="a frozen replica has no files"),
         pytest.param("c", [], {"silent": ["b"], "written": WITHOUT_A}, id="a frozen replica is behind"),
         pytest.param("b", ORPHANS[::-1], {"written": WITHOUT_A}, id="the last replica has the most writes"),
@@ -89,7 +93,7 @@ def shard(answering, *, silent=(), written=ALL_FILES, saves_every_write=True):
         pytest.param("b", [*PROMOTED, replica("a", of="b")], {}, id="of two successors, one has a replica"),
     ],
 )
-def test_who_leads_if_a_is_noted(leader, answering, facts):
+def test_which_server_is_primary_if_a_is_recorded(leader, answering, facts):
     assert choose_primary(shard(answering, **facts)) == leader
 
 
@@ -104,27 +108,27 @@ def test_who_leads_if_a_is_noted(leader, answering, facts):
     ],
 )
 def test_replicas_that_may_lack_writes_of_the_primary(answering, starting, stale):
-    assert unproven_replicas("a", shard(answering), starting) == stale
+    assert unsynced_replicas("a", shard(answering), starting) == stale
 
 
 def test_of_two_primaries_the_sentinels_decide_and_then_the_replicas():
     servers = {"b": primary("b"), "c": primary("c"), "a": primary("a"), "d": replica("d", of="c")}
-    assert present_primary(servers) == "c"
-    assert present_primary({**servers, "s": sentinel("s", "t")}) == "a"
+    assert current_primary(servers) == "c"
+    assert current_primary({**servers, "s": sentinel("s", "t")}) == "a"
 
 
 def test_replicas_without_a_primary_are_not_ready():
-    agreement = agree_replicated({**READY, "a": replica("a", of="b", link="down")})
-    assert [doubt.kind for doubt in agreement.doubts] == ["coverage", "replication"]
-    assert agreement.layout is None
+    report = check_replication_converged({**READY, "a": replica("a", of="b", link="down")})
+    assert [issue.kind for issue in report.doubts] == ["coverage", "replication"]
+    assert report.layout is None
 
 
 def test_ready():
-    agreement = agree_replicated(READY)
-    assert agreement.healthy
-    assert agreement.layout.nodes == ("a", "b")
-    assert sentinels_are_calm("a", READY, ["s", "t"])
-    assert why_unserved(READY, {}, ["s", "t"]) == ""
+    report = check_replication_converged(READY)
+    assert report.healthy
+    assert report.layout.nodes == ("a", "b")
+    assert are_sentinels_stable("a", READY, ["s", "t"])
+    assert replication_unserved_reason(READY, {}, ["s", "t"]) == ""
 
 
 @pytest.mark.parametrize(
@@ -137,22 +141,34 @@ def test_ready():
         (replica("b", writes_files=True), "still writes its append-only files", True),
         (sentinel("s", "t", tilt=True), "TILT", False),
         (sentinel("s", "t", leader=None), "does not watch the primary", False),
-        (sentinel("s", "t", leader=watched("b")), "names b as the primary instead of a", False),
-        (sentinel("s", "t", leader=watched("a", run="")), "has had no report from a", False),
-        (sentinel("s", "t", leader=watched("a", faults=("s_down",))), "reports a as s_down", False),
+        (sentinel("s", "t", leader=monitored_instance("b")), "names b as the primary instead of a", False),
+        (sentinel("s", "t", leader=monitored_instance("a", run="")), "has had no report from a", False),
+        (sentinel("s", "t", leader=monitored_instance("a", faults=("s_down",))), "reports a as s_down", False),
         (sentinel("s", "t", replicas={}), "does not know the replica b", False),
-        (sentinel("s", "t", replicas={"b": watched("b", None)}), "does not know yet that b is in sync", False),
-        (sentinel("s", "t", replicas={"b": watched("b", "a", linked=False)}), "does not know yet that b", False),
-        (sentinel("s", "t", others={"t": watched("t", faults=("s_down",))}), "reports t as s_down", False),
-        (sentinel("s", "t", others={"t": watched("t", faults=("disconnected",), pinged=True)}), "reports t", False),
+        (
+            sentinel("s", "t", replicas={"b": monitored_instance("b", None)}),
+            "does not know yet that b is in sync",
+            False,
+        ),
+        (
+            sentinel("s", "t", replicas={"b": monitored_instance("b", "a", linked=False)}),
+            "does not know yet that b",
+            False,
+        ),
+        (sentinel("s", "t", others={"t": monitored_instance("t", faults=("s_down",))}), "reports t as s_down", False),
+        (
+            sentinel("s", "t", others={"t": monitored_instance("t", faults=("disconnected",), pinged=True)}),
+            "reports t",
+            False,
+        ),
         (sentinel("s", "t", others={}), "does not know t", False),
-        (sentinel("s", "t", others={"t": watched("t", pinged=True)}), "waits for a pong of t", True),
+        (sentinel("s", "t", others={"t": monitored_instance("t", pinged=True)}), "waits for a pong of t", True),
     ],
 )
 def test_what_is_not_ready_and_whether_users_call_that_healthy(view, text, healthy):
     views = {**READY, view.id: view}
-    assert text in agree_replicated(views).by_node()[view.id]
-    assert judge_replicated(views, {}).healthy == healthy
+    assert text in check_replication_converged(views).by_node()[view.id]
+    assert evaluate_replication_health(views, {}).healthy == healthy
 
 
 @pytest.mark.parametrize(
@@ -160,44 +176,44 @@ def test_what_is_not_ready_and_whether_users_call_that_healthy(view, text, healt
     [
         {"a": STOPPED},
         {"s": STOPPED},
-        {"s": sentinel("s", "t", leader=watched("a", faults=("failover_in_progress",)))},
+        {"s": sentinel("s", "t", leader=monitored_instance("a", faults=("failover_in_progress",)))},
         {"a": replica("a", of="b")},
         {"s": sentinel("s", "t", tilt=True)},
         {"s": sentinel("s", "t", leader=None)},
-        {"s": sentinel("s", "t", leader=watched("b"))},
-        {"s": sentinel("s", "t", leader=watched("a", run="before its restart"))},
+        {"s": sentinel("s", "t", leader=monitored_instance("b"))},
+        {"s": sentinel("s", "t", leader=monitored_instance("a", run="before its restart"))},
     ],
 )
 def test_sentinels_may_begin_a_failover(change):
-    assert not sentinels_are_calm("a", {**READY, **change}, ["s", "t"])
+    assert not are_sentinels_stable("a", {**READY, **change}, ["s", "t"])
 
 
 def test_clients_need_a_primary_and_a_sentinel_that_names_it():
-    assert why_unserved({**READY, "b": STOPPED, "s": STOPPED}, {}, ["s", "t"]) == ""
-    assert why_unserved({**READY, "a": STOPPED}, {}, ["s", "t"]) == "no primary answers"
-    assert "no Sentinel names" in why_unserved({**READY, "s": STOPPED, "t": STOPPED}, {}, ["s", "t"])
+    assert replication_unserved_reason({**READY, "b": STOPPED, "s": STOPPED}, {}, ["s", "t"]) == ""
+    assert replication_unserved_reason({**READY, "a": STOPPED}, {}, ["s", "t"]) == "no primary answers"
+    assert "no Sentinel names" in replication_unserved_reason({**READY, "s": STOPPED, "t": STOPPED}, {}, ["s", "t"])
 
 
 def test_replicas_that_may_not_be_promoted_are_a_gap():
-    [gap] = replicated_gaps({**READY, "b": replica("b", priority=0)})
+    [gap] = find_replication_gaps({**READY, "b": replica("b", priority=0)})
     assert "replica-priority is 0" in gap.text
 
 
-def test_the_old_vote_of_a_peer_is_no_fault():
-    leader = ["ip", "a", "port", "1", "flags", "master"]
+def test_the_old_vote_of_a_peer_is_not_a_fault():
+    primary_reply = ["ip", "a", "port", "1", "flags", "master"]
     peer = ["ip", "t", "port", "2", "flags", "sentinel,master_down"]
-    view = make_sentinel_view("s", {}, [leader, [], [peer]], lambda address: address.host)
+    view = make_sentinel_view("s", {}, [primary_reply, [], [peer]], lambda address: address.host)
     assert view.others["t"].faults == ()
 
 
 def test_a_quorum_that_cannot_be_reached_is_a_gap():
-    [gap] = replicated_gaps(READY | {"s": sentinel("s", "t", quorum=3), "t": sentinel("t", "s", quorum=2)})
+    [gap] = find_replication_gaps(READY | {"s": sentinel("s", "t", quorum=3), "t": sentinel("t", "s", quorum=2)})
     assert (gap.node, gap.text) == ("s", "begins no failover: its quorum is 3, of 2 Sentinels")
 
 
 def test_without_sentinels_clients_only_need_a_primary_that_accepts_writes():
-    assert why_unserved({"a": primary("a")}, {}, []) == ""
-    assert why_unserved({"a": primary("a")}, {"a": "OOM"}, []) == "a refuses writes: OOM"
+    assert replication_unserved_reason({"a": primary("a")}, {}, []) == ""
+    assert replication_unserved_reason({"a": primary("a")}, {"a": "OOM"}, []) == "a refuses writes: OOM"
 
 
 @pytest.mark.parametrize(
@@ -211,7 +227,7 @@ def test_without_sentinels_clients_only_need_a_primary_that_accepts_writes():
     ],
 )
 def test_which_nodes_have_a_gap(views, nodes):
-    assert [gap.node for gap in replicated_gaps(views)] == nodes
+    assert [gap.node for gap in find_replication_gaps(views)] == nodes
 
 
 @pytest.mark.parametrize(

@@ -20,5 +20,5 @@ from valkey_bootstrap.cli.commands.call import reply_lines
         (["one\ntwo"], ["1) one", "   two"]),
     ],
 )
-def test_a_reply_is_told_line_by_line(reply: object, lines: list[str]) -> None:
+def test_a_reply_is_formatted_line_by_line(reply: object, lines: list[str]) -> None:
     assert list(reply_lines(reply)) == lines

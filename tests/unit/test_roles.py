@@ -12,7 +12,7 @@ from valkey_bootstrap.planning.layout import Shard, make_layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.rules.commands import Failover, Replicate, Step, TakeOver
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps, may_part, next_steps
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps, may_forget_leaving, next_steps
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, Views
 from valkey_bootstrap.testing.simulation import Simulation, settle
 
@@ -35,9 +35,9 @@ def restore_roles(plan: Plan, simulation: Simulation) -> int:
         views = simulation.views()
         steps = role_steps(plan, views)
         if not steps:
-            agreement = check_converged(views)
-            assert agreement.healthy, agreement.doubts
-            assert agreement.layout == plan.layout
+            report = check_converged(views)
+            assert report.healthy, report.doubts
+            assert report.layout == plan.layout
             return rounds
         assert sum(isinstance(step, Failover) for step in steps) <= 1
         for step in steps:
@@ -56,7 +56,7 @@ def test_nothing_is_done_if_all_have_their_planned_roles() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_every_primary_leads_again(count: int) -> None:
+def test_every_primary_regains_its_role(count: int) -> None:
     plan, simulation = formed()
     for node in plan.primaries[:count]:
         simulation.fail_over(successor(plan, node.name))
@@ -65,7 +65,7 @@ def test_every_primary_leads_again(count: int) -> None:
     assert restore_roles(plan, simulation) == count
 
 
-def test_a_replica_that_moved_follows_its_own_primary_again() -> None:
+def test_a_replica_that_moved_replicates_its_own_primary_again() -> None:
     plan, simulation = formed()
     one, other = plan.primaries[:2]
     simulation.replicate(successor(plan, one.name), simulation.nodes[other.name].id)
@@ -74,19 +74,19 @@ def test_a_replica_that_moved_follows_its_own_primary_again() -> None:
     assert steps == (Replicate(successor(plan, one.name), one.name, simulation.nodes[one.name].id),)
 
 
-def test_a_replica_that_leads_another_shard_is_replaced_there_first() -> None:
+def test_a_replica_that_is_primary_of_another_shard_is_replaced_there_first() -> None:
     plan, simulation = formed()
     one, other = plan.primaries[:2]
     # The replica of the first primary replaces the second primary.
-    stranger = successor(plan, one.name)
-    simulation.replicate(stranger, simulation.nodes[other.name].id)
+    foreign = successor(plan, one.name)
+    simulation.replicate(foreign, simulation.nodes[other.name].id)
     simulation.gossip()
-    simulation.fail_over(stranger)
+    simulation.fail_over(foreign)
     simulation.gossip()
     assert role_steps(plan, simulation.views()) == (Failover(other.name),)
     simulation.take_over(other.name)
     simulation.gossip()
-    assert role_steps(plan, simulation.views()) == (Replicate(stranger, one.name, simulation.nodes[one.name].id),)
+    assert role_steps(plan, simulation.views()) == (Replicate(foreign, one.name, simulation.nodes[one.name].id),)
 
 
 def test_a_planned_primary_that_does_not_run_gets_no_command() -> None:
@@ -105,9 +105,9 @@ def test_a_planned_primary_that_does_not_run_gets_no_command() -> None:
 def forced(plan: Plan, views: Views, *, absent: bool = True) -> NextSteps:
     """Decide the next steps if the first primary is dead, and its replica must be promoted."""
     first, *others = plan.nodes
-    leader = successor(plan, first.name)
+    primary = successor(plan, first.name)
     layout = make_layout(
-        Shard(leader, shard.slots) if shard.primary == first.name else shard for shard in plan.layout.shards
+        Shard(primary, shard.slots) if shard.primary == first.name else shard for shard in plan.layout.shards
     )
     there = {name: view for name, view in views.items() if name != first.name}
     return next_steps(Goal(others, layout, absent=[first] if absent else []), there)
@@ -139,7 +139,7 @@ def test_a_primary_that_other_nodes_reach_is_not_replaced_by_force(link: str) ->
     assert forced(plan, views) == NextSteps(waiting_for=reason)
 
 
-def test_a_replica_waits_until_it_follows_the_one_that_took_over_first() -> None:
+def test_a_replica_waits_until_it_replicates_the_one_that_was_promoted_first() -> None:
     plan, simulation = formed(6)
     first = plan.nodes[0].name
     simulation.set_up(first, up=False)
@@ -160,7 +160,7 @@ def test_a_primary_that_a_single_node_suspects_is_not_replaced_by_force() -> Non
     )
 
 
-def test_a_node_that_never_heard_of_the_slots_of_a_dead_primary_is_no_witness() -> None:
+def test_a_node_that_never_heard_of_the_slots_of_a_dead_primary_is_not_a_witness() -> None:
     plan, simulation = formed(6)
     first = plan.nodes[0].name
     simulation.set_up(first, up=False)
@@ -202,18 +202,18 @@ def test_a_node_that_others_reach_is_not_given_up() -> None:
     views: dict[str, View] = {**simulation.views(), gone.name: PollFailure("does not answer in time")}
     shards = [shard for shard in plan.layout.shards if shard.primary != gone.name]
     first = replace(shards[0], slots=(*plan.layout.shards[0].slots, *shards[0].slots))
-    goal = Goal(others, make_layout([first, *shards[1:]]), leaving=[gone], given_up=frozenset({gone.name}))
+    goal = Goal(others, make_layout([first, *shards[1:]]), leaving=[gone], abandoned=frozenset({gone.name}))
     assert next_steps(goal, views) == NextSteps(waiting_for=f"not every node has noticed that {gone.name} is gone")
 
 
-def test_nodes_part_only_when_all_others_agree() -> None:
+def test_nodes_leave_only_when_all_others_agree() -> None:
     plan, simulation = formed()
     leaving = plan.nodes[-1]
     goal = Goal(plan.nodes[:-1], leaving=[leaving])
     views = dict(simulation.views())
-    assert may_part(goal, check_converged(views), views)
+    assert may_forget_leaving(goal, check_converged(views), views)
     one = views["valkey0"]
     assert isinstance(one, NodeView)
     other = simulation.nodes["valkey1"].id
     views["valkey0"] = replace(one, peers={**one.peers, other: replace(one.peers[other], slots=())})
-    assert not may_part(goal, check_converged(views), views)
+    assert not may_forget_leaving(goal, check_converged(views), views)

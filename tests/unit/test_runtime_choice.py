@@ -12,7 +12,7 @@ import pytest
 from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
-from valkey_bootstrap.operations.lookup.find import find_any
+from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record
@@ -40,20 +40,20 @@ class Listing:
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         if self.kind == "docker" and not self.machine.engine:
             raise RuntimeUnavailable("no Docker Engine answers", code="no-engine")
-        found = [each for each, kind in self.machine.clusters.items() if kind == self.kind and name in (None, each)]
-        return [Record(each, self.kind, {}, 6379, (), "", "") for each in found]
+        names = [each for each, kind in self.machine.clusters.items() if kind == self.kind and name in (None, each)]
+        return [Record(each, self.kind, {}, 6379, (), "", "") for each in names]
 
 
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
-    made = Machine()
+    fake = Machine()
 
     async def describe(_: EngineRuntime) -> str:
         return "an engine"
 
-    monkeypatch.setattr(runtimes, "runtime_for", made.runtime_for)
+    monkeypatch.setattr(runtimes, "runtime_for", fake.runtime_for)
     monkeypatch.setattr(EngineRuntime, "describe", describe)
-    return made
+    return fake
 
 
 @pytest.mark.parametrize(
@@ -87,5 +87,5 @@ async def test_a_cluster_that_is_not_found_may_be_one_of_a_stopped_engine(
     machine.clusters, machine.engine = clusters, False
     monkeypatch.setattr(shutil, "which", lambda _: docker)
     with pytest.raises(UsageError, match='there is no cluster "shop"') as caught:
-        await find_any(ClusterQuery(("shop",)))
+        await find_cluster_or_seeds(ClusterQuery(("shop",)))
     assert caught.value.hint.startswith(hint)

@@ -3,7 +3,7 @@
 import pytest
 
 from valkey_bootstrap.data.script import ScriptLine
-from valkey_bootstrap.operations.transfer.script_groups import careful_groups, large_groups
+from valkey_bootstrap.operations.transfer.script_groups import pipelined_groups, safe_groups
 
 
 @pytest.mark.parametrize(
@@ -21,13 +21,13 @@ from valkey_bootstrap.operations.transfer.script_groups import careful_groups, l
 )
 def test_a_group_ends_with_the_first_line_that_can_fail(script, groups):
     lines = [ScriptLine(number, text.encode().split(), number) for number, text in enumerate(script.split(";"), 1)]
-    keys = {line.number: line.words[1:2] for line in lines}
+    keys = {line.number: line.args[1:2] for line in lines}
     types = {b"new": b"none", b"text": b"string", b"list": b"list"}
-    assert [[line.number for line in group] for group in careful_groups(lines, keys, types)] == groups
+    assert [[line.number for line in group] for group in safe_groups(lines, keys, types)] == groups
 
 
 def test_a_line_without_a_key_waits_for_all_before_it():
     texts = ["INCR a", "INCR b", "FLUSHALL", "FLUSHALL", "INCR a"]
     lines = [ScriptLine(number, text.encode().split(), number) for number, text in enumerate(texts, 1)]
-    groups = large_groups(lines, {line.number: line.words[1:] for line in lines})
+    groups = pipelined_groups(lines, {line.number: line.args[1:] for line in lines})
     assert [[line.number for line in group] for group in groups] == [[1, 2], [3], [4], [5]]

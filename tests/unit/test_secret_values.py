@@ -25,7 +25,7 @@ def test_a_secret_in_a_setting_is_replaced_and_restored(key, value, recorded):
     spec = secrets.conceal_spec(ClusterSpec(settings={key: value}))
     assert spec.settings == {key: recorded}
     assert secrets.conceal_spec(spec) == spec
-    assert SecretValues.of(secrets.files).reveal_settings(spec.settings) == {key: value}
+    assert SecretValues.from_files(secrets.files).reveal_settings(spec.settings) == {key: value}
     assert "needle" not in repr(secrets)
 
 

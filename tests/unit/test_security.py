@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from valkey_bootstrap.operations.security.certificates import make_authority, make_certificate
+from valkey_bootstrap.operations.security.certificates import make_ca, make_certificate
 from valkey_bootstrap.operations.security.protection import (
     Certificates,
     Login,
+    build_secrets,
     certificate_files,
-    certify,
-    credentials_of,
-    protect,
+    credentials_from_secrets,
+    ensure_certificates,
     server_files,
 )
 from valkey_bootstrap.planning.build import build_plan
@@ -29,45 +29,51 @@ def planned(user: str | None = "app") -> Plan:
     return build_plan(spec, Site.assumed(spec))
 
 
-def given() -> Certificates:
-    authority = make_authority("given")
-    certificate, key = make_certificate(authority, "any", ["127.0.0.1"])
-    return Certificates(authority[0].decode(), certificate.decode(), key.decode())
+def user_certificates() -> Certificates:
+    issuer = make_ca("given")
+    certificate, key = make_certificate(issuer, "any", ["127.0.0.1"])
+    return Certificates(issuer[0].decode(), certificate.decode(), key.decode())
 
 
-async def again(plan: Plan, stored: Secrets, certificates: Certificates | None = None) -> set[str]:
+async def reloading_nodes(plan: Plan, stored: Secrets, certificates: Certificates | None = None) -> set[str]:
     """Run the same command again, and return the nodes that load other certificates."""
-    found = await certify(protect(plan.spec, Login(), certificates, stored, exists=True), plan.nodes)
+    certified = await ensure_certificates(
+        build_secrets(plan.spec, Login(), certificates, stored, exists=True), plan.nodes
+    )
     names = {node.name for node in plan.nodes}
-    return {name for name in names if certificate_files(name, found) != certificate_files(name, stored)}
+    return {name for name in names if certificate_files(name, certified) != certificate_files(name, stored)}
 
 
 async def test_running_servers_load_only_certificates_that_are_new() -> None:
     plan = planned()
-    made = await certify(protect(plan.spec, Login(SECRET), None, Secrets(), exists=False), plan.nodes)
-    assert await again(plan, made) == set()
+    secrets = await ensure_certificates(
+        build_secrets(plan.spec, Login(SECRET), None, Secrets(), exists=False), plan.nodes
+    )
+    assert await reloading_nodes(plan, secrets) == set()
     first = plan.nodes[0].name
-    authority = made.files["ca.crt"], made.files["ca.key"]
-    certificate, key = make_certificate(authority, first, ["127.0.0.1"], days=20)
-    made = Secrets(files={**made.files, f"{first}.crt": certificate, f"{first}.key": key})
-    assert await again(plan, made) == {first}
-    assert await again(plan, made, given()) == {node.name for node in plan.nodes}
+    issuer = secrets.files["ca.crt"], secrets.files["ca.key"]
+    certificate, key = make_certificate(issuer, first, ["127.0.0.1"], days=20)
+    secrets = Secrets(files={**secrets.files, f"{first}.crt": certificate, f"{first}.key": key})
+    assert await reloading_nodes(plan, secrets) == {first}
+    assert await reloading_nodes(plan, secrets, user_certificates()) == {node.name for node in plan.nodes}
 
 
-async def test_running_servers_load_other_authorities_to_trust() -> None:
-    plan, first = planned(), given()
-    made = protect(plan.spec, Login(SECRET), first, Secrets(), exists=False)
-    more = Certificates(first.ca + given().ca, first.certificate, first.key)
-    assert await again(plan, made, first) == set()
-    assert await again(plan, made, more) == {node.name for node in plan.nodes}
+async def test_running_servers_load_other_cas_to_trust() -> None:
+    plan, first = planned(), user_certificates()
+    secrets = build_secrets(plan.spec, Login(SECRET), first, Secrets(), exists=False)
+    more = Certificates(first.ca + user_certificates().ca, first.certificate, first.key)
+    assert await reloading_nodes(plan, secrets, first) == set()
+    assert await reloading_nodes(plan, secrets, more) == {node.name for node in plan.nodes}
 
 
 @pytest.mark.parametrize("user", ["default", "app"])
 async def test_no_text_shows_a_secret(user: str) -> None:
     plan = planned(user)
-    made = await certify(protect(plan.spec, Login(SECRET), None, Secrets(), exists=False), plan.nodes)
-    assert SECRET.encode() in server_files(plan.nodes[0], user, made)["valkey.conf"]
-    assert credentials_of(made).password == SECRET
-    for value in (made, credentials_of(made), Login(SECRET, acl=SECRET), Credentials(SECRET)):
+    secrets = await ensure_certificates(
+        build_secrets(plan.spec, Login(SECRET), None, Secrets(), exists=False), plan.nodes
+    )
+    assert SECRET.encode() in server_files(plan.nodes[0], user, secrets)["valkey.conf"]
+    assert credentials_from_secrets(secrets).password == SECRET
+    for value in (secrets, credentials_from_secrets(secrets), Login(SECRET, acl=SECRET), Credentials(SECRET)):
         assert SECRET not in repr(value)
         assert "PRIVATE KEY" not in repr(value)

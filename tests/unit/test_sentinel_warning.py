@@ -43,5 +43,5 @@ def test_the_plan_does_not_warn(fields):
         (Announcement("client-address", "", address="192.0.2.1"), True),
     ],
 )
-def test_containers_are_judged_by_their_published_address(announcement, is_open):
+def test_containers_are_checked_by_their_published_address(announcement, is_open):
     assert bool(describe_open_sentinels(replace(OPEN, runtime="docker", bind=None), announcement)) == is_open

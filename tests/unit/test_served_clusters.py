@@ -13,7 +13,7 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan, RetainedChoices
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.serving import unserved
+from valkey_bootstrap.reconcile.rules.serving import cluster_unserved_reason
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 from valkey_bootstrap.runtimes.records import dump_record, load_record
 from valkey_bootstrap.testing.simulation import healthy_views
@@ -23,33 +23,39 @@ NEW, OLD = ServerInfo("valkey", (9, 1, 0), "x"), ServerInfo("redis", (7, 0, 15),
 
 def plan(*, server: ServerInfo = NEW, kept: RetainedChoices | None = None, **fields: Any) -> Plan:
     spec = ClusterSpec(name="shop", runtime="process", **fields)
-    return build_plan(spec, replace(Site.assumed(spec), server=server), kept=kept)
+    return build_plan(spec, replace(Site.assumed(spec), server=server), retained=kept)
 
 
-def test_every_slot_needs_a_primary_that_takes_writes() -> None:
+def test_every_slot_needs_a_primary_that_accepts_writes() -> None:
     views = healthy_views(plan())
-    assert unserved(views, {}) == ""
-    assert unserved(views, {"shop1": "OOM x"}) == "shop1 refuses writes: OOM x"
-    assert unserved({**views, "shop4": PollFailure("x")}, {}) == "", "a lost replica does not matter"
-    assert unserved({**views, "shop1": PollFailure("x")}, {}) == "no primary accepts writes for slots 5461-10922"
+    assert cluster_unserved_reason(views, {}) == ""
+    assert cluster_unserved_reason(views, {"shop1": "OOM x"}) == "shop1 refuses writes: OOM x"
+    assert cluster_unserved_reason({**views, "shop4": PollFailure("x")}, {}) == "", "a lost replica does not matter"
+    assert (
+        cluster_unserved_reason({**views, "shop1": PollFailure("x")}, {})
+        == "no primary accepts writes for slots 5461-10922"
+    )
     primary = views["shop2"]
     assert isinstance(primary, NodeView)
     down = replace(primary, state="fail")
-    assert unserved({**views, "shop2": down}, {}) == "no primary accepts writes for slots 10923-16383"
-    assert unserved(dict.fromkeys(views, PollFailure("x")), {}) == "no primary accepts writes for slots 0-16383"
+    assert cluster_unserved_reason({**views, "shop2": down}, {}) == "no primary accepts writes for slots 10923-16383"
+    assert (
+        cluster_unserved_reason(dict.fromkeys(views, PollFailure("x")), {})
+        == "no primary accepts writes for slots 0-16383"
+    )
 
 
-def test_a_slot_that_changes_hands_between_two_answers_is_no_outage() -> None:
+def test_a_slot_that_changes_owner_between_two_replies_is_not_an_outage() -> None:
     """shop1 responded before it got slot 0, and shop0 after it gave the slot away."""
     before = healthy_views(plan())
-    giver = before["shop0"]
-    taker = giver.peers[before["shop1"].id]
-    lines = (replace(giver.myself, slots=((1, 5460),)), replace(taker, slots=((0, 0), *taker.slots)))
-    views = before | {"shop0": replace(giver, peers={**giver.peers, **{line.id: line for line in lines}})}
-    assert unserved(views, {}, before) == ""
-    assert unserved(views, {}, views) == "no primary accepts writes for slot 0", "it lasts"
+    source = before["shop0"]
+    target = source.peers[before["shop1"].id]
+    lines = (replace(source.myself, slots=((1, 5460),)), replace(target, slots=((0, 0), *target.slots)))
+    views = before | {"shop0": replace(source, peers={**source.peers, **{line.id: line for line in lines}})}
+    assert cluster_unserved_reason(views, {}, before) == ""
+    assert cluster_unserved_reason(views, {}, views) == "no primary accepts writes for slot 0", "it lasts"
     dead = before | {"shop1": PollFailure("x")}
-    assert unserved(dead, {}, before) == "no primary accepts writes for slots 5461-10922", "at once"
+    assert cluster_unserved_reason(dead, {}, before) == "no primary accepts writes for slots 5461-10922", "at once"
 
 
 @pytest.mark.parametrize(
@@ -62,9 +68,9 @@ def test_a_slot_that_changes_hands_between_two_answers_is_no_outage() -> None:
     ],
 )
 def test_processes_listen_where_this_package_connects(bind: str | None, listening: str) -> None:
-    made = plan(bind=bind, insecure=True)
-    assert {node.setting("bind") for node in made.nodes} == {listening}
-    assert {node.addresses.control.host for node in made.nodes} == {"127.0.0.1"}
+    planned = plan(bind=bind, insecure=True)
+    assert {node.setting("bind") for node in planned.nodes} == {listening}
+    assert {node.addresses.control.host for node in planned.nodes} == {"127.0.0.1"}
 
 
 @pytest.mark.parametrize(
@@ -91,16 +97,16 @@ def test_a_host_name_is_for_clients_only(server: ServerInfo) -> None:
 
 
 def test_other_ports_for_clients_are_kept_in_the_record() -> None:
-    made = plan()
+    planned = plan()
     nodes = tuple(
         replace(node, addresses=local_addresses(node.port, Address("127.0.0.1", 49153 + node.index)))
-        for node in made.nodes
+        for node in planned.nodes
     )
-    changed = plan(kept=RetainedChoices(made.base_port, nodes=nodes))
+    changed = plan(kept=RetainedChoices(planned.base_port, nodes=nodes))
     node = changed.nodes[2]
     assert node.setting("cluster-announce-client-port") == "49155"
     assert node.setting("cluster-announce-client-ipv4") == "127.0.0.1"
     assert node.setting("port") == str(node.addresses.control.port) == "6381"
-    record = load_record(dump_record(changed, created_at="", owner={}), runtime="process", folder="")
+    record = load_record(dump_record(changed, created_at="", owner={}), runtime="process", directory="")
     assert plan(kept=record.kept).nodes == changed.nodes
     assert [node.addresses for node in changed.nodes] == [node.addresses for node in nodes]

@@ -15,16 +15,16 @@ from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS, WARNE
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import (
     DEFAULT_IMAGE,
-    MAX_ANNOUNCED,
+    MAX_ANNOUNCED_LENGTH,
     ClusterSpec,
-    containers_asked,
+    container_only_flag,
     node_name,
     replica_counts,
 )
 from valkey_bootstrap.planning.spec_parsing import parse_spec
 
 
-def wrong(**fields: Any) -> dict[str, str]:
+def problems_by_field(**fields: Any) -> dict[str, str]:
     """Field -> what is wrong with it; every problem names what would work."""
     problems = ClusterSpec(**fields).problems()
     assert all(problem.hint for problem in problems)
@@ -46,7 +46,7 @@ def wrong(**fields: Any) -> dict[str, str]:
         {"announce": "fixed-address", "publish": False},
         {"announce": "gateway", "memory": "16m"},
         {"announce": "host-name", "announce_host": "myhost.local"},
-        {"announce_host": "a" * MAX_ANNOUNCED},
+        {"announce_host": "a" * MAX_ANNOUNCED_LENGTH},
         {"announce_host": "host-1.example.com"},
         {"announce_host": "192.168.1.5"},  # for an engine of another machine
         {"announce": "client-address", "ephemeral": True, "memory": "1g"},
@@ -55,7 +55,7 @@ def wrong(**fields: Any) -> dict[str, str]:
     ids=str,
 )
 def test_valid_specifications(fields: dict[str, Any]) -> None:
-    assert wrong(**fields) == {}
+    assert problems_by_field(**fields) == {}
     ClusterSpec(**fields).check()
 
 
@@ -165,9 +165,9 @@ def test_valid_specifications(fields: dict[str, Any]) -> None:
     ids=str,
 )
 def test_specifications_with_one_problem(fields: dict[str, Any], field: str, words: str) -> None:
-    found = wrong(**fields)
-    assert list(found) == [field]
-    assert words in found[field]
+    problems = problems_by_field(**fields)
+    assert list(problems) == [field]
+    assert words in problems[field]
 
 
 @pytest.mark.parametrize(
@@ -202,15 +202,15 @@ def test_the_hints_name_values_that_work(fields: dict[str, Any], hint: str) -> N
     ],
 )
 def test_settings_that_would_break_what_is_planned_are_refused(setting: str) -> None:
-    assert f"{setting} is reserved" in wrong(settings={setting: "x"})["settings"]
+    assert f"{setting} is reserved" in problems_by_field(settings={setting: "x"})["settings"]
 
 
-def test_all_problems_are_reported_at_once() -> None:
+def test_all_problems_are_reported_together() -> None:
     fields: dict[str, Any] = {
         "name": "No", "nodes": 0, "image": "", "pull": "x", "announce_host": "localhost", "publish": False,
         "memory": "1", "server": "x", "zones": ("a", "a"), "settings": {"port": "1"},
     }  # fmt: skip
-    assert list(wrong(**fields)) == [
+    assert list(problems_by_field(**fields)) == [
         "name", "nodes", "pull", "image", "memory", "announce_host", "publish", "server", "zones", "settings",
     ]  # fmt: skip
     with pytest.raises(SpecError) as caught:
@@ -234,7 +234,7 @@ def test_all_problems_are_reported_at_once() -> None:
     ids=str,
 )
 def test_fields_that_only_containers_have(fields: dict[str, Any], flag: str) -> None:
-    assert containers_asked(ClusterSpec(**fields)) == flag
+    assert container_only_flag(ClusterSpec(**fields)) == flag
 
 
 @pytest.mark.parametrize(
@@ -254,12 +254,12 @@ def test_amounts_of_memory(text: str, number: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "m", "-1m", "1.5g", "1 g", "0x10", "1" * 13, "1mm", "²"])
-def test_what_is_no_amount_of_memory(text: str) -> None:
+def test_invalid_amounts_of_memory(text: str) -> None:
     with pytest.raises(ValueError, match="is no amount of memory"):
         memory_bytes(text)
 
 
-def test_numbers_and_lists_may_be_given_as_text() -> None:
+def test_numbers_and_lists_may_be_given_as_strings() -> None:
     raw = {
         "nodes": " 7 ", "replicas": "1", "min_primaries": "2", "base_port": "7000", "zones": "a, b",
         "extra_replica_of": "0", "modules": "/x.so a, /y.so", "publish": "off", "ephemeral": "Yes",
@@ -293,7 +293,7 @@ def test_unknown_fields_are_reported_with_wrong_values() -> None:
     assert "no such field" in caught.value.message
 
 
-def test_a_callers_lists_stay_the_callers() -> None:
+def test_a_callers_lists_are_copied() -> None:
     zones, settings = ["a", "b"], {"save": ""}
     spec = ClusterSpec(zones=zones, settings=settings)
     zones.append("c")
@@ -355,7 +355,7 @@ def test_modules_are_loaded_with_their_arguments() -> None:
     assert any("add `--module '/search/libsearch.so --use-coordinator'`" in warning for warning in plan.warnings)
 
 
-def test_a_mistyped_field_is_answered_with_the_right_one() -> None:
+def test_a_mistyped_field_suggests_the_right_one() -> None:
     with pytest.raises(SpecError) as caught:
         parse_spec({"base_prt": 7000})
     assert (caught.value.message, caught.value.hint) == ("base_prt: no such field", "did you mean base_port?")

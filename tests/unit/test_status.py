@@ -59,16 +59,16 @@ def test_a_node_that_reports_another_one_as_failing_is_healthy() -> None:
     }  # fmt: skip
 
 
-def test_a_node_that_does_not_answer_is_reported_once() -> None:
+def test_a_node_that_does_not_respond_is_reported_once() -> None:
     views = reported("valkey3", "valkey0", "valkey1") | {"valkey3": PollFailure("stopped", stopped=True)}
     assert health(views) == {"valkey0": "ok", "valkey1": "ok", "valkey2": "ok", "valkey3": "stopped"}
 
 
 def test_a_node_that_met_itself_at_loopback_is_named() -> None:
     views = met_at_loopback("valkey1")
-    found = health(views)
-    assert found.pop("valkey1") == "sends clients for valkey1 to 127.0.0.1:6380 instead of 10.0.0.1:6380"
-    assert set(found.values()) == {"ok"}
+    by_node = health(views)
+    assert by_node.pop("valkey1") == "sends clients for valkey1 to 127.0.0.1:6380 instead of 10.0.0.1:6380"
+    assert set(by_node.values()) == {"ok"}
     (finding,) = [each for each in diagnose(Evidence(views)) if each.level == "error"]
     assert (finding.node, finding.cause) == ("valkey1", "met-itself")
     assert "`valkey-bootstrap call --node valkey0 CLUSTER MEET " in finding.repair

@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from valkey_bootstrap.cli.style import Style, in_this_program
+from valkey_bootstrap.cli.style import Style, adapt_commands
 
 
 class Terminal(io.StringIO):
@@ -20,16 +20,16 @@ class Terminal(io.StringIO):
 def test_a_command_stays_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "30")
     command = "`valkey-bootstrap call --node shop1 CLUSTER MEET 10.0.0.1 6380`"
-    assert Style(Terminal()).folded(f"a node is missing here and there: {command}, then wait") == [
+    assert Style(Terminal()).wrap(f"a node is missing here and there: {command}, then wait") == [
         "a node is missing here and", "  there:", f"  {command},", "  then wait",
     ]  # fmt: skip
 
 
-def test_commands_work_after_the_container_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_work_after_the_container_has_exited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("VALKEY_BOOTSTRAP_PROGRAM", raising=False)
     monkeypatch.setattr("os.getpid", lambda: 1)
     monkeypatch.setattr("socket.gethostname", lambda: "28bcf53213ed")
     hint = "`valkey-bootstrap scale --nodes 8`"
-    assert in_this_program(hint) == "`docker exec 28bcf53213ed valkey-bootstrap scale --nodes 8`"
+    assert adapt_commands(hint) == "`docker exec 28bcf53213ed valkey-bootstrap scale --nodes 8`"
     inside = "docker run --rm --volumes-from 28bcf53213ed --entrypoint valkey-bootstrap IMAGE"
-    assert in_this_program(hint, ended=True) == f"`{inside} scale --nodes 8`"
+    assert adapt_commands(hint, after_exit=True) == f"`{inside} scale --nodes 8`"

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.planning.subnets import POOL, SECOND_POOL, Network, choose_network
+from valkey_bootstrap.planning.subnets import FALLBACK_POOL, POOL, Network, choose_network
 
 names = st.from_regex(r"[a-z][a-z0-9]{0,20}", fullmatch=True)
 sizes = st.integers(1, 1000)
@@ -29,20 +29,20 @@ def subnets(draw: st.DrawFn) -> str:
     return f"{network.network_address}/{draw(st.sampled_from([network.prefixlen, network.netmask]))}"
 
 
-def check_room(found: Network, nodes: int) -> IPv4Network:
+def check_capacity(network: Network, nodes: int) -> IPv4Network:
     """Check that each node has its own address, and that there is room for more. Return the whole subnet."""
-    subnet, clients = IPv4Network(found.subnet), IPv4Network(found.clients)
-    fixed = [IPv4Address(found.address(index)) for index in range(nodes)]
+    subnet, clients = IPv4Network(network.subnet), IPv4Network(network.clients)
+    fixed = [IPv4Address(network.address(index)) for index in range(nodes)]
     assert len(set(fixed)) == nodes
     lower, upper = subnet.subnets(prefixlen_diff=1)
     assert clients == upper
     assert all(each in lower for each in fixed)
-    assert not {subnet.network_address, subnet.broadcast_address, IPv4Address(found.gateway)} & set(fixed)
-    assert IPv4Address(found.gateway) in lower
+    assert not {subnet.network_address, subnet.broadcast_address, IPv4Address(network.gateway)} & set(fixed)
+    assert IPv4Address(network.gateway) in lower
     # Besides two reserved addresses, there is room for twice the nodes, and for as many clients.
     assert lower.num_addresses - 2 >= 2 * nodes
     assert clients.num_addresses - 2 >= 2 * nodes
-    assert subnet.subnet_of(POOL) or subnet.subnet_of(SECOND_POOL)
+    assert subnet.subnet_of(POOL) or subnet.subnet_of(FALLBACK_POOL)
     return subnet
 
 
@@ -51,22 +51,22 @@ def check_room(found: Network, nodes: int) -> IPv4Network:
 @example("valkey", 1, [])
 @example("valkey", 1000, [])
 @example("valkey", 6, ["172.16.0.0/12"])
-def test_there_is_room_and_it_is_free(name: str, nodes: int, taken: list[str]) -> None:
-    found = choose_network(name, nodes, taken)
-    subnet = check_room(found, nodes)
+def test_the_subnet_is_large_enough_and_free(name: str, nodes: int, taken: list[str]) -> None:
+    network = choose_network(name, nodes, taken)
+    subnet = check_capacity(network, nodes)
     if not subnet.subnet_of(POOL):
         # The second pool is only used if no subnet of this size is free in the first.
         others = [IPv4Network(each) for each in taken if ":" not in each]
         ways = POOL.subnets(new_prefix=subnet.prefixlen)
         assert all(any(one.overlaps(other) for other in others) for one in ways)
     assert not any(subnet.overlaps(IPv4Network(each)) for each in taken if ":" not in each)
-    assert found.name == f"{name}-net"
-    assert choose_network(name, nodes, list(taken)) == found
+    assert network.name == f"{name}-net"
+    assert choose_network(name, nodes, list(taken)) == network
 
 
 @pytest.mark.parametrize("nodes", [1, 13, 14, 15, 16, 29, 30, 31, 32, 33, 500, 510, 511, 512, 999, 1000])
-def test_room_at_the_edges(nodes: int) -> None:
-    check_room(choose_network("valkey", nodes, ()), nodes)
+def test_capacity_at_the_edges(nodes: int) -> None:
+    check_capacity(choose_network("valkey", nodes, ()), nodes)
 
 
 @usual
@@ -78,8 +78,8 @@ def test_taken_subnets_elsewhere_make_no_difference(name: str, nodes: int, taken
 
 
 def test_different_names_get_different_subnets() -> None:
-    found = {choose_network(f"cluster{number}", 6, ()).subnet for number in range(100)}
-    assert len(found) > 90
+    chosen = {choose_network(f"cluster{number}", 6, ()).subnet for number in range(100)}
+    assert len(chosen) > 90
 
 
 @pytest.mark.parametrize("nodes", [1000, 500])
@@ -92,7 +92,7 @@ def test_the_pool_is_used_up_to_the_last_subnet(nodes: int) -> None:
 
     with pytest.raises(Conflict) as caught:
         fill()
-    assert sum(IPv4Network(each).num_addresses for each in taken) == POOL.num_addresses + SECOND_POOL.num_addresses
+    assert sum(IPv4Network(each).num_addresses for each in taken) == POOL.num_addresses + FALLBACK_POOL.num_addresses
     assert len({IPv4Network(each) for each in taken}) == len(taken)
     assert caught.value.code == "no-free-subnet"
     assert caught.value.exit_code == 4

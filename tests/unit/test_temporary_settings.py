@@ -20,14 +20,21 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, interrupted
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, find_interrupted_command
 from valkey_bootstrap.reconcile.journal import Journal, read_entries
 from valkey_bootstrap.reconcile.nodes import Credentials, Reply, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
-from valkey_bootstrap.reconcile.rules.ping_interval import BRISK, CALM
+from valkey_bootstrap.reconcile.rules.ping_interval import FAST_GOSSIP, SLOW_GOSSIP
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views
-from valkey_bootstrap.reconcile.tuning import PingTuner, fast_window, foreign_window, in_use, own_window, restore
+from valkey_bootstrap.reconcile.tuning import (
+    PingTuner,
+    apply_override,
+    external_override,
+    live_change_settings,
+    managed_override,
+    restore_settings,
+)
 from valkey_bootstrap.testing import FakeServers
 from valkey_bootstrap.testing.simulation import settle
 
@@ -74,7 +81,9 @@ def settings(servers: FakeServers) -> list[dict[str, str]]:
 async def test_external_servers_get_their_settings_back(journals: Path) -> None:
     async with formed({TIMEOUT: "3000", "cluster-ping-interval": "700"}) as (servers, clients):
         before = settings(servers)
-        async with fast_window(await foreign_window(clients, Reporter("test"), "again"), clients, Reporter("test")):
+        async with apply_override(
+            await external_override(clients, Reporter("test"), "again"), clients, Reporter("test")
+        ):
             assert {each[TIMEOUT] for each in settings(servers)} == {"500"}
             assert journal_count(journals) == 1
         assert settings(servers) == before
@@ -84,7 +93,7 @@ async def test_external_servers_get_their_settings_back(journals: Path) -> None:
 def test_settings_are_expected_as_servers_report_them() -> None:
     key = "repl-diskless-load"
     plan = build_plan(ClusterSpec(nodes=1, settings={key: "SwapDB"}), Site.assumed())
-    assert own_window(plan).originals["valkey0"][key] == "swapdb"
+    assert managed_override(plan).originals["valkey0"][key] == "swapdb"
 
 
 async def test_settings_that_did_not_arrive_are_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,7 +107,7 @@ async def test_settings_that_did_not_arrive_are_sent_again(monkeypatch: pytest.M
                 raise Unreachable(f"{name} does not answer in time", code="no-answer")
             return await run(name, *commands)
 
-        async with fast_window(own_window(PLAN), clients, Reporter("test")):
+        async with apply_override(managed_override(PLAN), clients, Reporter("test")):
             monkeypatch.setattr(clients, "run", lose_one)
         assert len(lost) == 1
         assert [each[TIMEOUT] for each in settings(servers)] == [node.setting(TIMEOUT) for node in PLAN.nodes]
@@ -110,13 +119,13 @@ async def test_after_a_kill_the_next_command_restores_the_settings(journals: Pat
         journal = await open_and_stay(clients)
         assert settings(servers) != before
         with pytest.raises(Conflict, match="another command is changing valkey0, valkey1, valkey2"):
-            await foreign_window(clients, Reporter("test"), "again")
+            await external_override(clients, Reporter("test"), "again")
         journal.release()
         # Set by its owner since then.
         servers["valkey1"].settings[TIMEOUT] = "7000"
         before[1][TIMEOUT] = "7000"
         (await open_and_stay(clients)).release()
-        await restore(await foreign_window(clients, Reporter("test"), "again"), clients, Reporter("test"))
+        await restore_settings(await external_override(clients, Reporter("test"), "again"), clients, Reporter("test"))
         assert settings(servers) == before
         assert journal_count(journals) == 0
 
@@ -127,31 +136,35 @@ async def test_a_change_of_the_cluster_also_restores_what_a_killed_formation_lef
     async with formed(own) as (servers, clients):
         before, reporter = settings(servers), Reporter("test")
         (await open_and_stay(clients)).release()
-        window = own_window(PLAN, in_use) if managed else await foreign_window(clients, reporter, "rebalance", in_use)
-        async with fast_window(window, clients, reporter):
+        override = (
+            managed_override(PLAN, live_change_settings)
+            if managed
+            else await external_override(clients, reporter, "rebalance", live_change_settings)
+        )
+        async with apply_override(override, clients, reporter):
             # Clients use the cluster meanwhile, so the node timeout is restored immediately.
             assert {(each[TIMEOUT], each["cluster-ping-interval"]) for each in settings(servers)} == {
-                (own[TIMEOUT], str(BRISK.ping))
+                (own[TIMEOUT], str(FAST_GOSSIP.ping))
             }
         assert settings(servers) == before
 
 
 async def test_a_change_of_the_cluster_keeps_what_its_user_has_set() -> None:
     async with formed({TIMEOUT: "500"}) as (servers, clients):
-        async with fast_window(own_window(PLAN, in_use), clients, Reporter("test")):
+        async with apply_override(managed_override(PLAN, live_change_settings), clients, Reporter("test")):
             pass
         assert {each[TIMEOUT] for each in settings(servers)} == {"500"}
 
 
-def test_a_command_that_was_killed_in_a_container_works_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_that_was_killed_in_a_container_no_longer_counts_as_running(monkeypatch: pytest.MonkeyPatch) -> None:
     program = (
         "import os; from valkey_bootstrap.reconcile.journal import Journal, read_entries; "
-        "journal = Journal('form', {'run': {}}, ()); print(read_entries()[0].working, flush=True); os._exit(0)"
+        "journal = Journal('form', {'run': {}}, ()); print(read_entries()[0].active, flush=True); os._exit(0)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout == "True\n"
     monkeypatch.setattr("platform.node", lambda: "another")
-    assert [(entry.command, entry.working) for entry in read_entries()] == [("form", False)]
+    assert [(entry.command, entry.active) for entry in read_entries()] == [("form", False)]
 
 
 async def test_after_a_failed_change_the_same_process_restores_the_settings(journals: Path) -> None:
@@ -159,7 +172,9 @@ async def test_after_a_failed_change_the_same_process_restores_the_settings(jour
         before = settings(servers)
 
         async def fail() -> None:
-            async with fast_window(await foreign_window(clients, Reporter("test"), "again"), clients, Reporter("test")):
+            async with apply_override(
+                await external_override(clients, Reporter("test"), "again"), clients, Reporter("test")
+            ):
                 servers["valkey1"].paused = True
                 raise NodeFailed("valkey1 does not answer")
 
@@ -167,7 +182,7 @@ async def test_after_a_failed_change_the_same_process_restores_the_settings(jour
             await fail()
         servers["valkey1"].paused = False
         assert settings(servers) != before
-        await restore(await foreign_window(clients, Reporter("test"), "again"), clients, Reporter("test"))
+        await restore_settings(await external_override(clients, Reporter("test"), "again"), clients, Reporter("test"))
         assert settings(servers) == before
         assert journal_count(journals) == 0
 
@@ -178,99 +193,101 @@ async def test_settings_of_a_server_that_is_busy_at_the_end_are_restored_later(
     async with formed({TIMEOUT: "3000"}) as (servers, clients):
         before = settings(servers)
         busy = servers["valkey1"]
-        window = await foreign_window(clients, Reporter("test"), "again")
+        override = await external_override(clients, Reporter("test"), "again")
         with monkeypatch.context() as patched:
             patched.setattr("valkey_bootstrap.reconcile.tuning.RESTORE_SECONDS", 0.5)
             with pytest.raises(NodeFailed, match="temporary settings were not restored on valkey1"):
-                async with fast_window(window, clients, Reporter("test")):
+                async with apply_override(override, clients, Reporter("test")):
                     busy.refuse(("CONFIG",), "BUSY Valkey is busy running a script.")
         busy.refusals.clear()
-        await restore(await foreign_window(clients, Reporter("test"), "again"), clients, Reporter("test"))
+        await restore_settings(await external_override(clients, Reporter("test"), "again"), clients, Reporter("test"))
         assert settings(servers) == before
         assert journal_count(journals) == 0
 
 
 async def test_a_user_who_may_only_read_settings_can_form_a_cluster(journals: Path) -> None:
-    told: list[str] = []
-    reporter = Reporter("test", lambda event: told.append(event.fields.get("message", "")))
+    messages: list[str] = []
+    reporter = Reporter("test", lambda event: messages.append(event.fields.get("message", "")))
     async with formed() as (servers, clients):
         before = settings(servers)
         for server in servers:
             server.refuse(("CONFIG", "SET"), "NOPERM User app has no permissions to run the 'config|set' command")
-        async with fast_window(await foreign_window(clients, reporter, "again"), clients, reporter):
+        async with apply_override(await external_override(clients, reporter, "again"), clients, reporter):
             assert settings(servers) == before
         assert journal_count(journals) == 0
     names = "valkey0, valkey1, valkey2, valkey3"
-    assert told == [f"`CONFIG` is not allowed on {names}: this takes longer than usual"]
+    assert messages == [f"`CONFIG` is not allowed on {names}: this takes longer than usual"]
 
 
 async def test_the_interrupted_command_is_found_by_the_servers_that_it_changed() -> None:
     async with formed() as (servers, clients):
-        window = await foreign_window(clients, Reporter("test"), "this one")
-        assert window.journal
-        window.journal.release()
+        override = await external_override(clients, Reporter("test"), "this one")
+        assert override.journal
+        override.journal.release()
         for number in range(8):
-            Journal(f"another one {number}", {f"run {number}": window.originals["valkey0"]}, ()).release()
+            Journal(f"another one {number}", {f"run {number}": override.originals["valkey0"]}, ()).release()
         access = Access(servers.connector, Credentials(tls=True, ca_file="/my ca"))
-        found = await interrupted(Deployment("", None, access, ()), clients)
-        assert found.command == "this one --tls --tls-ca '/my ca'"
-        assert found.settings == window.originals
+        unfinished = await find_interrupted_command(Deployment("", None, access, ()), clients)
+        assert unfinished.command == "this one --tls --tls-ca '/my ca'"
+        assert unfinished.settings == override.originals
 
 
 async def open_and_stay(clients: Clients) -> Journal:
     """Set the temporary settings like a running command. It counts as killed when its journal is released."""
-    window = await foreign_window(clients, Reporter("test"), "again")
-    assert window.journal
+    override = await external_override(clients, Reporter("test"), "again")
+    assert override.journal
     await clients.run_checked({
-        name: [("CONFIG", "SET", key, value) for key, value in window.temporary.items()] for name in clients.names
+        name: [("CONFIG", "SET", key, value) for key, value in override.temporary.items()] for name in clients.names
     })  # fmt: skip
-    return window.journal
+    return override.journal
 
 
 async def test_nothing_is_changed_if_no_journal_can_be_written(journals: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", "/dev/null")
-    told: list[str] = []
-    reporter = Reporter("test", lambda event: told.append(event.fields.get("message", "")))
+    messages: list[str] = []
+    reporter = Reporter("test", lambda event: messages.append(event.fields.get("message", "")))
     async with formed() as (servers, clients):
         before = settings(servers)
-        async with fast_window(await foreign_window(clients, reporter, "again"), clients, reporter):
+        async with apply_override(await external_override(clients, reporter, "again"), clients, reporter):
             assert settings(servers) == before
-    assert told == ["cannot store files in /dev/null/valkey-bootstrap: not a directory: this takes longer than usual"]
+    assert messages == [
+        "cannot store files in /dev/null/valkey-bootstrap: not a directory: this takes longer than usual"
+    ]
 
 
 async def test_primaries_get_a_low_timeout_while_they_wait_and_then_their_own() -> None:
     primaries = {node.name for node in PLAN.primaries}
     async with formed() as (servers, clients):
-        window = replace(own_window(PLAN), pace=CALM)
-        async with fast_window(window, clients, Reporter("test")) as tempo:
+        override = replace(managed_override(PLAN), timing=SLOW_GOSSIP)
+        async with apply_override(override, clients, Reporter("test")) as tuner:
             opened = len(timeouts(servers))
             waiting = not_ok(await clients.poll())
-            await tempo.keep(waiting, check_converged(waiting), met=False, round_trip=0)
-            assert set(timeouts(servers)[opened:]) == {(name, str(BRISK.timeout)) for name in primaries}
+            await tuner.adjust(waiting, check_converged(waiting), met=False, round_trip=0)
+            assert set(timeouts(servers)[opened:]) == {(name, str(FAST_GOSSIP.timeout)) for name in primaries}
             opened = len(timeouts(servers))
             views = await clients.poll()
-            await tempo.keep(views, check_converged(views), met=False, round_trip=0)
-            assert set(timeouts(servers)[opened:]) == {(name, str(CALM.timeout)) for name in primaries}
+            await tuner.adjust(views, check_converged(views), met=False, round_trip=0)
+            assert set(timeouts(servers)[opened:]) == {(name, str(SLOW_GOSSIP.timeout)) for name in primaries}
         assert {server.known_settings()[TIMEOUT] for server in servers} == {PLAN.nodes[0].setting(TIMEOUT)}
 
 
-async def test_a_strained_machine_gets_the_calm_pace_once() -> None:
+async def test_an_overloaded_machine_gets_slower_pings_once() -> None:
     async with formed() as (servers, clients):
-        tempo, views = PingTuner(own_window(PLAN), clients, Reporter("test")), await clients.poll()
+        tuner, views = PingTuner(managed_override(PLAN), clients, Reporter("test")), await clients.poll()
         for _ in range(2):
-            await tempo.keep(views, check_converged(views), met=True, round_trip=1)
-        assert sorted(timeouts(servers)) == [(node.name, str(CALM.timeout)) for node in PLAN.nodes]
+            await tuner.adjust(views, check_converged(views), met=True, round_trip=1)
+        assert sorted(timeouts(servers)) == [(node.name, str(SLOW_GOSSIP.timeout)) for node in PLAN.nodes]
 
 
 async def test_only_a_few_nodes_ping_all_others_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("valkey_bootstrap.reconcile.rules.ping_interval.SPEAKERS_AT_ONCE", 2)
-    monkeypatch.setattr("valkey_bootstrap.reconcile.tuning.speakers", lambda views, _: tuple(views))
+    monkeypatch.setattr("valkey_bootstrap.reconcile.rules.ping_interval.CONCURRENT_PINGERS", 2)
+    monkeypatch.setattr("valkey_bootstrap.reconcile.tuning.select_pingers", lambda views, _: tuple(views))
     async with formed() as (servers, clients):
-        tempo = PingTuner(replace(own_window(PLAN), pace=CALM), clients, Reporter("test"))
+        tuner = PingTuner(replace(managed_override(PLAN), timing=SLOW_GOSSIP), clients, Reporter("test"))
         views = await clients.poll()
-        assert await tempo.keep(views, check_converged(views), met=False, round_trip=0)
+        assert await tuner.adjust(views, check_converged(views), met=False, round_trip=0)
     intervals = [command[3] for _, command in servers.journal if command[1:3] == ("SET", "cluster-ping-interval")]
-    pinging = list(accumulate(1 if interval == str(BRISK.ping) else -1 for interval in intervals))
+    pinging = list(accumulate(1 if interval == str(FAST_GOSSIP.ping) else -1 for interval in intervals))
     assert len(intervals) == 2 * len(PLAN.nodes)
     assert (max(pinging), pinging[-1]) == (2, 0)
 
@@ -278,26 +295,26 @@ async def test_only_a_few_nodes_ping_all_others_concurrently(monkeypatch: pytest
 async def test_a_node_that_leaves_keeps_its_settings() -> None:
     leaving = PLAN.primaries[0].name
     async with formed() as (servers, clients):
-        window = replace(own_window(PLAN), pace=CALM)
-        staying = {name: settings for name, settings in window.originals.items() if name != leaving}
-        tempo = PingTuner(replace(window, originals=staying), clients.only(staying), Reporter("test"))
+        override = replace(managed_override(PLAN), timing=SLOW_GOSSIP)
+        staying = {name: settings for name, settings in override.originals.items() if name != leaving}
+        tuner = PingTuner(replace(override, originals=staying), clients.only(staying), Reporter("test"))
         waiting = not_ok(await clients.poll())
-        await tempo.keep(waiting, check_converged(waiting), met=False, round_trip=0)
+        await tuner.adjust(waiting, check_converged(waiting), met=False, round_trip=0)
         assert {name for name, _ in timeouts(servers)} == {node.name for node in PLAN.primaries[1:]}
 
 
 async def test_after_a_kill_restarted_servers_get_their_settings_back_too(journals: Path) -> None:
     async with formed({TIMEOUT: "3000"}) as (servers, clients):
         before = settings(servers)
-        window = await foreign_window(clients, Reporter("test"), "again")
+        override = await external_override(clients, Reporter("test"), "again")
         servers["valkey1"].restarts += 1
         late = not_ok(await clients.poll())
-        tempo = PingTuner(replace(window, pace=CALM), clients, Reporter("test"))
-        await tempo.keep(late, check_converged(late), met=False, round_trip=0)
-        assert servers["valkey1"].known_settings()[TIMEOUT] == str(BRISK.timeout)
-        assert window.journal
-        window.journal.release()
-        await restore(await foreign_window(clients, Reporter("test"), "again"), clients, Reporter("test"))
+        tuner = PingTuner(replace(override, timing=SLOW_GOSSIP), clients, Reporter("test"))
+        await tuner.adjust(late, check_converged(late), met=False, round_trip=0)
+        assert servers["valkey1"].known_settings()[TIMEOUT] == str(FAST_GOSSIP.timeout)
+        assert override.journal
+        override.journal.release()
+        await restore_settings(await external_override(clients, Reporter("test"), "again"), clients, Reporter("test"))
         assert settings(servers) == before
         assert journal_count(journals) == 0
 
@@ -312,5 +329,5 @@ def test_a_journal_takes_servers_from_concurrent_threads(journals: Path) -> None
         thread.join(30)
         assert not thread.is_alive()
     assert [entry.originals for entry in read_entries()] == [runs]
-    journal.forget()
+    journal.delete()
     assert journal_count(journals) == 0

@@ -7,7 +7,7 @@ import shlex
 import pytest
 
 from valkey_bootstrap.cli.app import COMMANDS
-from valkey_bootstrap.cli.suggestions import from_valkey_cli
+from valkey_bootstrap.cli.suggestions import valkey_cli_syntax_error
 
 HERE = {
     "create A:1 B:2 C:3": "form A:1 B:2 C:3",
@@ -36,7 +36,7 @@ HERE = {
 
 @pytest.mark.parametrize(("typed", "right"), HERE.items())
 def test_the_line_that_does_the_same(typed: str, right: str) -> None:
-    error = from_valkey_cli(shlex.split(typed), COMMANDS)
+    error = valkey_cli_syntax_error(shlex.split(typed), COMMANDS)
     assert error is not None
     assert error.hint == f"here use `valkey-bootstrap {right}`"
 
@@ -54,11 +54,11 @@ def test_the_line_that_does_the_same(typed: str, right: str) -> None:
     ],
 )
 def test_lines_for_this_program(typed: str) -> None:
-    assert from_valkey_cli(shlex.split(typed), COMMANDS) is None
+    assert valkey_cli_syntax_error(shlex.split(typed), COMMANDS) is None
 
 
 @pytest.mark.parametrize(
     "line", ["create shop --image valkey/valkey:9.1", "create --image redis:8", "create --image=redis:8"]
 )
-def test_an_image_is_no_address(line):
-    assert from_valkey_cli(line.split(), COMMANDS) is None
+def test_an_image_is_not_an_address(line):
+    assert valkey_cli_syntax_error(line.split(), COMMANDS) is None

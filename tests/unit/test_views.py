@@ -10,23 +10,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support.hostile_input import judged
+from tests.support.hostile_input import check_view
 from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import parse_version
-from valkey_bootstrap.reconcile.nodes import ServerError, read_poll
+from valkey_bootstrap.reconcile.nodes import ServerError, parse_poll
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
     PollFailure,
     make_view,
+    parse_cluster_slots,
     parse_functions,
-    parse_listed,
     parse_nodes,
     responding_servers,
 )
 
-LOOKS: dict[str, Any] = json.loads(Path(__file__).with_name("looks.json").read_text())
+CAPTURED_REPLIES: dict[str, Any] = json.loads(Path(__file__).with_name("looks.json").read_text())
 SERVERS: list[tuple[str, str, Version, int]] = [
     ("valkey-9.1.2", "valkey", (9, 1, 2), 21000),
     ("valkey-8.1.8", "valkey", (8, 1, 8), 21100),
@@ -36,16 +36,16 @@ servers = pytest.mark.parametrize(("name", "flavor", "version", "port"), SERVERS
 LINE = "a" * 40 + " 127.0.0.1:7000@17000 myself,master - 0 0 1 connected 0-16383"
 
 
-def look(name: str, which: str) -> NodeView:
-    replies = [ServerError(reply["E"]) if isinstance(reply, dict) else reply for reply in LOOKS[name][which]]
-    view = read_poll(replies)
+def captured_view(name: str, which: str) -> NodeView:
+    replies = [ServerError(reply["E"]) if isinstance(reply, dict) else reply for reply in CAPTURED_REPLIES[name][which]]
+    view = parse_poll(replies)
     assert isinstance(view, NodeView), view
     return view
 
 
 @servers
 def test_a_blank_node(name: str, flavor: str, version: Version, port: int) -> None:
-    view = look(name, "blank")
+    view = captured_view(name, "blank")
     assert (view.flavor, view.version, view.state, view.epoch) == (flavor, version, "fail", 0)
     assert view.blank
     assert (view.myself.address, view.myself.bus_port) == (Address("", port), port + 10000)
@@ -55,15 +55,15 @@ def test_a_blank_node(name: str, flavor: str, version: Version, port: int) -> No
 
 @servers
 def test_a_server_without_cluster_mode(name: str, flavor: str, version: Version, port: int) -> None:
-    view = look(name, "plain")
+    view = captured_view(name, "plain")
     assert (view.flavor, view.version, view.cluster_mode) == (flavor, version, False)
     assert responding_servers({"it": view}) == {}
 
 
 @servers
 def test_a_primary_and_its_replica(name: str, flavor: str, version: Version, port: int) -> None:
-    first, second, third = LOOKS[name]["ids"]
-    primary, replica = look(name, "primary"), look(name, "replica")
+    first, second, third = CAPTURED_REPLIES[name]["ids"]
+    primary, replica = captured_view(name, "primary"), captured_view(name, "replica")
     assert (primary.id, replica.id) == (first, third)
     assert primary.myself.slots == ((0, 8191),)
     assert (primary.myself.role, primary.link, primary.epoch) == ("primary", "", 3)
@@ -90,7 +90,7 @@ def test_a_primary_and_its_replica(name: str, flavor: str, version: Version, por
 
 @servers
 def test_handshakes(name: str, flavor: str, version: Version, port: int) -> None:
-    peers = parse_nodes(LOOKS[name]["handshake"])
+    peers = parse_nodes(CAPTURED_REPLIES[name]["handshake"])
     pending = [peer for peer in peers.values() if peer.handshake]
     assert sorted(peer.address.port for peer in pending) == [port + 1, port + 2]
     assert not any(peer.connected for peer in pending)
@@ -136,7 +136,7 @@ def test_versions(text: str, version: Version) -> None:
 
 def test_a_missing_host_differs_from_an_unknown_name() -> None:
     reply = [[0, 5, ["", 7000, "a", []], ["?", 7001, "b"]], [9, 9, [None, 7002, "c", ["hostname", "x"]]]]
-    assert parse_listed(reply) == {"a": Address("", 7000), "b": Address("?", 7001), "c": Address("", 7002)}
+    assert parse_cluster_slots(reply) == {"a": Address("", 7000), "b": Address("?", 7001), "c": Address("", 7002)}
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_a_missing_host_differs_from_an_unknown_name() -> None:
 )
 def test_slot_lists_that_no_server_gives(reply: Any) -> None:
     with pytest.raises(ValueError, match="CLUSTER SLOTS"):
-        parse_listed(reply)
+        parse_cluster_slots(reply)
 
 
 def test_function_lists_of_both_protocols() -> None:
@@ -186,7 +186,7 @@ def test_lines_that_no_server_writes(line: str) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - only the type of the error is promised
         parse_nodes(line)
     replies = ["", "", "", "cluster_enabled:1", "cluster_state:ok", line, [], []]
-    view = read_poll(replies)
+    view = parse_poll(replies)
     assert isinstance(view, PollFailure)
     assert view.code == "garbage"
     assert view.reason.startswith("its replies cannot be read: ")
@@ -207,7 +207,7 @@ def test_a_new_node_has_links_if_its_last_pong_came_in_its_first_second(counted:
     other = LINE.replace("a" * 40, "b" * 40).replace("myself,", "").split()
     lines = "\n".join([LINE, " ".join([*other[:5], "1000800", *other[6:]])])
     server = "uptime_in_seconds:2\r\nserver_time_usec:1002100000"
-    view = read_poll([server, "", "", "cluster_enabled:1", f"cluster_state:ok\r\n{counted}", lines, [], []])
+    view = parse_poll([server, "", "", "cluster_enabled:1", f"cluster_state:ok\r\n{counted}", lines, [], []])
     assert view.links == links
 
 
@@ -223,18 +223,18 @@ def test_a_node_is_itself_exactly_once(count: int) -> None:
     ("error", "code"),
     [("NOAUTH Authentication required.", "login"), ("NOPERM no", "forbidden"), ("LOADING it is", "busy")],
 )
-def test_refused_sections_make_a_node_silent(at: int, error: str, code: str) -> None:
-    replies: list[Any] = list(LOOKS["valkey-9.1.2"]["primary"])
+def test_refused_sections_are_a_poll_failure(at: int, error: str, code: str) -> None:
+    replies: list[Any] = list(CAPTURED_REPLIES["valkey-9.1.2"]["primary"])
     replies[at] = ServerError(error)
-    view = read_poll(replies)
+    view = parse_poll(replies)
     assert isinstance(view, PollFailure)
     assert view.code == code
     assert error in view.reason
 
 
-def test_a_node_that_loads_its_data_is_silent() -> None:
+def test_a_node_that_loads_its_data_is_a_poll_failure() -> None:
     """Since Valkey 8, such a node refuses only the last command."""
-    view = read_poll([*LOOKS["valkey-9.1.2"]["primary"][:-1], ServerError("LOADING it is")])
+    view = parse_poll([*CAPTURED_REPLIES["valkey-9.1.2"]["primary"][:-1], ServerError("LOADING it is")])
     assert view == PollFailure.busy("LOADING it is")
 
 
@@ -248,12 +248,12 @@ words = st.text(alphabet="0123456789abcf:@,- []\n²myselfmaster", max_size=120)
 
 @examples(200)
 @given(st.integers(0, 7), st.integers(0, 400), anything | words, st.sampled_from([name for name, *_ in SERVERS]))
-def test_damaged_replies_raise_no_error(which: int, at: int, damage: Any, name: str) -> None:
-    replies: list[Any] = list(LOOKS[name]["replica"])
+def test_corrupt_replies_raise_no_error(which: int, at: int, damage: Any, name: str) -> None:
+    replies: list[Any] = list(CAPTURED_REPLIES[name]["replica"])
     whole = replies[which]
     texts = isinstance(whole, str) and isinstance(damage, str)
     replies[which] = whole[:at] + damage + whole[at + 5 :] if texts else damage
-    judged(read_poll(replies))
+    check_view(parse_poll(replies))
 
 
 def test_a_blank_line_among_the_nodes_is_skipped() -> None:

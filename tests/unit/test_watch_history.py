@@ -14,7 +14,7 @@ def node(*slots, replica=False, run="first"):
     )
 
 
-def told(*polls):
+def incidents(*polls):
     history = History()
     for second, views in enumerate(polls):
         served = any(isinstance(view, NodeView) and view.myself.slots for view in views.values())
@@ -23,7 +23,7 @@ def told(*polls):
 
 
 def test_a_dead_primary_is_replaced_and_comes_back():
-    assert told(
+    assert incidents(
         {"a": node(*ALL), "b": node(replica=True)},
         {"a": PollFailure(""), "b": node(replica=True)},
         {"a": PollFailure(""), "b": node(replica=True)},
@@ -41,7 +41,7 @@ def test_a_dead_primary_is_replaced_and_comes_back():
 
 
 def test_a_move_in_parts_is_one_incident_although_both_nodes_claim_some_slots():
-    assert told(
+    assert incidents(
         {"a": node(*ALL)},
         {"a": node(*ALL), "b": node()},
         {"a": node((10, 16383)), "b": node((0, 19))},

@@ -9,17 +9,17 @@ import click
 
 from valkey_bootstrap._compat import REFUSED_AFTER_COMMAND
 from valkey_bootstrap.cli import options, style
-from valkey_bootstrap.cli.context import ClusterCliContext, Exit, typed
+from valkey_bootstrap.cli.context import ClusterCliContext, Exit, raw_args
 from valkey_bootstrap.cli.progress import show_warning
-from valkey_bootstrap.cli.suggestions import late_options
+from valkey_bootstrap.cli.suggestions import misplaced_options_error
 from valkey_bootstrap.errors import NodeFailed, UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import is_address, misplaced
+from valkey_bootstrap.operations.lookup.cluster_query import is_address, misplaced_cluster_error
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.redaction import shown_command
+from valkey_bootstrap.redaction import mask_command
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.lookup.call import Answer, Which
+    from valkey_bootstrap.operations.lookup.call import Answer, NodeSelector
 
 
 @click.command(
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 @click.option("--replicas", is_flag=True, help="Send the command to replicas only.")
 @options.node_option("Send the command to this node only. Repeatable.")
 @options.timeout_option("Seconds that a node may take to answer.")
-@options.login_options
-@options.where_options
+@options.auth_options
+@options.location_options
 @options.output_options("text", "json", quiet="Print only the answers.")
 def call(
     command: tuple[str, ...], primaries: bool, replicas: bool, nodes: tuple[str, ...], timeout: float, **flags: Any
@@ -46,68 +46,70 @@ def call(
 
     The exit code is 5 if a node refused the command or did not answer.
     """
-    frame = ClusterCliContext(flags, *nodes)
-    late = late_options(command, typed(), REFUSED_AFTER_COMMAND)
-    if late:
-        raise late
+    ctx = ClusterCliContext(flags, *nodes)
+    flag_error = misplaced_options_error(command, raw_args(), REFUSED_AFTER_COMMAND)
+    if flag_error:
+        raise flag_error
     if command and is_address(command[0]):
-        raise misplaced(typed(), command[0])
+        raise misplaced_cluster_error(raw_args(), command[0])
     if sum((primaries, replicas, bool(nodes))) > 1:
         raise UsageError("--primaries, --replicas and --node cannot be combined", hint="give only one of them")
 
-    chosen: Which | tuple[str, ...]
+    targets: NodeSelector | tuple[str, ...]
     if primaries:
-        chosen = "primaries"
+        targets = "primaries"
     elif replicas:
-        chosen = "replicas"
+        targets = "replicas"
     else:
-        chosen = nodes or "owner"
+        targets = nodes or "owner"
 
     async def work(cluster: Cluster) -> tuple[str, list[Answer]]:
         if command[:1] == (cluster.name,):
-            raise misplaced(typed(), cluster.name)
-        answers = await cluster.call(*command, which=chosen, timeout=timeout)
-        if all(answer.error for answer in answers):
+            raise misplaced_cluster_error(raw_args(), cluster.name)
+        replies = await cluster.call(*command, which=targets, timeout=timeout)
+        if all(reply.error for reply in replies):
             status = await cluster.status()
-            if len(status.stopped) == len(cluster.nodes) and frame.output.format != "json":
+            if len(status.stopped) == len(cluster.nodes) and ctx.output.format != "json":
                 hint = f"start it: `valkey-bootstrap start {cluster.name}`"
-                taken = {doubt.node: doubt.text for doubt in status.agreement.doubts if doubt.port_taken}
-                raise NodeFailed(f'the cluster "{cluster.name}" is stopped', code="stopped", hint=hint, nodes=taken)
-        elif [word.upper() for word in command[:2]] == ["CONFIG", "REWRITE"] and ":" not in cluster.name:
-            keep = f"`valkey-bootstrap set {cluster.name} KEY=VALUE`"
+                port_conflicts = {issue.node: issue.text for issue in status.agreement.doubts if issue.port_taken}
+                raise NodeFailed(
+                    f'the cluster "{cluster.name}" is stopped', code="stopped", hint=hint, nodes=port_conflicts
+                )
+        elif [arg.upper() for arg in command[:2]] == ["CONFIG", "REWRITE"] and ":" not in cluster.name:
+            set_hint = f"`valkey-bootstrap set {cluster.name} KEY=VALUE`"
             show_warning(
-                frame.output, f"the configuration files are written anew at each start; to keep a setting: {keep}"
+                ctx.output, f"the configuration files are written anew at each start; to keep a setting: {set_hint}"
             )
-        return cluster.name, answers
+        return cluster.name, replies
 
-    name, answers = frame.on_cluster(work)
-    document = {"format_version": FORMAT_VERSION, "name": name, "command": shown_command(command)}
-    frame.show_verbatim(
-        document | {"nodes": [answer.as_dict() for answer in answers]}, _answers_text(answers, frame.stdout)
+    name, replies = ctx.run_on_cluster(work)
+    document = {"format_version": FORMAT_VERSION, "name": name, "command": mask_command(command)}
+    ctx.show_verbatim(
+        document | {"nodes": [reply.as_dict() for reply in replies]}, _format_replies(replies, ctx.stdout)
     )
-    if any(answer.error for answer in answers):
+    if any(reply.error for reply in replies):
         raise Exit(NodeFailed.exit_code)
 
 
-def _answers_text(answers: Sequence[Answer], stdout: style.Style) -> Iterator[str]:
-    texts = [_answer_lines(answer, stdout) for answer in answers]
-    width = max((len(answer.node) for answer in answers), default=0)
-    one_line_each = all(len(text) == 1 for text in texts)
-    for answer, text in zip(answers, texts, strict=True):
-        name = stdout.paint(answer.node.ljust(width), bold=True)
-        role = answer.role or "unknown"
-        front = f"{name}  {role:<7}"
-        if one_line_each:
-            yield f"{front}  {text[0]}"
+def _format_replies(replies: Sequence[Answer], stdout: style.Style) -> Iterator[str]:
+    blocks = [_node_reply_lines(reply, stdout) for reply in replies]
+    width = max((len(reply.node) for reply in replies), default=0)
+    all_single_line = all(len(lines) == 1 for lines in blocks)
+    for reply, lines in zip(replies, blocks, strict=True):
+        name = stdout.paint(reply.node.ljust(width), bold=True)
+        role = reply.role or "unknown"
+        prefix = f"{name}  {role:<7}"
+        if all_single_line:
+            yield f"{prefix}  {lines[0]}"
         else:
-            yield front.rstrip()
-            yield from (f"    {line}" for line in text)
+            yield prefix.rstrip()
+            yield from (f"    {line}" for line in lines)
 
 
-def _answer_lines(answer: Answer, stdout: style.Style) -> list[str]:
-    if answer.error:
-        return [f"{stdout.paint('error:', fg='red')} {answer.error}"]
-    return list(reply_lines(answer.reply))
+def _node_reply_lines(result: Answer, stdout: style.Style) -> list[str]:
+    if result.error:
+        return [f"{stdout.paint('error:', fg='red')} {result.error}"]
+    return list(reply_lines(result.reply))
 
 
 def reply_lines(reply: object) -> Iterator[str]:
@@ -117,10 +119,10 @@ def reply_lines(reply: object) -> Iterator[str]:
     elif isinstance(reply, list):
         if not reply:
             yield "(empty)"
-        for number, each in enumerate(reply, 1):
-            front = f"{number}) "
-            for line in reply_lines(each):
-                yield f"{front}{line}"
-                front = " " * len(front)
+        for number, element in enumerate(reply, 1):
+            prefix = f"{number}) "
+            for line in reply_lines(element):
+                yield f"{prefix}{line}"
+                prefix = " " * len(prefix)
     else:
         yield from str(reply).splitlines() or [""]

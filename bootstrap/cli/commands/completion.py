@@ -28,47 +28,47 @@ def completion(context: click.Context, shell: str | None, only_print: bool) -> N
     It writes one file. For bash and zsh, it also adds a line to ~/.bashrc or ~/.zshrc that reads this file.
     """
     shell = shell or Path(os.environ.get("SHELL", "")).name
-    kind = get_completion_class(shell) if shell in SHELLS else None
-    if kind is None:
+    completion_class = get_completion_class(shell) if shell in SHELLS else None
+    if completion_class is None:
         raise UsageError("the shell is not known", hint="name it: `valkey-bootstrap completion bash`, or zsh, or fish")
-    script = kind(context.find_root().command, {}, PROGRAM, "_VALKEY_BOOTSTRAP_COMPLETE").source()
+    script = completion_class(context.find_root().command, {}, PROGRAM, "_VALKEY_BOOTSTRAP_COMPLETE").source()
     if shell == "zsh":
         script = f"(( $+functions[compdef] )) || {{ autoload -Uz compinit && compinit }}\n{script}"
     if only_print:
         print_verbatim([script])
         return
     try:
-        file = _install(shell, script)
+        file = _install_script(shell, script)
     except OSError as error:
         hint = f"put the script where your shell finds it: `valkey-bootstrap completion {shell} --print`"
         raise RuntimeUnavailable(f"`{error.filename}` cannot be written: {error.strerror}", hint=hint) from error
     output = OutputOptions()
-    output.tell(f"New shells complete {PROGRAM}. For this one, run `source {shlex.quote(str(file))}`")
+    output.print_message(f"New shells complete {PROGRAM}. For this one, run `source {shlex.quote(str(file))}`")
     if shutil.which(PROGRAM) is None:
         show_warning(output, f"{PROGRAM} is not on the PATH: names are only completed in an environment that has it")
 
 
-def _install(shell: str, script: str) -> Path:
+def _install_script(shell: str, script: str) -> Path:
     home = Path.home()
-    configuration = Path(os.environ.get("XDG_CONFIG_HOME") or home / ".config")
+    config_dir = Path(os.environ.get("XDG_CONFIG_HOME") or home / ".config")
     if shell == "fish":
-        file = configuration / f"fish/completions/{PROGRAM}.fish"
+        file = config_dir / f"fish/completions/{PROGRAM}.fish"
     else:
-        file = configuration / f"{PROGRAM}/completion.{shell}"
+        file = config_dir / f"{PROGRAM}/completion.{shell}"
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(script)
     if shell == "bash":
-        _source_at_start(file, home / ".bashrc")
+        _source_from_rc_file(file, home / ".bashrc")
     elif shell == "zsh":
-        _source_at_start(file, Path(os.environ.get("ZDOTDIR") or home) / ".zshrc")
+        _source_from_rc_file(file, Path(os.environ.get("ZDOTDIR") or home) / ".zshrc")
     return file
 
 
-def _source_at_start(script: Path, start_file: Path) -> None:
+def _source_from_rc_file(script: Path, rc_file: Path) -> None:
     """Append a line that sources the script to a shell's rc file, unless it is already there."""
     path = shlex.quote(str(script))
     line = f"[ ! -f {path} ] || . {path}\n".encode()
-    with start_file.open("a+b") as opened:
-        opened.seek(0)
-        if line not in opened.read():
-            opened.write(b"\n" + line)
+    with rc_file.open("a+b") as stream:
+        stream.seek(0)
+        if line not in stream.read():
+            stream.write(b"\n" + line)

@@ -16,7 +16,7 @@ from valkey_bootstrap.cli.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.redaction import harmless
+from valkey_bootstrap.redaction import escape_control_chars
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.state.preview import Preview
     from valkey_bootstrap.reconcile.deployment import Deployment
 
-_TIMEOUT = options.timeout_option("Give up if a server has not joined again after this many seconds.")
+_TIMEOUT_OPTION = options.timeout_option("Give up if a server has not joined again after this many seconds.")
 
 
 @click.command("set", short_help="Change server settings, users or the password, for good.")
@@ -50,8 +50,8 @@ _TIMEOUT = options.timeout_option("Give up if a server has not joined again afte
 @click.option("--keep-users", is_flag=True, help="Store the users that all nodes have now, also at restarts.")
 @click.option("--node", metavar="NODE", help="With --keep-users: give all nodes the users of this node.")
 @click.option("--dry-run", is_flag=True, help="Only check the changes, and print them with the restarts they need.")
-@_TIMEOUT
-@options.where_options
+@_TIMEOUT_OPTION
+@options.location_options
 @options.output_options("text", "json", quiet="Print only the result.")
 def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
     """Change settings, users or the password on all nodes, and keep them at restarts. Without any, list them.
@@ -61,22 +61,22 @@ def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
 
     A new password takes two steps: give it with --password-file, and run --retire-old when all clients use it.
     """
-    request = _SetRequest.take(flags)
-    request.check()
-    frame = ClusterCliContext(flags, *filter(None, [request.node]))
+    request = _SetRequest.pop_from(flags)
+    request.validate()
+    ctx = ClusterCliContext(flags, *filter(None, [request.node]))
     if dry_run:
-        frame.dry_run("Changes of", partial(_dry_run, frame, request, timeout))
+        ctx.dry_run("Changes of", partial(_dry_run, ctx, request, timeout))
     elif request.acl_file or request.keep_users:
-        _set_users(frame, request, timeout)
+        _set_users(ctx, request, timeout)
     elif request.sentinel_auth:
-        _protect_sentinels(frame)
-    elif request.about_password:
-        _set_password(frame, request.read_password(), retire=request.retire_old)
+        _protect_sentinels(ctx)
+    elif request.is_password_change:
+        _set_password(ctx, request.read_password(), retire=request.retire_old)
     elif request.settings or request.unset:
-        _set_settings(frame, request, timeout)
+        _apply_settings(ctx, request, timeout)
     else:
-        found = frame.on_cluster(lambda cluster: cluster.settings())
-        frame.show(found.as_dict(), [*_settings_table(found), "", *_users_table(found)])
+        settings = ctx.run_on_cluster(lambda cluster: cluster.settings())
+        ctx.show(settings.as_dict(), [*_settings_table(settings), "", *_users_table(settings)])
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,18 +95,18 @@ class _SetRequest:
     node: str | None
 
     @classmethod
-    def take(cls, flags: dict[str, Any]) -> _SetRequest:
+    def pop_from(cls, flags: dict[str, Any]) -> _SetRequest:
         """Pop the request's fields from `flags`, and build the request."""
-        pairs = [word.partition("=") for word in flags["words"] if "=" in word]
+        pairs = [arg.partition("=") for arg in flags["words"] if "=" in arg]
         flags["settings"] = {key.strip().lower(): value for key, _, value in pairs}
         flags["unset"] = tuple(key.lower() for key in flags["unset"])
-        flags["words"] = tuple(word for word in flags["words"] if "=" not in word)
+        flags["words"] = tuple(arg for arg in flags["words"] if "=" not in arg)
         if len(flags["words"]) > 1:
             raise UsageError("a setting and its value are one word", hint="use KEY=VALUE, such as maxmemory=100mb")
-        return cls(**{each.name: flags.pop(each.name) for each in fields(cls)})
+        return cls(**{field.name: flags.pop(field.name) for field in fields(cls)})
 
     @property
-    def about_password(self) -> bool:
+    def is_password_change(self) -> bool:
         return bool(self.new_password or self.generate or self.retire_old)
 
     def read_password(self) -> str | None:
@@ -115,14 +115,14 @@ class _SetRequest:
     def read_acl(self) -> str | None:
         return read_text(self.acl_file, code="bad-acl-file") if self.acl_file else None
 
-    def check(self) -> None:
+    def validate(self) -> None:
         if self.acl_file and (self.new_password or self.generate):
             hint = "first set the password; then give --acl-file, and --user if that password is for another user"
             raise UsageError("a new password and users each need a command of their own", hint=hint)
-        about_login = (self.new_password, self.generate, self.retire_old, self.acl_file, self.keep_users)
-        if sum(map(bool, (self.settings or self.unset, *about_login))) > 1:
+        auth_flags = (self.new_password, self.generate, self.retire_old, self.acl_file, self.keep_users)
+        if sum(map(bool, (self.settings or self.unset, *auth_flags))) > 1:
             raise UsageError("settings, users, a new password and --retire-old each need a command of their own")
-        if self.sentinel_auth and any((self.settings, self.unset, *about_login)):
+        if self.sentinel_auth and any((self.settings, self.unset, *auth_flags)):
             raise UsageError("--sentinel-auth needs a command of its own")
         if self.new_user is not None and not self.acl_file:
             raise UsageError("--user needs --acl-file here", hint="write the users into a file, and give both flags")
@@ -132,11 +132,11 @@ class _SetRequest:
 
 
 async def _dry_run(
-    frame: ClusterCliContext, request: _SetRequest, timeout: float, deployment: Deployment, preview: Preview
+    ctx: ClusterCliContext, request: _SetRequest, timeout: float, deployment: Deployment, preview: Preview
 ) -> None:
     from valkey_bootstrap.operations.maintain import configure, passwords, users
 
-    reporter = frame.reporter(deployment)
+    reporter = ctx.reporter(deployment)
     acl = request.read_acl()
     if acl is not None:
         await users.set_users(deployment, acl, request.new_user, reporter, timeout=timeout, preview=preview)
@@ -146,7 +146,7 @@ async def _dry_run(
         await passwords.protect_sentinels(deployment, reporter, preview=preview)
     elif request.retire_old:
         await passwords.retire_old_password(deployment, reporter, preview=preview)
-    elif request.about_password:
+    elif request.is_password_change:
         await passwords.change_password(deployment, request.read_password(), reporter, preview=preview)
     elif request.settings or request.unset:
         await configure.configure(
@@ -156,63 +156,63 @@ async def _dry_run(
         raise UsageError("--dry-run needs a change to check", hint="add one, such as maxmemory=100mb")
 
 
-def _set_settings(frame: ClusterCliContext, request: _SetRequest, timeout: float) -> None:
+def _apply_settings(ctx: ClusterCliContext, request: _SetRequest, timeout: float) -> None:
     async def work(cluster: Cluster) -> Settings:
-        return await cluster.configure(request.settings, unset=request.unset, timeout=timeout, observer=frame.progress)
+        return await cluster.configure(request.settings, unset=request.unset, timeout=timeout, observer=ctx.progress)
 
-    found = frame.on_cluster(work)
-    frame.show(found.as_dict(), _settings_table(found))
+    settings = ctx.run_on_cluster(work)
+    ctx.show(settings.as_dict(), _settings_table(settings))
 
 
-def _set_users(frame: ClusterCliContext, request: _SetRequest, timeout: float) -> None:
+def _set_users(ctx: ClusterCliContext, request: _SetRequest, timeout: float) -> None:
     acl = request.read_acl()
 
     async def work(cluster: Cluster) -> Settings:
         if acl is None:
-            await cluster.keep_users(node=request.node, observer=frame.progress)
+            await cluster.keep_users(node=request.node, observer=ctx.progress)
         else:
-            await cluster.set_users(acl, user=request.new_user, timeout=timeout, observer=frame.progress)
+            await cluster.set_users(acl, user=request.new_user, timeout=timeout, observer=ctx.progress)
         return await cluster.settings()
 
-    found = frame.on_cluster(work)
-    frame.show(found.as_dict(), _users_table(found))
+    settings = ctx.run_on_cluster(work)
+    ctx.show(settings.as_dict(), _users_table(settings))
 
 
-def _set_password(frame: ClusterCliContext, password: str | None, *, retire: bool) -> None:
+def _set_password(ctx: ClusterCliContext, password: str | None, *, retire: bool) -> None:
     async def work(cluster: Cluster) -> tuple[Status, bool]:
-        protected = "password" in cluster.connection_kwargs()
+        had_password = "password" in cluster.connection_kwargs()
         if retire:
-            await cluster.retire_old_password(observer=frame.progress)
+            await cluster.retire_old_password(observer=ctx.progress)
         else:
-            await cluster.change_password(password, observer=frame.progress)
-        return await cluster.status(), protected and not retire
+            await cluster.change_password(password, observer=ctx.progress)
+        return await cluster.status(), had_password and not retire
 
-    status, old_one_works = frame.on_cluster(work)
-    told = []
+    status, old_password_valid = ctx.run_on_cluster(work)
+    messages = []
     if status.credentials.password_file:
-        told.append(f"The password is in {status.credentials.password_file}")
-    if old_one_works:
-        told.append(
+        messages.append(f"The password is in {status.credentials.password_file}")
+    if old_password_valid:
+        messages.append(
             f"The old one works, too. When no client needs it: `valkey-bootstrap set {status.name} --retire-old`"
         )
-    frame.show(status.as_dict(), told=told)
+    ctx.show(status.as_dict(), messages=messages)
 
 
-def _protect_sentinels(frame: ClusterCliContext) -> None:
+def _protect_sentinels(ctx: ClusterCliContext) -> None:
     async def work(cluster: Cluster) -> Status:
-        await cluster.protect_sentinels(observer=frame.progress)
+        await cluster.protect_sentinels(observer=ctx.progress)
         return await cluster.status()
 
-    status = frame.on_cluster(work)
-    frame.show(status.as_dict(), told=[f"The password is in {status.credentials.password_file}"])
+    status = ctx.run_on_cluster(work)
+    ctx.show(status.as_dict(), messages=[f"The password is in {status.credentials.password_file}"])
 
 
 def _users_table(settings: Settings) -> list[str]:
-    rows = [(user.name, _login_text(user), user.permissions, _change_text(user)) for user in settings.users]
-    return style.columns([("USER", "LOGIN", "PERMISSIONS", "NOTE"), *rows])
+    rows = [(user.name, _auth_cell(user), user.permissions, _drift_cell(user)) for user in settings.users]
+    return style.format_table([("USER", "LOGIN", "PERMISSIONS", "NOTE"), *rows])
 
 
-def _login_text(user: User) -> str:
+def _auth_cell(user: User) -> str:
     if not user.enabled:
         return "off"
     if user.passwords is None:
@@ -222,25 +222,25 @@ def _login_text(user: User) -> str:
     return plural(user.passwords, "password")
 
 
-def _change_text(user: User) -> str:
+def _drift_cell(user: User) -> str:
     if not user.by_hand:
         return "differs between nodes: see `doctor`" if user.differs else ""
     kinds = " or ".join(dict.fromkeys(user.by_hand.values()))
-    return f"{kinds} by hand on {listing(list(user.by_hand), most=2)}; undone at a restart"
+    return f"{kinds} by hand on {listing(list(user.by_hand), limit=2)}; undone at a restart"
 
 
 def _settings_table(settings: Settings) -> list[str]:
-    return style.columns([("SETTING", "VALUE", "NOTE"), *_setting_rows(settings)])
+    return style.format_table([("SETTING", "VALUE", "NOTE"), *_setting_rows(settings)])
 
 
 def _setting_rows(settings: Settings) -> Iterator[Sequence[str]]:
-    yield from ((key, harmless(value) or '""', "") for key, value in settings.configured.items())
+    yield from ((key, escape_control_chars(value) or '""', "") for key, value in settings.configured.items())
     nodes: dict[tuple[str, str], list[str]] = {}
     for name, values in settings.by_hand.items():
         for pair in values.items():
             nodes.setdefault(pair, []).append(name)
     for (key, value), names in nodes.items():
-        yield key, harmless(value) or '""', f"set by hand on {listing(names, most=2)}; lost at a restart"
+        yield key, escape_control_chars(value) or '""', f"set by hand on {listing(names, limit=2)}; lost at a restart"
 
 
 @click.command(short_help="Move a cluster to another server version.")
@@ -248,12 +248,12 @@ def _setting_rows(settings: Settings) -> Iterator[Sequence[str]]:
 @click.option("--image", "new_image", metavar="IMAGE", help="New image, for a cluster in containers.")
 @click.option("--server", "new_server", metavar="PATH", help="New server binary, for local processes.")
 @click.option(
-    "--pull", type=click.Choice(get_args(Pull)), default="missing", envvar=options.environment("pull"),
+    "--pull", type=click.Choice(get_args(Pull)), default="missing", envvar=options.env_var("pull"),
     help="When to pull the image.  [default: missing]",
 )  # fmt: skip
 @click.option("--dry-run", is_flag=True, help="Only show in which order the nodes would restart.")
-@_TIMEOUT
-@options.where_options
+@_TIMEOUT_OPTION
+@options.location_options
 @options.output_options("text", "json")
 def upgrade(
     new_image: str | None, new_server: str | None, pull: Pull, dry_run: bool, timeout: float, **flags: Any
@@ -263,16 +263,16 @@ def upgrade(
     Replicas come first. Then each primary hands over to a replica, and follows. A version that cannot read the data is
     refused. If the first node does not come up, it is put back. After an interruption, run the same command again.
     """
-    frame = ClusterCliContext(flags)
-    done = frame.on_cluster(
+    ctx = ClusterCliContext(flags)
+    result = ctx.run_on_cluster(
         lambda cluster: cluster.upgrade(
-            image=new_image, server=new_server, pull=pull, dry_run=dry_run, timeout=timeout, observer=frame.progress
+            image=new_image, server=new_server, pull=pull, dry_run=dry_run, timeout=timeout, observer=ctx.progress
         )
     )
-    if done.status is not None:
-        frame.show_status(done.status, done.as_dict())
-        frame.output.tell(f'All nodes of "{done.name}" run {done.server}')
+    if result.status is not None:
+        ctx.show_status(result.status, result.as_dict())
+        ctx.output.print_message(f'All nodes of "{result.name}" run {result.server}')
         return
-    steps = [f"  {at}. {node} {text}" for at, (node, text) in enumerate(done.steps, 1)]
-    end = f"Plan: {plural(len(done.steps), 'node')} to restart. Nothing was changed."
-    frame.show(done.as_dict(), [f'Upgrade of "{done.name}" to {done.server}', *steps, end])
+    steps = [f"  {number}. {node} {action}" for number, (node, action) in enumerate(result.steps, 1)]
+    summary = f"Plan: {plural(len(result.steps), 'node')} to restart. Nothing was changed."
+    ctx.show(result.as_dict(), [f'Upgrade of "{result.name}" to {result.server}', *steps, summary])

@@ -12,17 +12,17 @@ from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import (
     CliContext,
     ClusterCliContext,
-    from_environment,
-    refuse_count,
-    refuse_several,
-    typed,
+    is_from_environment,
+    raw_args,
+    reject_multiple_clusters,
+    reject_positional_count,
 )
 from valkey_bootstrap.cli.create_output import observe_creation, show_created
 from valkey_bootstrap.cli.dry_run import show_plan
-from valkey_bootstrap.cli.signals import CARRY_ON
-from valkey_bootstrap.cli.suggestions import late_verb
+from valkey_bootstrap.cli.signals import RERUN_HINT
+from valkey_bootstrap.cli.suggestions import misplaced_command_error
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import quoted
+from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint
 
 if TYPE_CHECKING:
     from valkey_bootstrap.planning.plan import Plan
@@ -45,37 +45,37 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
 
     If a cluster of this name exists, it is started or completed if necessary, and checked.
     """
-    flags["name"] = take_name(flags)
-    frame = CliContext(flags)
-    login = options.take_login(flags)
-    certificates = options.take_certificates(flags)
-    sources = options.take_sources(flags)
-    spec, given = options.read_spec(flags, frame.output)
+    flags["name"] = pop_name(flags)
+    ctx = CliContext(flags)
+    login = options.pop_login(flags)
+    certificates = options.pop_certificates(flags)
+    sources = options.pop_sources(flags)
+    spec, explicit_fields = options.read_spec(flags, ctx.output)
     if survey and not dry_run:
         raise UsageError("--survey needs --dry-run", hint="add --dry-run")
     if dry_run:
-        from valkey_bootstrap.operations.security.protection import with_user
+        from valkey_bootstrap.operations.security.protection import with_default_user
 
-        spec = with_user(spec, login)
+        spec = with_default_user(spec, login)
         if sources["from_"]:
-            frame.output.tell("note: a dry run does not read the data of --from")
-        plan = frame.run(lambda: _surveyed_plan(spec, given)) if survey else _assumed_plan(spec)
-        show_plan(plan, frame.output)
+            ctx.output.print_message("note: a dry run does not read the data of --from")
+        plan = ctx.run(lambda: _surveyed_plan(spec, explicit_fields)) if survey else _assumed_plan(spec)
+        show_plan(plan, ctx.output)
         return
     from valkey_bootstrap import api
 
     work = partial(
         api.create,
         spec,
-        observer=observe_creation(frame),
+        observer=observe_creation(ctx),
         timeout=timeout,
         retain=retain,
         login=login,
         certificates=certificates,
-        compare=given,
+        compare=explicit_fields,
         **sources,
     )
-    show_created(frame.run(work, leave_hint=CARRY_ON), frame.output)
+    show_created(ctx.run(work, abort_hint=RERUN_HINT), ctx.output)
 
 
 @click.command(short_help="Form a cluster from servers that run already.")
@@ -91,7 +91,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     help="A primary and its replicas, instead of single servers and --replicas. Repeatable.",
 )  # fmt: skip
 @click.option("--wait", is_flag=True, help="Wait until --timeout for servers that do not run yet.")
-@options.login_options
+@options.auth_options
 @options.timeout_option()
 @click.option("--dry-run", is_flag=True, help="Only print the plan, without asking the servers. -v adds every command.")
 @options.output_options("text", "json", "env")
@@ -109,30 +109,30 @@ def form(
     """
     if not (servers or shards):
         raise UsageError("no server is given", hint="give the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
-    frame = CliContext(flags)
-    login = options.take_credentials(flags)
+    ctx = CliContext(flags)
+    credentials = options.pop_credentials(flags)
     if dry_run:
         from valkey_bootstrap.operations.lifecycle.form_external import plan_form
         from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
-        show_plan(plan_form(parse_servers(servers, shards, replicas), replicas), frame.output)
+        show_plan(plan_form(parse_servers(servers, shards, replicas), replicas), ctx.output)
         return
     from valkey_bootstrap import api
 
-    how = {"login": login, "observer": frame.progress, "timeout": flags["timeout"]}
-    work = partial(api.form, *servers, replicas=replicas, shards=shards, wait=wait, **how)
-    show_created(frame.run(work, leave_hint=CARRY_ON), frame.output)
+    kwargs = {"login": credentials, "observer": ctx.progress, "timeout": flags["timeout"]}
+    work = partial(api.form, *servers, replicas=replicas, shards=shards, wait=wait, **kwargs)
+    show_created(ctx.run(work, abort_hint=RERUN_HINT), ctx.output)
 
 
 @click.command(short_help="Tell clients which published ports to use.")
 @click.argument("ports", nargs=-1, required=True, type=click.IntRange(1, 65535), metavar="PORT...")
 @options.cluster_option
 @click.option(
-    "--announce-host", "host", envvar=options.environment("announce_host"), metavar="HOST",
+    "--announce-host", "host", envvar=options.env_var("announce_host"), metavar="HOST",
     help="Host name or address that clients use.  [default: the present one, at first 127.0.0.1]",
 )  # fmt: skip
 @options.timeout_option()
-@options.where_options
+@options.location_options
 @options.output_options("text", "json", "env")
 def announce(ports: tuple[int, ...], host: str | None, timeout: float, **flags: Any) -> None:
     """Tell clients which published ports to use: one for each node, in the order of the nodes.
@@ -142,30 +142,34 @@ def announce(ports: tuple[int, ...], host: str | None, timeout: float, **flags: 
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.operations.lifecycle.announce import announce as announce_ports
 
-    frame = ClusterCliContext(flags)
-    made = frame.on_deployment(lambda found: announce_ports(found, ports, frame.progress, host=host, timeout=timeout))
-    show_created(Cluster(made.deployment, made), frame.output)
+    ctx = ClusterCliContext(flags)
+    result = ctx.run_on_deployment(
+        lambda deployment: announce_ports(deployment, ports, ctx.progress, host=host, timeout=timeout)
+    )
+    show_created(Cluster(result.deployment, result), ctx.output)
 
 
-def take_name(flags: dict[str, Any]) -> str | None:
+def pop_name(flags: dict[str, Any]) -> str | None:
     """Pop the positional arguments from `flags`, and return the new cluster's name, taken from them or from a flag."""
-    words = flags.pop("words")
-    named = flags["name"]
-    line = typed()
-    if words and line[0].startswith("-"):
+    positionals = flags.pop("words")
+    flag_value = flags["name"]
+    argv = raw_args()
+    if positionals and argv[0].startswith("-"):
         from valkey_bootstrap.cli.app import COMMAND_NAMES
 
         # Without this, `--timeout 90 statsu` would create a cluster called "statsu".
-        right = f"for a new cluster use {quoted('create', *line)}"
-        raise late_verb(line, COMMAND_NAMES) or UsageError(f"there is no command {words[0]!r}", hint=right)
-    refuse_count(words, flags["nodes"])
+        hint = f"for a new cluster use {format_command_hint('create', *argv)}"
+        raise misplaced_command_error(argv, COMMAND_NAMES) or UsageError(
+            f"there is no command {positionals[0]!r}", hint=hint
+        )
+    reject_positional_count(positionals, flags["nodes"])
     # A positional argument overrides a name from the environment.
-    overridden = words and from_environment("name")
-    given = list(words)
-    if named is not None and not overridden:
-        given.append(named)
-    refuse_several(given)
-    return given[0] if given else None
+    overridden = positionals and is_from_environment("name")
+    names = list(positionals)
+    if flag_value is not None and not overridden:
+        names.append(flag_value)
+    reject_multiple_clusters(names)
+    return names[0] if names else None
 
 
 def _assumed_plan(spec: ClusterSpec) -> Plan:
@@ -176,15 +180,15 @@ def _assumed_plan(spec: ClusterSpec) -> Plan:
     return build_plan(SecretValues().conceal_spec(spec), Site.assumed(spec))
 
 
-async def _surveyed_plan(spec: ClusterSpec, given: frozenset[str]) -> Plan:
-    from valkey_bootstrap.api import access_with
+async def _surveyed_plan(spec: ClusterSpec, explicit_fields: frozenset[str]) -> Plan:
+    from valkey_bootstrap.api import make_access
     from valkey_bootstrap.operations.lifecycle.create import plan_creation
-    from valkey_bootstrap.reconcile.deployment import record_of
+    from valkey_bootstrap.reconcile.deployment import find_record
     from valkey_bootstrap.runtimes import choose_runtime
 
     choice = await choose_runtime(spec)
-    record = await record_of(spec.name, choice.runtime)
-    plan = await plan_creation(spec, access_with(), choice.runtime, record, given)
+    record = await find_record(spec.name, choice.runtime)
+    plan = await plan_creation(spec, make_access(), choice.runtime, record, explicit_fields)
     if choice.reason:
         plan = replace(plan, notes=(choice.reason, *plan.notes))
     if record is not None:

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     metavar="NAME",
     help="Which primary to examine, if HOST:PORT is a Sentinel that watches several.",
 )
-@options.login_options
-@options.where_options
+@options.auth_options
+@options.location_options
 @options.output_options("text", "json", quiet="Print only the node and the cause of each problem.")
 def doctor(quick: bool, client: Client | None, primary_name: str | None, **flags: Any) -> None:
     """Find out what is wrong with a cluster, and how to fix it. Nothing is changed.
@@ -48,124 +48,126 @@ def doctor(quick: bool, client: Client | None, primary_name: str | None, **flags
 
     The exit code is 7 if the cluster does not work. Warnings do not change the exit code.
     """
-    frame = ClusterCliContext(flags)
-    found = frame.run(lambda: _examine(frame, primary_name, quick=quick))
-    document: object = found.as_dict()
+    ctx = ClusterCliContext(flags)
+    diagnosis = ctx.run(lambda: _diagnose(ctx, primary_name, quick=quick))
+    document: object = diagnosis.as_dict()
     # Commands in the JSON output do not depend on how this tool was invoked, unless the caller sets its name.
-    if os.environ.get(options.environment("program")):
-        document = _with_own_commands(document)
-    frame.show(
+    if os.environ.get(options.env_var("program")):
+        document = _adapt_json_commands(document)
+    ctx.show(
         document,
-        frame.with_own_commands(_diagnosis_text(found, client, frame.stdout)),
-        quiet=[f"{finding.node or found.status.name} {finding.cause}" for finding in found.findings],
+        ctx.adapt_commands(_format_diagnosis(diagnosis, client, ctx.stdout)),
+        quiet=[f"{finding.node or diagnosis.status.name} {finding.cause}" for finding in diagnosis.findings],
     )
-    if not found.healthy:
+    if not diagnosis.healthy:
         raise Exit(EXIT_NOT_HEALTHY)
 
 
-async def _examine(frame: ClusterCliContext, primary_name: str | None, *, quick: bool) -> Diagnosis:
+async def _diagnose(ctx: ClusterCliContext, primary_name: str | None, *, quick: bool) -> Diagnosis:
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.lookup.discover_sentinel import SentinelSeeds, discover_watched
+    from valkey_bootstrap.operations.lookup.discover_sentinel import SentinelSeeds, discover_monitored
 
-    deployment = await frame.find(every_seed=True)
+    deployment = await ctx.find_deployment(every_seed=True)
     if isinstance(deployment, SentinelSeeds):
-        deployment = await discover_watched(deployment, primary_name)
+        deployment = await discover_monitored(deployment, primary_name)
     elif primary_name not in (None, deployment.discovery.primary_name):
         message = f'"{deployment.name}" has no Sentinels that watch "{primary_name}"'
         raise UsageError(message, code="no-such-cluster", hint="leave out --primary-name")
-    return await Cluster(deployment).doctor(quick=quick, observer=frame.progress)
+    return await Cluster(deployment).doctor(quick=quick, observer=ctx.progress)
 
 
-def _with_own_commands(value: object) -> object:
+def _adapt_json_commands(value: object) -> object:
     if isinstance(value, dict):
-        return {key: _with_own_commands(each) for key, each in value.items()}
+        return {key: _adapt_json_commands(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_with_own_commands(each) for each in value]
+        return [_adapt_json_commands(item) for item in value]
     if isinstance(value, str):
-        return style.in_this_program(value)
+        return style.adapt_commands(value)
     return value
 
 
-def _diagnosis_text(found: Diagnosis, client: Client | None, stdout: style.Style) -> Iterator[str]:
-    causes = {finding.cause for finding in found.findings}
-    if len(found.status.stopped) == len(found.status.nodes) and causes == {"server-stopped"}:
-        yield render.stopped_text(found.status)
+def _format_diagnosis(diagnosis: Diagnosis, client: Client | None, stdout: style.Style) -> Iterator[str]:
+    causes = {finding.cause for finding in diagnosis.findings}
+    if len(diagnosis.status.stopped) == len(diagnosis.status.nodes) and causes == {"server-stopped"}:
+        yield render.format_stopped(diagnosis.status)
         return
-    for block in _blocks(found):
-        for finding in _joined(block.findings):
+    for group in _group_findings(diagnosis):
+        for finding in _merge_findings(group.findings):
             yield from _finding_lines(finding, stdout)
-        yield from (_row("repair", text) for text in block.steps)
+        yield from (_detail_row("repair", step) for step in group.steps)
         yield ""
     # Nodes that moved announce their new addresses once they meet again.
-    if found.remap and "stale-address" not in causes:
+    if diagnosis.remap and "stale-address" not in causes:
         library = client or "redis-py"
-        access = make_client_access(found.status, remap=found.remap)
+        access = make_client_access(diagnosis.status, remap=diagnosis.remap)
         yield f"Clients on this machine need an address map to reach the cluster, as in {library}:"
         yield ""
         yield from (f"    {line}".rstrip() for line in snippet_lines(library, access))
         yield ""
-    elif client and found.healthy:
+    elif client and diagnosis.healthy:
         yield "Clients on this machine need no address map: they can reach the announced addresses"
-    yield from found.notes
-    for place in found.evidence.untried:
-        yield f"not tried {place}"
-    yield _summary_line(found)
+    yield from diagnosis.notes
+    for origin in diagnosis.evidence.skipped_checks:
+        yield f"not tried {origin}"
+    yield _summary_line(diagnosis)
 
 
-class _Block(NamedTuple):
+class _FindingGroup(NamedTuple):
     """A group of findings, and the repair steps printed below them."""
 
     findings: list[Finding]
     steps: list[str]
 
 
-def _blocks(found: Diagnosis) -> list[_Block]:
+def _group_findings(diagnosis: Diagnosis) -> list[_FindingGroup]:
     """Group the findings in repair plan order. Each finding appears above the first step that addresses it."""
-    served = {position for step in found.steps for position in step.findings}
-    blocks = [_Block([finding], []) for position, finding in enumerate(found.findings) if position not in served]
+    addressed = {index for step in diagnosis.steps for index in step.findings}
+    groups = [
+        _FindingGroup([finding], []) for index, finding in enumerate(diagnosis.findings) if index not in addressed
+    ]
     shown: set[int] = set()
-    for step in found.steps:
-        new = [found.findings[position] for position in sorted(step.findings) if position not in shown]
+    for step in diagnosis.steps:
+        new = [diagnosis.findings[index] for index in sorted(step.findings) if index not in shown]
         if new:
-            blocks.append(_Block(new, []))
-        blocks[-1].steps.append(step.text)
+            groups.append(_FindingGroup(new, []))
+        groups[-1].steps.append(step.text)
         shown.update(step.findings)
-    return blocks
+    return groups
 
 
-def _summary_line(found: Diagnosis) -> str:
-    errors = len(found.errors)
-    warnings = len(found.findings) - errors
-    counts = [plural(len(found.status.nodes), "node")]
+def _summary_line(diagnosis: Diagnosis) -> str:
+    errors = len(diagnosis.errors)
+    warnings = len(diagnosis.findings) - errors
+    counts = [plural(len(diagnosis.status.nodes), "node")]
     if errors:
         counts.append(plural(errors, "error"))
     if warnings:
         counts.append(plural(warnings, "warning"))
-    state = "is healthy" if found.healthy else "is not healthy"
-    return f'{found.status.discovery.title} "{found.status.name}" {state}: {", ".join(counts)}'
+    state = "is healthy" if diagnosis.healthy else "is not healthy"
+    return f'{diagnosis.status.discovery.title} "{diagnosis.status.name}" {state}: {", ".join(counts)}'
 
 
-def _joined(findings: Iterable[Finding]) -> Iterator[Finding]:
+def _merge_findings(findings: Iterable[Finding]) -> Iterator[Finding]:
     """Merge identical findings about several nodes into one, which keeps the evidence of the first."""
-    alike: dict[Finding, list[Finding]] = {}
+    groups: dict[Finding, list[Finding]] = {}
     for finding in findings:
-        alike.setdefault(replace(finding, node="", evidence=(), repair=""), []).append(finding)
-    for first, *others in alike.values():
-        yield replace(first, node=listing([first.node, *(each.node for each in others)], most=8))
+        groups.setdefault(replace(finding, node="", evidence=(), repair=""), []).append(finding)
+    for first, *others in groups.values():
+        yield replace(first, node=listing([first.node, *(other.node for other in others)], limit=8))
 
 
 def _finding_lines(finding: Finding, stdout: style.Style) -> Iterator[str]:
     mark = stdout.paint("!", fg="yellow")
     if finding.level == "error":
-        mark = stdout.paint(stdout.failed, fg="red")
+        mark = stdout.paint(stdout.fail_mark, fg="red")
     node = stdout.paint(finding.node, bold=True)
     if finding.node:
         node += ": "
     yield f"{mark} {node}{finding.text} ({finding.cause})"
     if finding.setting:
-        yield _row("setting", finding.setting)
-    yield from (_row("seen", line) for line in finding.evidence)
+        yield _detail_row("setting", finding.setting)
+    yield from (_detail_row("seen", line) for line in finding.evidence)
 
 
-def _row(title: str, text: str) -> str:
+def _detail_row(title: str, text: str) -> str:
     return f"    {title:<8} {text}"

@@ -11,7 +11,7 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.config_file import ConfigFile
-from valkey_bootstrap.cli.context import CliContext, ClusterCliContext, refuse_several, take_clusters
+from valkey_bootstrap.cli.context import CliContext, ClusterCliContext, pop_clusters, reject_multiple_clusters
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable, UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
@@ -26,13 +26,16 @@ if TYPE_CHECKING:
     from valkey_bootstrap.exports.clients import Client
     from valkey_bootstrap.reconcile.deployment import Deployment
 
-_OF_FILES = ("nodes", "replicas", "mode", *SENTINEL_FIELDS)
-_OF_SERVERS = ("image", "memory", "settings", "modules", "insecure")
-_OF_HOSTING = ("storage", "storage_class", "single_machine", "openshift", "tool_image")
-OF_FORMAT = {"compose": (*_OF_FILES, "per_node", "base_port"), "kubernetes": (*_OF_FILES, *_OF_SERVERS, *_OF_HOSTING)}
+_TOPOLOGY_PARAMS = ("nodes", "replicas", "mode", *SENTINEL_FIELDS)
+_SERVER_PARAMS = ("image", "memory", "settings", "modules", "insecure")
+_KUBERNETES_PARAMS = ("storage", "storage_class", "single_machine", "openshift", "tool_image")
+FORMAT_PARAMS = {
+    "compose": (*_TOPOLOGY_PARAMS, "per_node", "base_port"),
+    "kubernetes": (*_TOPOLOGY_PARAMS, *_SERVER_PARAMS, *_KUBERNETES_PARAMS),
+}
 """Format -> the parameters that apply to it but not to every format."""
 
-_ALSO_KUBERNETES = (
+_COMMON_PARAMS = (
     "words", "cluster", "config", "kind", "tls", "format", "as_json", "quiet", "progress", "color", "verbose",
 )  # fmt: skip
 
@@ -55,14 +58,14 @@ _ALSO_KUBERNETES = (
 @click.option(
     "--format",
     "kind",
-    type=click.Choice(("program", *OF_FORMAT)),
+    type=click.Choice(("program", *FORMAT_PARAMS)),
     default="program",
     help="Print a program, or the file of a new cluster for Compose or Kubernetes.  [default: program]",
 )
 @click.option(
     "--no-files",
     is_flag=True,
-    envvar=options.environment("no_files"),
+    envvar=options.env_var("no_files"),
     help="The program runs where the files of this machine are missing. It reads the password from VALKEY_PASSWORD, and"
     " the path of the CA certificates from VALKEY_CA_FILE.",
 )
@@ -108,8 +111,8 @@ _ALSO_KUBERNETES = (
 )
 @click.option("--insecure", is_flag=True, default=None, help="In Kubernetes: use no password.")
 @click.option("--tool-image", metavar="IMAGE", help=f"In Kubernetes: image of this tool.  [default: {TOOL_IMAGE}]")
-@options.login_options
-@options.where_options
+@options.auth_options
+@options.location_options
 @options.output_options("text", "json", quiet="Print only the program.")
 def export(client: Client, audience: Audience, kind: str, no_files: bool, **flags: Any) -> None:
     """Print a program that connects to the cluster with a client library, and writes and reads a key.
@@ -123,98 +126,98 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
     With `--format compose` or `--format kubernetes`, print the file of a new cluster called CLUSTER. It begins with the
     commands that use it. In Kubernetes, --tls takes the certificates from a secret.
     """
-    _refuse_other_formats(kind)
+    _check_format_flags(kind)
     if kind == "kubernetes":
-        frame = CliContext(flags)
-        name, text = _kubernetes_file(flags, frame)
+        ctx = CliContext(flags)
+        name, text = _export_kubernetes(flags, ctx)
         document = {"name": name, "kubernetes": text}
     elif kind == "compose":
-        from valkey_bootstrap.exports.compose import compose_file
+        from valkey_bootstrap.exports.compose import render_compose_file
 
-        frame = CliContext(flags)
-        spec = _new_cluster(flags, frame, *_OF_FILES, "base_port")
-        text = compose_file(spec, audience, per_node=bool(flags["per_node"]))
+        ctx = CliContext(flags)
+        spec = _build_spec(flags, ctx, *_TOPOLOGY_PARAMS, "base_port")
+        text = render_compose_file(spec, audience, per_node=bool(flags["per_node"]))
         document = {"name": spec.name, "audience": audience, "compose": text}
     else:
-        frame = ClusterCliContext(flags)
-        cluster, primary = frame.run(partial(_find_with_primary, frame))
+        ctx = ClusterCliContext(flags)
+        cluster, primary = ctx.run(partial(_find_with_primary, ctx))
         access = make_client_access(cluster, audience, primary=primary)
         if no_files:
             access = replace(access, credentials=replace(access.credentials, password_file="", ca_file=""))
         text = snippet(client, access)
         document = {"name": cluster.name, "client": client, "audience": audience, "snippet": text}
-    frame.show_verbatim({"format_version": FORMAT_VERSION, **document}, text.splitlines())
+    ctx.show_verbatim({"format_version": FORMAT_VERSION, **document}, text.splitlines())
 
 
-async def _find_with_primary(frame: ClusterCliContext) -> tuple[Deployment, str]:
+async def _find_with_primary(ctx: ClusterCliContext) -> tuple[Deployment, str]:
     from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports, taken_ports_error
 
-    deployment = await frame.find()
-    taken = await find_taken_host_ports(deployment)
-    if taken:
-        show_warning(frame.output, taken_ports_error(taken, "a client").message)
-    return deployment, await _named_primary(deployment)
+    deployment = await ctx.find_deployment()
+    port_conflicts = await find_taken_host_ports(deployment)
+    if port_conflicts:
+        show_warning(ctx.output, taken_ports_error(port_conflicts, "a client").message)
+    return deployment, await _standalone_primary(deployment)
 
 
-async def _named_primary(deployment: Deployment) -> str:
+async def _standalone_primary(deployment: Deployment) -> str:
     """Return the server that a snippet must connect to: the current primary, or else the last known one.
 
     Return "" in modes where clients discover the primary themselves.
     """
     if deployment.discovery.mode != "standalone" or len(deployment.nodes) == 1:
         return ""
-    from valkey_bootstrap.operations.drivers.replication.primary_file import recall
-    from valkey_bootstrap.reconcile.deployment import managed
-    from valkey_bootstrap.reconcile.rules.replication_health import present_primary
+    from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries
+    from valkey_bootstrap.reconcile.deployment import require_managed
+    from valkey_bootstrap.reconcile.rules.replication_health import current_primary
 
-    cluster = managed(deployment)
+    cluster = require_managed(deployment)
     async with cluster.clients() as clients:
         views = await clients.only(cluster.running_servers).poll()
-    return present_primary(views) or (await recall(cluster)).lead.primary
+    return current_primary(views) or (await load_primaries(cluster)).current.primary
 
 
-class _TypedOption(NamedTuple):
+class _ExplicitOption(NamedTuple):
     name: str
     flag: str
     value: Any
 
 
-def _typed_options() -> Iterator[_TypedOption]:
+def _explicit_options() -> Iterator[_ExplicitOption]:
     """Yield the parameters that were passed on the command line."""
     context = click.get_current_context()
-    for each in context.command.params:
-        if each.name and context.get_parameter_source(each.name) is click.core.ParameterSource.COMMANDLINE:
-            yield _TypedOption(each.name, each.opts[0], context.params[each.name])
+    for param in context.command.params:
+        if param.name and context.get_parameter_source(param.name) is click.core.ParameterSource.COMMANDLINE:
+            yield _ExplicitOption(param.name, param.opts[0], context.params[param.name])
 
 
-def _refuse_other_formats(kind: str) -> None:
-    for name, flag, _ in _typed_options():
-        formats = [each for each, names in OF_FORMAT.items() if name in names]
+def _check_format_flags(kind: str) -> None:
+    for name, flag, _ in _explicit_options():
+        formats = [file_format for file_format, names in FORMAT_PARAMS.items() if name in names]
         if formats and kind not in formats:
-            hint = " or ".join(f"--format {each}" for each in formats)
+            hint = " or ".join(f"--format {file_format}" for file_format in formats)
             raise UsageError(f"{flag} is for {' or '.join(formats)} files", hint=f"add {hint}")
-        if kind == "kubernetes" and not formats and name not in _ALSO_KUBERNETES:
+        if kind == "kubernetes" and not formats and name not in _COMMON_PARAMS:
             hint = "leave it out; the file says how to create the secrets for the password and for --tls"
             raise UsageError(f"{flag} has no effect on a file for Kubernetes", hint=hint)
 
 
-def _new_cluster(flags: dict[str, Any], frame: CliContext, *fields: str) -> ClusterSpec:
+def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> ClusterSpec:
     """Build the spec of the exported cluster. Only `fields` are read from the flags and ``--config``."""
     config: ConfigFile | None = flags["config"]
-    names, default = take_clusters({**flags, "config": None})
-    refuse_several(names)
+    names, default = pop_clusters({**flags, "config": None})
+    reject_multiple_clusters(names)
     # An omitted boolean flag must not override the configuration file.
-    given = {name: flags[name] for name in fields if flags[name] is not False}
-    given["name"] = next(iter(names), default or None)
+    values = {name: flags[name] for name in fields if flags[name] is not False}
+    values["name"] = next(iter(names), default or None)
     if config is not None:
-        given["config"] = config.only({"name", *fields})
-    spec, stated = options.read_spec(given, frame.output)
-    if names and "mode" not in stated:
-        frame.run(partial(_refuse_other_mode, spec.name, flags["runtime"], flags["state_root"]))
+        values["config"] = config.restrict_to({"name", *fields})
+    spec, explicit_fields = options.read_spec(values, ctx.output)
+    if names and "mode" not in explicit_fields:
+        ctx.run(partial(_check_existing_mode, spec.name, flags["runtime"], flags["state_root"]))
     return spec
 
 
-async def _refuse_other_mode(name: str, runtime: str, state_root: str | None) -> None:
+async def _check_existing_mode(name: str, runtime: str, state_root: str | None) -> None:
     """Reject the name of an existing non-cluster deployment: the user is unlikely to want a cluster-mode file."""
     from valkey_bootstrap.runtimes import list_clusters
 
@@ -223,40 +226,40 @@ async def _refuse_other_mode(name: str, runtime: str, state_root: str | None) ->
     except (RuntimeUnavailable, Conflict):
         # The file needs neither an engine nor a record.
         return
-    for each in inventory.found:
-        mode = each.record.discovery.mode
+    for listed in inventory.clusters:
+        mode = listed.record.discovery.mode
         if mode != "cluster":
             hint = f"add --mode {mode} and the other flags that it was created with; or --mode cluster"
             raise UsageError(f'"{name}" exists with --mode {mode}, but only flags count for a file', hint=hint)
 
 
-def _kubernetes_file(flags: dict[str, Any], frame: CliContext) -> tuple[str, str]:
+def _export_kubernetes(flags: dict[str, Any], ctx: CliContext) -> tuple[str, str]:
     """Return the name of the new cluster, and its manifests."""
-    from valkey_bootstrap.exports.kubernetes import KubernetesOptions, kubernetes_file
+    from valkey_bootstrap.exports.kubernetes import KubernetesOptions, render_manifests
     from valkey_bootstrap.planning.build import build_plan
     from valkey_bootstrap.planning.site import Site
 
-    spec = _new_cluster(flags, frame, *_OF_FILES, *_OF_SERVERS, "tls")
-    given = {name: flags[name] for name in _OF_HOSTING if flags[name] is not None}
-    text = kubernetes_file(spec, KubernetesOptions(tuple(_same_flags(spec)), **given))
+    spec = _build_spec(flags, ctx, *_TOPOLOGY_PARAMS, *_SERVER_PARAMS, "tls")
+    overrides = {name: flags[name] for name in _KUBERNETES_PARAMS if flags[name] is not None}
+    text = render_manifests(spec, KubernetesOptions(tuple(_regeneration_flags(spec)), **overrides))
     for warning in build_plan(spec, replace(Site.assumed(spec), engine=None)).warnings:
-        show_warning(frame.output, warning)
+        show_warning(ctx.output, warning)
     for key in filter(is_secret_name, spec.settings):
-        show_warning(frame.output, f"the file contains the value of {key}: keep it secret")
+        show_warning(ctx.output, f"the file contains the value of {key}: keep it secret")
     return spec.name, text
 
 
-def _same_flags(spec: ClusterSpec) -> Iterator[str]:
+def _regeneration_flags(spec: ClusterSpec) -> Iterator[str]:
     """Yield the flags that regenerate the same Kubernetes manifests, except for ``--nodes``."""
     yield from ("--replicas", str(spec.replicas_each))
     if spec.name != ClusterSpec().name:
         yield from ("--name", spec.name)
     if spec.tls:
         yield "--tls"
-    for option in _typed_options():
+    for option in _explicit_options():
         if option.name == "config":
             yield from (option.flag, str(option.value.path))
-        if option.name not in (*_OF_SERVERS, *_OF_HOSTING):
+        if option.name not in (*_SERVER_PARAMS, *_KUBERNETES_PARAMS):
             continue
         if option.value is True:
             yield option.flag

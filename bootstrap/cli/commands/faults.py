@@ -14,16 +14,16 @@ if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.operations.maintain.faults import Fault
 
-_WAITS = (
+_FAILOVER_HELP = (
     "It returns when a replica has taken over from each primary among them, and all other nodes serve clients. Where no"
     " replica can take over, it is refused, unless you add --no-wait."
 )
 
-_KEY_OR_NODES = options.apply(
+_KEY_OR_NODES = options.combine(
     options.node_arguments("[NODE]..."),
     click.option("--key", metavar="KEY", help="Take the primary that has this key, instead of a NODE."),
 )
-_ONLY_KEY = options.apply(
+_ONLY_KEY = options.combine(
     # Nodes are parsed but not documented, so that the operation can explain why it rejects them.
     click.argument("node_words", nargs=-1, metavar="--key KEY"),
     click.option("--node", "nodes", multiple=True, hidden=True),
@@ -31,47 +31,47 @@ _ONLY_KEY = options.apply(
 )
 
 
-def _command(
+def _make_fault_command(
     name: str, summary: str, details: str = "", *, target: Callable[[Any], Any] = _KEY_OR_NODES, waits: bool = True
 ) -> click.Command:
     """Build a fault command. `target` adds the flags that select nodes; `waits` is whether a failover may follow."""
-    paragraphs = (summary, details, _WAITS if waits else "", "`valkey-bootstrap heal` undoes it.")
-    no_wait = "Do not wait for a takeover, and go on if no replica can take over."
+    paragraphs = (summary, details, _FAILOVER_HELP if waits else "", "`valkey-bootstrap heal` undoes it.")
+    no_wait_help = "Do not wait for a takeover, and go on if no replica can take over."
 
     @click.command(name, short_help=summary, help="\n\n".join(filter(None, paragraphs)))
     @target
-    @click.option("--no-wait", is_flag=True, hidden=not waits, help=no_wait)
+    @click.option("--no-wait", is_flag=True, hidden=not waits, help=no_wait_help)
     @options.cluster_option
     @options.timeout_option()
-    @options.where_options
+    @options.location_options
     @options.output_options("text", "json", quiet="Print only warnings and errors.")
     def command(key: str | None, no_wait: bool, timeout: float, **flags: Any) -> None:
-        nodes = options.take_nodes(flags)
-        frame = ClusterCliContext(flags, *nodes)
+        nodes = options.pop_nodes(flags)
+        ctx = ClusterCliContext(flags, *nodes)
 
         async def work(cluster: Cluster) -> tuple[str, Fault]:
-            cause = getattr(cluster, name.replace("-", "_"))
-            return cluster.name, await cause(
-                *nodes, key=key, wait=not no_wait, timeout=timeout, observer=frame.progress
-            )
+            inject = getattr(cluster, name.replace("-", "_"))
+            return cluster.name, await inject(*nodes, key=key, wait=not no_wait, timeout=timeout, observer=ctx.progress)
 
-        cluster, fault = frame.on_cluster_to_break(work)
-        told = [f"{new} took over from {old}" for old, new in fault.successors.items()]
-        frame.show(fault.as_dict(), told=[*told, f"Undo it: `valkey-bootstrap heal {cluster}`"])
+        cluster, fault = ctx.run_disruptive(work)
+        messages = [f"{new} took over from {old}" for old, new in fault.successors.items()]
+        ctx.show(fault.as_dict(), messages=[*messages, f"Undo it: `valkey-bootstrap heal {cluster}`"])
 
     return command
 
 
-kill = _command("kill", "Kill nodes, as a crash would.")
-freeze = _command("freeze", "Freeze nodes: they accept connections, and answer nothing.")
-cut = _command("cut", "Take the containers of nodes off their network.")
-partition = _command(
+kill = _make_fault_command("kill", "Kill nodes, as a crash would.")
+freeze = _make_fault_command("freeze", "Freeze nodes: they accept connections, and answer nothing.")
+cut = _make_fault_command("cut", "Take the containers of nodes off their network.")
+partition = _make_fault_command(
     "partition",
     "Keep a group of nodes from the others. Clients reach both.",
     "This needs containers, and root on their machine.",
 )
-fill_memory = _command("fill-memory", "Let nodes refuse writes for lack of memory.", "No key is evicted.", waits=False)
-hold_slot = _command(
+fill_memory = _make_fault_command(
+    "fill-memory", "Let nodes refuse writes for lack of memory.", "No key is evicted.", waits=False
+)
+hold_slot = _make_fault_command(
     "hold-slot",
     "Leave the slot of a key in the middle of a move.",
     "Clients get ASK for keys that its primary does not have, and TRYAGAIN for several keys of which it has some.",
@@ -83,9 +83,9 @@ hold_slot = _command(
 @click.command(short_help="Undo all faults, and wait until the cluster is as before.")
 @options.cluster_argument()
 @options.timeout_option()
-@options.where_options
+@options.location_options
 @options.output_options("text", "json")
 def heal(timeout: float, **flags: Any) -> None:
     """Undo `kill` and all other faults. Return when the cluster is healthy, and its old primaries lead again."""
-    frame = ClusterCliContext(flags)
-    frame.show_status(frame.on_cluster(lambda cluster: cluster.heal(timeout=timeout, observer=frame.progress)))
+    ctx = ClusterCliContext(flags)
+    ctx.show_status(ctx.run_on_cluster(lambda cluster: cluster.heal(timeout=timeout, observer=ctx.progress)))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterCliContext, no_node
+from valkey_bootstrap.cli.context import ClusterCliContext, missing_node_error
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.text import listing, plural
@@ -20,37 +20,37 @@ if TYPE_CHECKING:
 @click.command(short_help="Stop the servers of a cluster, and keep the data.")
 @options.cluster_argument()
 @options.node_option("Stop only this node. Repeatable.")
-@options.where_options
+@options.location_options
 @options.output_options("text", "json", quiet="Print only warnings and errors.")
 def stop(nodes: tuple[str, ...], **flags: Any) -> None:
     """Stop the servers of a cluster. Their data is kept, and `valkey-bootstrap start` starts them again."""
-    frame = ClusterCliContext(flags, *nodes, for_one_node="stop --node")
+    ctx = ClusterCliContext(flags, *nodes, for_one_node="stop --node")
 
     async def work(cluster: Cluster) -> tuple[str, tuple[str, ...]]:
-        return cluster.name, await cluster.stop(*nodes, observer=frame.progress)
+        return cluster.name, await cluster.stop(*nodes, observer=ctx.progress)
 
-    name, stopped = frame.on_cluster_to_break(work)
-    what = "Already stopped"
+    name, stopped = ctx.run_disruptive(work)
+    summary = "Already stopped"
     if stopped:
-        what = f'Stopped {plural(len(stopped), "server")} of "{name}"'
+        summary = f'Stopped {plural(len(stopped), "server")} of "{name}"'
     document = {"format_version": FORMAT_VERSION, "name": name, "stopped": list(stopped)}
-    frame.show(document, told=[f"{what}. Start again: `valkey-bootstrap start {name}`"])
+    ctx.show(document, messages=[f"{summary}. Start again: `valkey-bootstrap start {name}`"])
 
 
 @click.command(short_help="Start a stopped cluster.")
 @options.cluster_argument()
 @options.node_option("Start only this node. Repeatable.")
 @options.timeout_option()
-@options.where_options
+@options.location_options
 @options.output_options("text", "json")
 def start(nodes: tuple[str, ...], timeout: float, **flags: Any) -> None:
     """Start the stopped servers of a cluster, and wait until it is ready.
 
     The cluster keeps its nodes, ports, password and data.
     """
-    frame = ClusterCliContext(flags, *nodes, for_one_node="start --node")
-    status = frame.on_cluster(lambda cluster: cluster.start(*nodes, timeout=timeout, observer=frame.progress))
-    frame.show_status(status)
+    ctx = ClusterCliContext(flags, *nodes, for_one_node="start --node")
+    status = ctx.run_on_cluster(lambda cluster: cluster.start(*nodes, timeout=timeout, observer=ctx.progress))
+    ctx.show_status(status)
 
 
 @click.command(short_help="Restart the servers of a cluster one by one.")
@@ -58,7 +58,7 @@ def start(nodes: tuple[str, ...], timeout: float, **flags: Any) -> None:
 @options.node_option("Restart only this node. Repeatable.")
 @click.option("--dry-run", is_flag=True, help="Only print in which order the nodes would restart.")
 @options.timeout_option("Give up if a server has not joined again after this many seconds.")
-@options.where_options
+@options.location_options
 @options.output_options("text", "json")
 def restart(nodes: tuple[str, ...], dry_run: bool, timeout: float, **flags: Any) -> None:
     """Restart the servers of a cluster one by one, so that the cluster stays available.
@@ -66,30 +66,30 @@ def restart(nodes: tuple[str, ...], dry_run: bool, timeout: float, **flags: Any)
     Replicas restart first. Each primary hands over to a replica before it stops. The slots of a primary without a
     replica are not available while it restarts.
     """
-    frame = ClusterCliContext(flags, *nodes, for_one_node="restart --node")
+    ctx = ClusterCliContext(flags, *nodes, for_one_node="restart --node")
     if dry_run:
         from valkey_bootstrap.operations.maintain import restart as operation
 
-        frame.dry_run(
+        ctx.dry_run(
             "Restart of",
-            lambda found, preview: operation.restart(
-                found, nodes, frame.reporter(found), timeout=timeout, preview=preview
+            lambda deployment, preview: operation.restart(
+                deployment, nodes, ctx.reporter(deployment), timeout=timeout, preview=preview
             ),
         )
         return
 
     async def work(cluster: Cluster) -> Status:
-        return await cluster.restart(*nodes, timeout=timeout, observer=frame.progress)
+        return await cluster.restart(*nodes, timeout=timeout, observer=ctx.progress)
 
-    frame.show_status(frame.on_cluster_to_break(work))
+    ctx.show_status(ctx.run_disruptive(work))
 
 
 @click.command(short_help="Let a replica take over from its primary.")
 @options.node_arguments("NODE")
 @options.cluster_option
-@options.login_options
+@options.auth_options
 @options.timeout_option()
-@options.where_options
+@options.location_options
 @options.output_options("text", "json")
 def failover(timeout: float, **flags: Any) -> None:
     """Let a replica take over from its primary, and wait until all nodes agree.
@@ -97,15 +97,15 @@ def failover(timeout: float, **flags: Any) -> None:
     NODE is the replica that takes over. If NODE is a primary, its most up-to-date replica takes over. No data is lost
     if the primary runs. If it is dead, writes that the replica had not received are lost.
     """
-    nodes = [node for node in options.take_nodes(flags) if node]
+    nodes = [node for node in options.pop_nodes(flags) if node]
     if len(nodes) > 1:
         hint = "name one; a cluster needs its flag, -c CLUSTER"
         raise UsageError(f"one node is expected, and {len(nodes)} are named: {listing(nodes)}", hint=hint)
-    frame = ClusterCliContext(flags, *nodes)
+    ctx = ClusterCliContext(flags, *nodes)
 
     async def work(cluster: Cluster) -> Status:
         if not nodes:
-            raise no_node(cluster.nodes)
-        return await cluster.failover(nodes[0], timeout=timeout, observer=frame.progress)
+            raise missing_node_error(cluster.nodes)
+        return await cluster.failover(nodes[0], timeout=timeout, observer=ctx.progress)
 
-    frame.show_status(frame.on_cluster_to_break(work))
+    ctx.show_status(ctx.run_disruptive(work))

@@ -33,25 +33,25 @@ if TYPE_CHECKING:
     metavar="DIR",
     help="Write the log of every node to a file in this folder.",
 )
-@options.where_options
+@options.location_options
 @options.output_options("text", quiet="Print only the logs.")
 def logs(follow: bool, tail: int | None, export: str | None, **flags: Any) -> None:
     """Print the log of one node. With several nodes or all of them, each line begins with the name of its node."""
-    nodes = [node for node in options.take_nodes(flags) if node]
-    frame = ClusterCliContext(flags, *nodes)
+    nodes = [node for node in options.pop_nodes(flags) if node]
+    ctx = ClusterCliContext(flags, *nodes)
 
     async def work(deployment: Deployment) -> None:
         if export is None:
             await show_logs(deployment, nodes, follow=follow, tail=tail)
             return
-        written = await _export(deployment, export)
-        frame.output.tell(f"Logs are in {written}" if written else "There are no logs")
+        log_dir = await _export_logs(deployment, export)
+        ctx.output.print_message(f"Logs are in {log_dir}" if log_dir else "There are no logs")
 
     if follow:
         with until_ctrl_c():
-            frame.on_deployment(work)
+            ctx.run_on_deployment(work)
     else:
-        frame.on_deployment(work)
+        ctx.run_on_deployment(work)
 
 
 async def show_logs(deployment: Deployment, refs: Sequence[str], *, follow: bool, tail: int | None) -> None:
@@ -67,7 +67,7 @@ async def show_logs(deployment: Deployment, refs: Sequence[str], *, follow: bool
         await run_concurrently(partial(follow_log, runtime, deployment.name, node, tail, width) for node in nodes)
         return
     for node in nodes:
-        _write(await runtime.logs(deployment.name, node.name, tail=tail), node, width)
+        _print_log(await runtime.logs(deployment.name, node.name, tail=tail), node, width)
 
 
 async def follow_log(runtime: Runtime, cluster: str, node: Node, tail: int | None, width: int) -> None:
@@ -76,21 +76,21 @@ async def follow_log(runtime: Runtime, cluster: str, node: Node, tail: int | Non
     Args:
         width: the width of the node name that prefixes each line, or 0 for no prefix.
     """
-    rest = ""
-    async for text in runtime.follow(cluster, node.name, tail=tail):
+    pending = ""
+    async for chunk in runtime.follow(cluster, node.name, tail=tail):
         # Write only complete lines, so that output from several nodes does not interleave mid-line.
-        *lines, rest = (rest + text).split("\n")
-        _write("".join(f"{line}\n" for line in lines), node, width)
+        *lines, pending = (pending + chunk).split("\n")
+        _print_log("".join(f"{line}\n" for line in lines), node, width)
 
 
-def _write(text: str, node: Node, width: int) -> None:
-    front = f"{node.name:<{width}} | " if width else ""
+def _print_log(text: str, node: Node, width: int) -> None:
+    prefix = f"{node.name:<{width}} | " if width else ""
     for line in text.splitlines():
-        sys.stdout.write(f"{front}{line}\n")
+        sys.stdout.write(f"{prefix}{line}\n")
     sys.stdout.flush()
 
 
-async def _export(deployment: Deployment, folder: str) -> str:
+async def _export_logs(deployment: Deployment, directory: str) -> str:
     """Write the logs to a directory and return its path, or "" if there are no logs.
 
     Raises:
@@ -100,6 +100,6 @@ async def _export(deployment: Deployment, folder: str) -> str:
     from valkey_bootstrap.operations.lookup.logs import runtime_with_logs
 
     try:
-        return await save_logs(runtime_with_logs(deployment), deployment.name, folder)
+        return await save_logs(runtime_with_logs(deployment), deployment.name, directory)
     except OSError as error:
-        raise UsageError(f"`{folder}` cannot be written: {error.strerror}", code="bad-folder") from error
+        raise UsageError(f"`{directory}` cannot be written: {error.strerror}", code="bad-folder") from error

@@ -9,7 +9,7 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.config_file import ConfigFile
-from valkey_bootstrap.cli.context import ClusterCliContext, typed
+from valkey_bootstrap.cli.context import ClusterCliContext, raw_args
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import with_option
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 @click.option("--empty", is_flag=True, help="Load no data.")
 @options.eviction_option()
 @click.option("--dry-run", is_flag=True, help="Only check the sources, and print what would be deleted and loaded.")
-@options.source_login_options
+@options.source_auth_options
 @options.timeout_option()
-@options.where_options
+@options.location_options
 @options.output_options("text", "json", quiet="Print only warnings and errors.")
 def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **flags: Any) -> None:
     """Delete all keys, functions and scripts, and load the data that the cluster was created from.
@@ -46,24 +46,24 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     if given and empty:
         raise UsageError("--from and --empty cannot be combined", hint="give only one of them")
     config: ConfigFile | None = flags["config"]
-    login = options.take_source_login(flags)
+    credentials = options.pop_source_credentials(flags)
     allow_eviction = flags.pop("allow_eviction")
     if allow_eviction is None:
         allow_eviction = config is not None and config.allows_eviction()
-    frame = ClusterCliContext(flags)
-    _require_name(frame.query.clusters, frame.query.name)
+    ctx = ClusterCliContext(flags)
+    _require_name(ctx.query.clusters, ctx.query.name)
 
     async def read_sources(deployment: Deployment) -> Sources | None:
-        from valkey_bootstrap.api import sources_of
+        from valkey_bootstrap.api import make_sources
 
         try:
-            sources = sources_of(given if given or empty else _usual_sources(deployment, config), login)
+            sources = make_sources(given if given or empty else _default_sources(deployment, config), credentials)
             if sources is not None:
-                await sources.read(frame.reporter(deployment), timeout)
+                await sources.read(ctx.reporter(deployment), timeout)
         except BootstrapError as error:
             error.message += "; no key was deleted"
             if not given:
-                error.hint = _ask_for_data(error)
+                error.hint = _unreadable_source_hint(error)
             raise
         return sources
 
@@ -72,7 +72,7 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
         await operation.reset(
             deployment,
             None,
-            frame.reporter(deployment),
+            ctx.reporter(deployment),
             timeout=timeout,
             sources=sources,
             allow_eviction=allow_eviction,
@@ -80,14 +80,14 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
         )
         return deployment.discovery.title, sources.places if sources else ()
 
-    name = frame.query.name
+    name = ctx.query.name
     if dry_run:
-        frame.dry_run("Reset of", work)
+        ctx.dry_run("Reset of", work)
         return
-    title, loaded = frame.on_deployment(work)
+    title, loaded = ctx.run_on_deployment(work)
     state = f"has the data of {listing(loaded)}" if loaded else "is empty"
     document = {"format_version": FORMAT_VERSION, "name": name, "sources": loaded}
-    frame.show(document, told=[f'{title} "{name}" is reset, and {state}'])
+    ctx.show(document, messages=[f'{title} "{name}" is reset, and {state}'])
 
 
 def _require_name(clusters: Sequence[str], name: str) -> None:
@@ -100,20 +100,20 @@ def _require_name(clusters: Sequence[str], name: str) -> None:
         )
 
 
-def _usual_sources(deployment: Deployment, config: ConfigFile | None) -> Sequence[str]:
+def _default_sources(deployment: Deployment, config: ConfigFile | None) -> Sequence[str]:
     """Return the sources that a reset loads unless a flag overrides them."""
     from valkey_bootstrap.operations.lifecycle.seed_data import recorded_sources
-    from valkey_bootstrap.reconcile.deployment import managed
+    from valkey_bootstrap.reconcile.deployment import require_managed
 
     if config is not None and config.sources is not None:
         return config.sources
-    return recorded_sources(managed(deployment).record)
+    return recorded_sources(require_managed(deployment).record)
 
 
-def _ask_for_data(error: BootstrapError) -> str:
+def _unreadable_source_hint(error: BootstrapError) -> str:
     """Return the hint for unreadable default sources. A hint about a source server comes first."""
-    other = with_option(typed(), "--from", "SOURCE")
-    question = f"name the data: {other}; or load none: {with_option(typed(), '--empty')}"
+    from_command = with_option(raw_args(), "--from", "SOURCE")
+    hint = f"name the data: {from_command}; or load none: {with_option(raw_args(), '--empty')}"
     if error.hint and not isinstance(error, UsageError):
-        return f"{error.hint}; or {question}"
-    return question
+        return f"{error.hint}; or {hint}"
+    return hint

@@ -8,11 +8,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from valkey_bootstrap.cli import options, render, style
-from valkey_bootstrap.cli.context import ClusterCliContext, no_node, refuse_count, typed
+from valkey_bootstrap.cli.context import ClusterCliContext, missing_node_error, raw_args, reject_positional_count
 from valkey_bootstrap.cli.environment import hosts_line
-from valkey_bootstrap.cli.signals import CARRY_ON, Interrupted
+from valkey_bootstrap.cli.signals import RERUN_HINT, Interrupted
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import corrected, is_address, quoted, with_option
+from valkey_bootstrap.operations.lookup.cluster_query import (
+    format_command_hint,
+    is_address,
+    with_arg_replaced,
+    with_option,
+)
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, expand, format_ranges
 from valkey_bootstrap.planning.text import plural
 
@@ -23,12 +28,12 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _verb_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
+def _reshape_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
     """Add the flags shared by all commands in this module. `cluster` adds the parameters that select the cluster."""
-    return options.apply(
+    return options.combine(
         click.option("--dry-run", is_flag=True, help="Only print what would change."),
         cluster,
-        options.login_options,
+        options.auth_options,
         options.timeout_option("Give up after this many seconds without progress."),
         click.option(
             "--slots-at-once",
@@ -39,7 +44,7 @@ def _verb_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
         click.option(
             "--allow-eviction", is_flag=True, help="Move slots even if their keys will not fit into the memory."
         ),
-        options.where_options,
+        options.location_options,
         options.output_options("text", "json"),
     )
 
@@ -56,7 +61,7 @@ def _verb_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
     shell_complete=options.complete_nodes,
     help="Add replicas of this primary. Repeatable: the primaries get new replicas in turn.",
 )
-@_verb_options(options.cluster_option)
+@_reshape_options(options.cluster_option)
 def add_node(new: tuple[str, ...], count: int | None, primary: bool, replica_of: tuple[str, ...], **flags: Any) -> None:
     """Start servers, and add them to a cluster.
 
@@ -65,21 +70,23 @@ def add_node(new: tuple[str, ...], count: int | None, primary: bool, replica_of:
     For a cluster that this tool did not create, start the servers yourself, empty and in cluster mode, and give their
     HOST:PORT. The functions and users of the cluster are copied to them.
     """
-    flagged = flags.pop("flagged")
-    no_address = next((word for word in new if not is_address(word)), "")
-    if no_address:
-        hint = f"if you mean the cluster, use {corrected(typed(), no_address, '-c', no_address)}"
-        raise UsageError(f"{no_address!r} is not HOST:PORT", code="bad-address", hint=hint)
+    flag_servers = flags.pop("flagged")
+    bad_address = next((arg for arg in new if not is_address(arg)), "")
+    if bad_address:
+        hint = f"if you mean the cluster, use {with_arg_replaced(raw_args(), bad_address, '-c', bad_address)}"
+        raise UsageError(f"{bad_address!r} is not HOST:PORT", code="bad-address", hint=hint)
     if len(new) == 2 and not (flags["cluster"] or flags["config"] or replica_of):
         # `valkey-cli --cluster add-node` takes the new node, followed by an existing one.
         member = new[1]
-        right = quoted("add-node", "-c", member, *(word for word in typed()[1:] if word != member))
-        raise UsageError("the cluster is not given", hint=f"if {member} belongs to it, use {right}")
-    new = (*new, *flagged)
+        suggestion = format_command_hint("add-node", "-c", member, *(arg for arg in raw_args()[1:] if arg != member))
+        raise UsageError("the cluster is not given", hint=f"if {member} belongs to it, use {suggestion}")
+    new = (*new, *flag_servers)
     if new and count is not None:
         raise UsageError("--count cannot be combined with HOST:PORT", hint="leave out --count")
-    _change_shape(
-        lambda cluster, how: cluster.add_node(*new, number=count or 1, primary=primary, replica_of=replica_of, **how),
+    _change_topology(
+        lambda cluster, kwargs: cluster.add_node(
+            *new, number=count or 1, primary=primary, replica_of=replica_of, **kwargs
+        ),
         flags,
         *replica_of,
     )
@@ -89,7 +96,7 @@ def add_node(new: tuple[str, ...], count: int | None, primary: bool, replica_of:
 @options.node_arguments("NODE...")
 @click.option("--fewer-replicas", is_flag=True, help="Allow a primary to end up with fewer replicas than planned.")
 @click.option("--lose-data", is_flag=True, help="Remove an unreachable node even if its keys are lost with it.")
-@_verb_options(options.cluster_option)
+@_reshape_options(options.cluster_option)
 def remove_node(fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
     """Remove nodes from a cluster.
 
@@ -98,14 +105,14 @@ def remove_node(fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
 
     Servers that this tool started are deleted. Other servers keep running, but are emptied and reset.
     """
-    nodes = options.take_nodes(flags)
+    nodes = options.pop_nodes(flags)
 
-    async def remove(cluster: Cluster, how: Changing) -> ShapeChange:
+    async def remove(cluster: Cluster, kwargs: Changing) -> ShapeChange:
         if not nodes:
-            raise no_node(cluster.nodes)
-        return await cluster.remove_node(*nodes, fewer_replicas=fewer_replicas, lose_data=lose_data, **how)
+            raise missing_node_error(cluster.nodes)
+        return await cluster.remove_node(*nodes, fewer_replicas=fewer_replicas, lose_data=lose_data, **kwargs)
 
-    _change_shape(remove, flags, *nodes)
+    _change_topology(remove, flags, *nodes)
 
 
 @click.command(short_help="Spread the slots evenly over the primaries.")
@@ -117,16 +124,18 @@ def remove_node(fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
     "--threshold", type=click.FloatRange(0, 100), default=2.0, show_default=True, metavar="PERCENT",
     help="Do nothing if every primary is within this percentage of its share.",
 )  # fmt: skip
-@_verb_options(options.cluster_argument())
+@_reshape_options(options.cluster_argument())
 def rebalance(weights: tuple[str, ...], threshold: float, **flags: Any) -> None:
     """Spread the slots evenly over the primaries, and move as few slots as possible.
 
     Clients can read and write during the move.
     """
-    found = dict(map(_parse_weight, weights))
-    if len(found) < len(weights):
+    node_weights = dict(map(_parse_weight, weights))
+    if len(node_weights) < len(weights):
         raise UsageError("a weight is given twice", hint="give each node once")
-    _change_shape(lambda cluster, how: cluster.rebalance(found, threshold=threshold, **how), flags, *found)
+    _change_topology(
+        lambda cluster, kwargs: cluster.rebalance(node_weights, threshold=threshold, **kwargs), flags, *node_weights
+    )
 
 
 @click.command(short_help="Move slots to other primaries.")
@@ -148,7 +157,7 @@ def rebalance(weights: tuple[str, ...], threshold: float, **flags: Any) -> None:
 )
 @click.option("--count", type=click.IntRange(1, SLOTS), metavar="N", help="Number of slots to move.")
 @click.option("--slots", metavar="A-B,C", help="Slots to move, such as 0-99,500.")
-@_verb_options(options.cluster_argument())
+@_reshape_options(options.cluster_argument())
 def reshard(
     targets: tuple[str, ...], sources: tuple[str, ...], count: int | None, slots: str | None, **flags: Any
 ) -> None:
@@ -156,17 +165,17 @@ def reshard(
 
     Clients can read and write during the move.
     """
-    chosen = _parse_slots(slots) if slots is not None else frozenset[int]()
+    slot_set = _parse_slots(slots) if slots is not None else frozenset[int]()
 
-    async def move(cluster: Cluster, how: Changing) -> ShapeChange:
+    async def move(cluster: Cluster, kwargs: Changing) -> ShapeChange:
         if not targets:
-            raise no_node(cluster.nodes, "--to")
-        return await cluster.reshard(*targets, slots=chosen, count=count or 0, sources=sources, **how)
+            raise missing_node_error(cluster.nodes, "--to")
+        return await cluster.reshard(*targets, slots=slot_set, count=count or 0, sources=sources, **kwargs)
 
-    again = CARRY_ON
+    resume_hint = RERUN_HINT
     if count:
-        again += "; if this tool did not start the servers, with the number of slots that are still missing"
-    _change_shape(move, flags, *targets, *sources, again=again)
+        resume_hint += "; if this tool did not start the servers, with the number of slots that are still missing"
+    _change_topology(move, flags, *targets, *sources, resume_hint=resume_hint)
 
 
 @click.command(short_help="Change the number of nodes of a cluster.")
@@ -180,7 +189,7 @@ def reshard(
     "--replicas", type=click.IntRange(min=0), metavar="R",
     help="New number of replicas of each primary.  [default: as now]",
 )  # fmt: skip
-@_verb_options(options.cluster_argument())
+@_reshape_options(options.cluster_argument())
 def scale(nodes: int | None, replicas: int | None, **flags: Any) -> None:
     """Change the number of nodes of a cluster.
 
@@ -189,19 +198,19 @@ def scale(nodes: int | None, replicas: int | None, **flags: Any) -> None:
 
     If the command is interrupted, run it again to continue.
     """
-    refuse_count(flags["words"], nodes)
+    reject_positional_count(flags["words"], nodes)
     if nodes is None:
         raise UsageError(
-            "--nodes is missing", hint=f"give the new number of nodes: {with_option(typed(), '--nodes', 'N')}"
+            "--nodes is missing", hint=f"give the new number of nodes: {with_option(raw_args(), '--nodes', 'N')}"
         )
-    _change_shape(lambda cluster, how: cluster.scale(nodes, replicas, **how), flags)
+    _change_topology(lambda cluster, kwargs: cluster.scale(nodes, replicas, **kwargs), flags)
 
 
-def _change_shape(
+def _change_topology(
     change: Callable[[Cluster, Changing], Awaitable[ShapeChange]],
     flags: dict[str, Any],
     *nodes: str,
-    again: str = CARRY_ON,
+    resume_hint: str = RERUN_HINT,
 ) -> None:
     """Apply a topology change and print the new status. A dry run prints what would change.
 
@@ -210,59 +219,61 @@ def _change_shape(
         resume_hint: how to continue after an interrupt.
     """
     dry_run = flags.pop("dry_run")
-    how: Changing = {
+    kwargs: Changing = {
         "dry_run": dry_run,
         "timeout": flags.pop("timeout"),
         "slots_at_once": flags.pop("slots_at_once"),
         "allow_eviction": flags.pop("allow_eviction"),
     }
-    frame = ClusterCliContext(flags, *nodes)
-    how["observer"] = frame.progress
+    ctx = ClusterCliContext(flags, *nodes)
+    kwargs["observer"] = ctx.progress
     try:
-        made = frame.on_cluster(lambda cluster: change(cluster, how), leave_hint=again)
+        result = ctx.run_on_cluster(lambda cluster: change(cluster, kwargs), abort_hint=resume_hint)
     except Interrupted:
-        frame.output.tell(f"Interrupted; {again}")
+        ctx.output.print_message(f"Interrupted; {resume_hint}")
         raise
     if dry_run:
-        frame.show(made.as_dict(), change_text(made, frame.stdout))
+        ctx.show(result.as_dict(), format_change_plan(result, ctx.stdout))
         return
-    frame.output.tell(_ending(made))
-    text = render.status_text(made.status, frame.stdout, frame.output.verbose) if made.status else ()
-    frame.show(made.as_dict(), text, quiet=[hosts_line(made.deployment.nodes)])
+    ctx.output.print_message(_summary_line(result))
+    lines = render.format_status(result.status, ctx.stdout, ctx.output.verbose) if result.status else ()
+    ctx.show(result.as_dict(), lines, quiet=[hosts_line(result.deployment.nodes)])
 
 
-def _ending(made: ShapeChange) -> str:
-    what = "already has this shape: nothing was changed"
-    if made.changed:
-        what = f"has {_shape(made)}"
-    return f'Cluster "{made.deployment.name}" {what} ({made.seconds:.1f}s)\n'
+def _summary_line(result: ShapeChange) -> str:
+    outcome = "already has this shape: nothing was changed"
+    if result.changed:
+        outcome = f"has {_describe_topology(result)}"
+    return f'Cluster "{result.deployment.name}" {outcome} ({result.seconds:.1f}s)\n'
 
 
-def _shape(made: ShapeChange) -> str:
-    assert made.status is not None, "only a dry run has no status"
-    primaries = sum(node.role == "primary" for node in made.status.nodes)
-    nodes = len(made.status.nodes)
+def _describe_topology(result: ShapeChange) -> str:
+    assert result.status is not None, "only a dry run has no status"
+    primaries = sum(node.role == "primary" for node in result.status.nodes)
+    nodes = len(result.status.nodes)
     return (
         f"{plural(nodes, 'node')}: {plural(primaries, 'primary', 'primaries')}, {plural(nodes - primaries, 'replica')}"
     )
 
 
-def change_text(made: ShapeChange, stdout: style.Style) -> Iterator[str]:
+def format_change_plan(result: ShapeChange, stdout: style.Style) -> Iterator[str]:
     """Yield the human-readable plan of a topology change."""
     colors = {"+": "green", "~": "yellow", "-": "red"}
-    if made.changes:
-        rows = [(change.node, change.address, change.text) for change in made.changes]
-        for change, line in zip(made.changes, style.columns(rows, headed=False), strict=True):
+    if result.changes:
+        rows = [(change.node, change.address, change.text) for change in result.changes]
+        for change, line in zip(result.changes, style.format_table(rows, has_header=False), strict=True):
             yield f"  {stdout.paint(change.sign, fg=colors[change.sign])} {line}"
-    if made.moves:
+    if result.moves:
         yield ""
         yield "slots to move:"
-        rows = [(f"{move.source} -> {move.target}", str(move.count), format_ranges(move.slots)) for move in made.moves]
-        yield from (f"    {line}" for line in style.columns(rows, headed=False))
-    if made.changes or made.moves:
+        rows = [
+            (f"{move.source} -> {move.target}", str(move.count), format_ranges(move.slots)) for move in result.moves
+        ]
+        yield from (f"    {line}" for line in style.format_table(rows, has_header=False))
+    if result.changes or result.moves:
         yield ""
-    counts = {sign: sum(each.sign == sign for each in made.changes) for sign in colors}
-    slots = sum(move.count for move in made.moves)
+    counts = {sign: sum(change.sign == sign for change in result.changes) for sign in colors}
+    slots = sum(move.count for move in result.moves)
     yield (
         f"Plan: {counts['+']} to add, {counts['~']} to change, {counts['-']} to remove, "
         f"{plural(slots, 'slot')} to move. Nothing was changed."

@@ -17,9 +17,9 @@ import click
 
 from valkey_bootstrap.cli import create_output, options, signals
 from valkey_bootstrap.cli.context import CliContext, Exit
-from valkey_bootstrap.cli.environment import WITHOUT_CLUSTER_MODE
+from valkey_bootstrap.cli.environment import NON_CLUSTER_VARIABLES
 from valkey_bootstrap.errors import BootstrapError, UsageError
-from valkey_bootstrap.operations.lookup.run_cluster import RunCluster, run_cluster
+from valkey_bootstrap.operations.lookup.run_cluster import RunCluster, current_run_cluster
 from valkey_bootstrap.planning.spec import RuntimeKind
 
 if TYPE_CHECKING:
@@ -33,14 +33,14 @@ TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 """The signals that a terminal sends to its whole foreground process group."""
 
 
-class CannotRun(UsageError):
+class CommandNotExecutable(UsageError):
     """The command exists but cannot be executed. The exit code follows the shell convention."""
 
     exit_code = 126
     default_code = "command-not-executable"
 
 
-class NoSuchCommand(UsageError):
+class CommandNotFound(UsageError):
     """The command was not found."""
 
     exit_code = 127
@@ -67,19 +67,21 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
     The exit code is that of the command. It is 126 or 127 if the command cannot be run, and 128 + N if signal N ended
     it.
     """
-    frame = CliContext(flags)
-    login = options.take_login(flags)
-    certificates = options.take_certificates(flags)
-    child = Child(command)
-    sources = options.take_sources(flags)
+    ctx = CliContext(flags)
+    login = options.pop_login(flags)
+    certificates = options.pop_certificates(flags)
+    child = ChildProcess(command)
+    sources = options.pop_sources(flags)
     from valkey_bootstrap import api
 
-    embedded = api.embedded_spec(None, {})
-    spec, given = options.read_spec(flags, frame.output, {"name": embedded.name, "base_port": embedded.base_port})
+    embedded = api.make_spec(None, {})
+    spec, explicit_fields = options.read_spec(
+        flags, ctx.output, {"name": embedded.name, "base_port": embedded.base_port}
+    )
     # Signals that were ignored at startup stay ignored, in the child too, so that `nohup` keeps working.
-    ignored = {each for each in _IGNORABLE_SIGNALS if signal.getsignal(each) is signal.SIG_IGN}
-    frame.interruption.signals = tuple(each for each in FORWARDED_SIGNALS if each not in ignored)
-    observer = create_output.observe_creation(frame)
+    ignored = {signum for signum in _IGNORABLE_SIGNALS if signal.getsignal(signum) is signal.SIG_IGN}
+    ctx.signal_handler.signals = tuple(signum for signum in FORWARDED_SIGNALS if signum not in ignored)
+    observer = create_output.observe_creation(ctx)
 
     async def work() -> int:
         code = 0
@@ -90,68 +92,68 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
                 timeout=timeout,
                 login=login,
                 certificates=certificates,
-                compare=given,
+                compare=explicit_fields,
                 **sources,
             ) as cluster:
-                frame.progress.close()
-                environment = _environment(cluster, spec.state_root)
-                code = await _run_child(child, cluster, environment, frame)
+                ctx.progress.close()
+                environment = _child_environment(cluster, spec.state_root)
+                code = await _run_child(child, cluster, environment, ctx)
         except BootstrapError as failure:
             if not code:
                 raise
             # Deleting the cluster failed. Keep the child's exit code.
-            signals.report(failure, frame.output)
+            signals.print_error(failure, ctx.output)
             return code
-        if create_output.creation_of(cluster).made:
-            frame.output.tell(f'Deleted cluster "{cluster.name}"')
+        if create_output.get_create_result(cluster).made:
+            ctx.output.print_message(f'Deleted cluster "{cluster.name}"')
         else:
-            frame.output.tell(f'Kept cluster "{cluster.name}": it was there before')
+            ctx.output.print_message(f'Kept cluster "{cluster.name}": it was there before')
         return code
 
-    exit_code = frame.run(work, leave_hint=signals.CARRY_ON)
+    exit_code = ctx.run(work, abort_hint=signals.RERUN_HINT)
     if exit_code:
         raise Exit(exit_code)
 
 
-async def _run_child(child: Child, cluster: Cluster, environment: Mapping[str, str], frame: CliContext) -> int:
+async def _run_child(child: ChildProcess, cluster: Cluster, environment: Mapping[str, str], ctx: CliContext) -> int:
     """Run the child process and return its exit code. Signals are forwarded to it while it runs."""
     import anyio.lowlevel
 
-    interruption = frame.interruption
-    output = frame.output
-    with interruption.given_to(child.signal):
+    signal_handler = ctx.signal_handler
+    output = ctx.output
+    with signal_handler.forward_to(child.forward_signal):
         # An earlier signal has already cancelled the task, which stops here. Later ones go to the child.
         await anyio.lowlevel.checkpoint()
-        removal = f'Removing cluster "{cluster.name}" (press Ctrl-C again to stop)'
-        interruption.first_calls(lambda: output.tell(removal))
-        if output.talks:
-            create_output.tell_ready(cluster, output, f": running {child}")
+        removal_message = f'Removing cluster "{cluster.name}" (press Ctrl-C again to stop)'
+        signal_handler.on_first_signal(lambda: output.print_message(removal_message))
+        if output.shows_messages:
+            create_output.report_ready(cluster, output, f": running {child}")
         return await child.run(environment)
 
 
-def _environment(cluster: Cluster, state_root: str | None) -> dict[str, str]:
+def _child_environment(cluster: Cluster, state_root: str | None) -> dict[str, str]:
     """Return the child's environment, including the variables that point to the cluster."""
-    variables = create_output.variables_of(cluster) | _whereabouts(cluster, state_root).as_variable()
+    variables = create_output.cluster_env_vars(cluster) | _make_run_cluster(cluster, state_root).as_env()
     # This process may itself be the child of another `run`. Remove the outer cluster's variables, including those that
     # are empty for this cluster.
     removed = set(variables)
-    if run_cluster() is None:
+    if current_run_cluster() is None:
         # Users may have set these variables for their own servers.
-        removed.difference_update(WITHOUT_CLUSTER_MODE)
-    outer = {name: value for name, value in os.environ.items() if name not in removed}
-    return {**outer, **{name: value for name, value in variables.items() if value}}
+        removed.difference_update(NON_CLUSTER_VARIABLES)
+    inherited = {name: value for name, value in os.environ.items() if name not in removed}
+    return {**inherited, **{name: value for name, value in variables.items() if value}}
 
 
-def _whereabouts(cluster: Cluster, state_root: str | None) -> RunCluster:
-    from valkey_bootstrap.reconcile.deployment import managed
-    from valkey_bootstrap.runtimes.file_locks import root_of
+def _make_run_cluster(cluster: Cluster, state_root: str | None) -> RunCluster:
+    from valkey_bootstrap.reconcile.deployment import require_managed
+    from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 
-    record = managed(create_output.creation_of(cluster).deployment).record
+    record = require_managed(create_output.get_create_result(cluster).deployment).record
     runtime: RuntimeKind = "process" if record.network is None else "docker"
-    return RunCluster(record.name, runtime, str(root_of(state_root)), record.created_at)
+    return RunCluster(record.name, runtime, str(resolve_state_root(state_root)), record.created_at)
 
 
-class Child:
+class ChildProcess:
     """The process that runs the user's command. It shares this process's standard streams and process group.
 
     Raises:
@@ -162,17 +164,17 @@ class Child:
         _check_command(argv)
         self._argv = argv
         self._process: Process | None = None
-        self._early_signals: list[int] = []
+        self._pending_signals: list[int] = []
 
     def __str__(self) -> str:
         return textwrap.shorten(shlex.join(self._argv), 100, placeholder=" ...")
 
-    def signal(self, signum: int) -> None:
+    def forward_signal(self, signum: int) -> None:
         """Forward a signal to the child, or queue it until the child starts. Safe to call from a signal handler."""
         if self._process is None:
-            self._early_signals.append(signum)
-        elif self._process.returncode is None and not _sent_by_terminal(self._process.pid, signum):
-            self._send(self._process.pid, signum)
+            self._pending_signals.append(signum)
+        elif self._process.returncode is None and not _is_from_terminal(self._process.pid, signum):
+            self._send_signal(self._process.pid, signum)
 
     async def run(self, environment: Mapping[str, str]) -> int:
         """Run the command to completion, and return its shell-style exit code: 128 + N after signal N.
@@ -184,23 +186,23 @@ class Child:
         try:
             self._process = await anyio.open_process(self._argv, stdin=None, stdout=None, stderr=None, env=environment)
         except OSError as error:
-            raise _refused(self._argv[0], error) from error
-        while self._early_signals:
-            self._send(self._process.pid, self._early_signals.pop(0))
+            raise _exec_error(self._argv[0], error) from error
+        while self._pending_signals:
+            self._send_signal(self._process.pid, self._pending_signals.pop(0))
         code = await self._process.wait()
         if code < 0:
-            return signals.exit_code_of(-code)
+            return signals.signal_exit_code(-code)
         return code
 
     @staticmethod
-    def _send(pid: int, signum: int) -> None:
+    def _send_signal(pid: int, signum: int) -> None:
         # asyncio's `send_signal` polls for the exit code first, which its child watcher then misses. A process that has
         # just exited or runs as another user cannot be signalled, which is not an error.
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, signum)
 
 
-def _sent_by_terminal(pid: int, signum: int) -> bool:
+def _is_from_terminal(pid: int, signum: int) -> bool:
     """Return whether the terminal sent this signal, in which case the child has received it too.
 
     Forwarding it would look like a second Ctrl-C to the child.
@@ -226,21 +228,21 @@ def _check_command(argv: Sequence[str]) -> None:
     if shutil.which(program):
         return
     is_path = "/" in program
-    found = program if is_path and Path(program).exists() else shutil.which(program, os.F_OK)
-    if found is None:
-        where = "" if is_path else " on the PATH"
-        raise NoSuchCommand(f"there is no command `{program}`{where}", hint="give its path, or install it")
-    if Path(found).is_dir():
-        raise CannotRun(f"`{found}` is a folder", hint="give the path of a program in it")
-    raise CannotRun(f"`{found}` is not executable", hint=f"make it executable: `chmod +x {found}`")
+    path = program if is_path and Path(program).exists() else shutil.which(program, os.F_OK)
+    if path is None:
+        suffix = "" if is_path else " on the PATH"
+        raise CommandNotFound(f"there is no command `{program}`{suffix}", hint="give its path, or install it")
+    if Path(path).is_dir():
+        raise CommandNotExecutable(f"`{path}` is a folder", hint="give the path of a program in it")
+    raise CommandNotExecutable(f"`{path}` is not executable", hint=f"make it executable: `chmod +x {path}`")
 
 
-def _refused(program: str, error: OSError) -> CannotRun:
+def _exec_error(program: str, error: OSError) -> CommandNotExecutable:
     hints = {
         errno.ENOEXEC: "begin the script with a line that names its interpreter, such as `#!/bin/sh`",
         errno.ENOENT: "check that the interpreter in its first line is installed",
     }
-    return CannotRun(
+    return CommandNotExecutable(
         f"`{program}` cannot be executed: {error.strerror}",
         hint=hints.get(error.errno or 0, "run it by hand to see why"),
     )

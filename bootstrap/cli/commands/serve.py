@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from valkey_bootstrap._compat import NO_NAMES
+from valkey_bootstrap._compat import RESERVED_SERVE_NAMES
 from valkey_bootstrap.cli import options, style
-from valkey_bootstrap.cli.commands.create import take_name
+from valkey_bootstrap.cli.commands.create import pop_name
 from valkey_bootstrap.cli.commands.logs import follow_log
 from valkey_bootstrap.cli.context import CliContext, print_lines
 from valkey_bootstrap.cli.create_output import show_created
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.signals import Interrupted
-from valkey_bootstrap.concurrency import first_of
+from valkey_bootstrap.concurrency import first_exception
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.text import listing
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
     from valkey_bootstrap.planning.plan import Node
 
-OF_CONTAINERS = {
+CONTAINER_ONLY_PARAMS = {
     "runtime", "image", "pull", "announce", "audience", "no_publish", "expose", "ephemeral", "memory",
 }  # fmt: skip
 """The parameters of `create` that apply to containers only."""
@@ -38,7 +38,7 @@ OF_CONTAINERS = {
 @options.spec_options(*options.CLUSTER_FLAGS)
 @options.timeout_option()
 @click.option(
-    "--healthy-file", type=click.Path(dir_okay=False, path_type=Path), envvar=options.environment("healthy_file"),
+    "--healthy-file", type=click.Path(dir_okay=False, path_type=Path), envvar=options.env_var("healthy_file"),
     metavar="FILE", help="File that exists while clients can write to every slot. Health checks look for it.",
 )  # fmt: skip
 @options.output_options(quiet="Print only the addresses of the nodes, and the logs.")
@@ -50,76 +50,76 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
 
     A server that ends stays down until `start` brings it back. The command fails when no server is left.
     """
-    words = flags["words"]
-    flags["name"] = take_name(flags)
-    frame = CliContext(flags)
-    if words:
-        _check_plain_name(words[0], frame.output)
-    login = options.take_login(flags)
-    certificates = options.take_certificates(flags)
-    sources = options.take_sources(flags)
-    output = frame.output
-    spec, given = options.read_spec({**flags, "runtime": "process"}, output)
-    mark = HealthyFile(healthy_file)
-    from valkey_bootstrap.api import Cluster, access_with, sources_of
+    positionals = flags["words"]
+    flags["name"] = pop_name(flags)
+    ctx = CliContext(flags)
+    if positionals:
+        _check_positional_name(positionals[0], ctx.output)
+    login = options.pop_login(flags)
+    certificates = options.pop_certificates(flags)
+    sources = options.pop_sources(flags)
+    output = ctx.output
+    spec, explicit_fields = options.read_spec({**flags, "runtime": "process"}, output)
+    marker = HealthyFile(healthy_file)
+    from valkey_bootstrap.api import Cluster, make_access, make_sources
     from valkey_bootstrap.operations.lifecycle.create import CreateOptions
-    from valkey_bootstrap.operations.serve import served
+    from valkey_bootstrap.operations.serve import serve_cluster
 
-    opening = _Opening(frame.progress)
-    how = CreateOptions(
+    tracker = _InUseTracker(ctx.progress)
+    create_options = CreateOptions(
         timeout,
         login=login,
         certificates=certificates,
-        given=given,
-        sources=sources_of(*sources.values()),
-        in_use=lambda: opening.in_use,
+        given=explicit_fields,
+        sources=make_sources(*sources.values()),
+        in_use=lambda: tracker.in_use,
     )
 
     async def work() -> None:
         import anyio
 
-        async with served(spec, access_with(), observer=opening, options=how) as made:
-            opening.in_use = True
-            frame.progress.close()
-            show_created(Cluster(made.deployment, made), output)
+        async with serve_cluster(spec, make_access(), observer=tracker, options=create_options) as result:
+            tracker.in_use = True
+            ctx.progress.close()
+            show_created(Cluster(result.deployment, result), output)
             print_lines([""])
             try:
-                await _Foreground(made, mark, output).run()
+                await _ForegroundMonitor(result, marker, output).run()
             except anyio.get_cancelled_exc_class():
-                output.tell(f'Stopping cluster "{spec.name}" (press Ctrl-C again to stop waiting)')
+                output.print_message(f'Stopping cluster "{spec.name}" (press Ctrl-C again to stop waiting)')
                 raise
             finally:
-                mark.show(False)
+                marker.set_healthy(False)
 
     hint = ""
     # If this is PID 1 of a container, the servers exit with it.
     if os.getpid() != 1:
-        hint = style.in_this_program(f"stop the servers: `valkey-bootstrap stop {spec.name}`", output.state_root)
+        hint = style.adapt_commands(f"stop the servers: `valkey-bootstrap stop {spec.name}`", output.state_root)
     try:
-        frame.run(work, leave_hint=hint)
+        ctx.run(work, abort_hint=hint)
     except Interrupted:
         # A signal is the normal way to stop a cluster that is in use, so it is not an error.
-        if not opening.in_use:
+        if not tracker.in_use:
             raise
-        output.tell(f'Stopped cluster "{spec.name}", and kept its data')
+        output.print_message(f'Stopped cluster "{spec.name}", and kept its data')
 
 
-serve.params = [each for each in serve.params if each.name not in OF_CONTAINERS]
+serve.params = [param for param in serve.params if param.name not in CONTAINER_ONLY_PARAMS]
 
 
-def _check_plain_name(word: str, output: OutputOptions) -> None:
+def _check_positional_name(name: str, output: OutputOptions) -> None:
     """Detect a subcommand passed as the cluster name, as in `docker run IMAGE status`: the image runs `serve`."""
     from valkey_bootstrap.cli.app import COMMAND_NAMES
 
-    command = f"in a running container: `docker exec CONTAINER valkey-bootstrap {word}`"
-    if word in NO_NAMES:
-        hint = f"{command}; or for a cluster of this name: --name {word}"
-        raise UsageError(f"{word!r} is a command, and no name for a cluster", hint=hint)
-    if word in COMMAND_NAMES:
-        show_warning(output, f"{word!r} is taken as the cluster's name; if you mean the command, run it {command}")
+    command = f"in a running container: `docker exec CONTAINER valkey-bootstrap {name}`"
+    if name in RESERVED_SERVE_NAMES:
+        hint = f"{command}; or for a cluster of this name: --name {name}"
+        raise UsageError(f"{name!r} is a command, and no name for a cluster", hint=hint)
+    if name in COMMAND_NAMES:
+        show_warning(output, f"{name!r} is taken as the cluster's name; if you mean the command, run it {command}")
 
 
-class _Opening:
+class _InUseTracker:
     """Forwards events, and records when clients can start writing. That is before the readiness check completes."""
 
     def __init__(self, observer: Observer) -> None:
@@ -145,9 +145,9 @@ class HealthyFile:
         if path is not None and not os.access(path.parent, os.W_OK | os.X_OK):
             message = f"`{path}` cannot be written: {path.parent} is not a folder, or is write-protected"
             raise UsageError(message, code="bad-healthy-file", hint="choose another --healthy-file")
-        self.show(False)
+        self.set_healthy(False)
 
-    def show(self, healthy: bool) -> None:
+    def set_healthy(self, healthy: bool) -> None:
         if self._path is None:
             return
         if healthy:
@@ -156,51 +156,51 @@ class HealthyFile:
             self._path.unlink(missing_ok=True)
 
 
-class _Foreground:
+class _ForegroundMonitor:
     """Prints the logs of a cluster, and reports server exits and health changes."""
 
-    def __init__(self, made: CreateResult, mark: HealthyFile, output: OutputOptions) -> None:
-        from valkey_bootstrap.reconcile.deployment import managed
+    def __init__(self, result: CreateResult, marker: HealthyFile, output: OutputOptions) -> None:
+        from valkey_bootstrap.reconcile.deployment import require_managed
 
-        self._deployment = made.deployment
-        self._mark = mark
+        self._deployment = result.deployment
+        self._marker = marker
         self._output = output
-        self._runtime = managed(made.deployment).runtime
+        self._runtime = require_managed(result.deployment).runtime
         self._followed: set[str] = set()
-        self._ended: set[str] = set()
+        self._exited: set[str] = set()
         self._problem = ""
 
     async def run(self) -> None:
         """Print the logs until no server is left."""
         import anyio
 
-        from valkey_bootstrap.operations.serve import watch
+        from valkey_bootstrap.operations.serve import monitor_cluster
 
         try:
             async with anyio.create_task_group() as self._group:
-                await watch(self._deployment, self._show)
+                await monitor_cluster(self._deployment, self._on_poll)
         except BaseExceptionGroup as failed:
-            raise first_of(failed) from None
+            raise first_exception(failed) from None
 
-    def _show(self, seen: operation.Poll) -> None:
-        self._mark.show(not seen.problem)
-        width = max(len(node.name) for node in seen.nodes)
-        for node in seen.nodes:
+    def _on_poll(self, poll: operation.ServeStatus) -> None:
+        self._marker.set_healthy(not poll.problem)
+        width = max(len(node.name) for node in poll.nodes)
+        for node in poll.nodes:
             if node.name not in self._followed:
                 self._followed.add(node.name)
-                self._group.start_soon(self._follow, node, width)
-        ended = sorted(set(seen.ended) - self._ended)
-        if ended:
-            again = f"`valkey-bootstrap start {self._deployment.name}`"
-            self._output.tell(f"{listing(ended)} ended; start again: {again}")
-        if seen.problem and not self._problem:
-            self._output.tell(f"Not healthy: {seen.problem}")
-        elif self._problem and not seen.problem:
-            self._output.tell("Healthy again")
-        self._ended = set(seen.ended)
-        self._problem = seen.problem
+                self._group.start_soon(self._follow_log, node, width)
+        exited = sorted(set(poll.exited) - self._exited)
+        if exited:
+            start_command = f"`valkey-bootstrap start {self._deployment.name}`"
+            self._output.print_message(f"{listing(exited)} ended; start again: {start_command}")
+        if poll.problem and not self._problem:
+            self._output.print_message(f"Not healthy: {poll.problem}")
+        elif self._problem and not poll.problem:
+            self._output.print_message("Healthy again")
+        self._exited = set(poll.exited)
+        self._problem = poll.problem
 
-    async def _follow(self, node: Node, width: int) -> None:
+    async def _follow_log(self, node: Node, width: int) -> None:
         await follow_log(self._runtime, self._deployment.name, node, tail=0, width=width)
         # The node was removed. A new node may reuse its name.
         self._followed.discard(node.name)

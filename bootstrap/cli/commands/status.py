@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options, render
-from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, CliContext, ClusterCliContext, Exit, refuse_count
+from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, CliContext, ClusterCliContext, Exit, reject_positional_count
 from valkey_bootstrap.cli.environment import hosts_line
 from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.errors import UsageError
@@ -18,31 +18,31 @@ from valkey_bootstrap.planning.text import plural
 
 
 @click.command("list", short_help="List the clusters that this tool created.")
-@options.where_options
+@options.location_options
 @options.output_options("text", "json", quiet="Print only the names.")
 def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
     """List the clusters that this tool created, running and stopped."""
     from valkey_bootstrap import runtimes
 
-    frame = CliContext(flags)
-    inventory = frame.run(lambda: runtimes.list_clusters(runtime, state_root=state_root))
-    reporter = Reporter("", frame.progress)
-    records = [each.record for each in inventory.found if not each.record.error]
-    for each in inventory.found:
-        if each.record.error:
-            reporter.warn(each.record.error.message)
+    ctx = CliContext(flags)
+    inventory = ctx.run(lambda: runtimes.list_clusters(runtime, state_root=state_root))
+    reporter = Reporter("", ctx.progress)
+    records = [listed.record for listed in inventory.clusters if not listed.record.error]
+    for listed in inventory.clusters:
+        if listed.record.error:
+            reporter.warn(listed.record.error.message)
     for error in inventory.errors:
         reporter.warn(f"{error.message}: some clusters are not listed")
     if inventory.stopped_engine:
-        frame.output.tell("note: Docker does not run: clusters in containers are not listed")
-    told = []
-    if not inventory.errors and not inventory.found:
-        told.append("There is no cluster. Create one: `valkey-bootstrap --nodes 6 --replicas 1`")
-    frame.show(
+        ctx.output.print_message("note: Docker does not run: clusters in containers are not listed")
+    messages = []
+    if not inventory.errors and not inventory.clusters:
+        messages.append("There is no cluster. Create one: `valkey-bootstrap --nodes 6 --replicas 1`")
+    ctx.show(
         {"format_version": FORMAT_VERSION, "clusters": [render.record_dict(record) for record in records]},
-        render.records_text(records) if records else (),
+        render.format_records(records) if records else (),
         quiet=[record.name for record in records],
-        told=told,
+        messages=messages,
     )
 
 
@@ -54,8 +54,8 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
     is_flag=True,
     help="Keep showing the nodes, their load and what happens, as text. The key q ends it.",
 )
-@options.login_options
-@options.where_options
+@options.auth_options
+@options.location_options
 @options.output_options("text", "json")
 def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     """Show the role, health, address and slots of every node of a cluster. Nothing is changed.
@@ -64,45 +64,45 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     """
     from valkey_bootstrap.operations.observe.status import read_status
 
-    frame = ClusterCliContext(flags)
+    ctx = ClusterCliContext(flags)
     if watch:
-        _watch(frame)
+        _watch_status(ctx)
         return
     # `Cluster.status` would read the record a second time.
-    found = frame.on_deployment(read_status)
-    frame.show_status(found)
-    if exit_code and not found.healthy:
+    cluster_status = ctx.run_on_deployment(read_status)
+    ctx.show_status(cluster_status)
+    if exit_code and not cluster_status.healthy:
         raise Exit(EXIT_NOT_HEALTHY)
 
 
-def _watch(frame: ClusterCliContext) -> None:
+def _watch_status(ctx: ClusterCliContext) -> None:
     from valkey_bootstrap.cli.screen import Screen
     from valkey_bootstrap.operations.observe.watch import watch
 
-    if frame.output.format == "json":
+    if ctx.output.format == "json":
         raise UsageError("--watch has no JSON form", hint="leave out --watch, and repeat the command")
-    screen = Screen(frame.stdout, terminal=frame.stdout.stream.isatty() and os.environ.get("TERM") != "dumb")
-    with screen.opened(), until_ctrl_c():
-        frame.run(lambda: screen.until_quit(lambda: watch(frame.find, screen)))
+    screen = Screen(ctx.stdout, terminal=ctx.stdout.stream.isatty() and os.environ.get("TERM") != "dumb")
+    with screen.activate(), until_ctrl_c():
+        ctx.run(lambda: screen.run_until_quit(lambda: watch(ctx.find_deployment, screen)))
 
 
 @click.command(short_help="Wait until a cluster is healthy.")
 @options.cluster_argument("[CLUSTER | HOST:PORT...]")
 @click.option("--nodes", type=click.IntRange(min=1), metavar="N", help="Number of nodes that the cluster must have.")
 @click.option("--serving", is_flag=True, help="Only wait until clients can write to every slot. Nodes may be down.")
-@options.login_options
+@options.auth_options
 @options.timeout_option()
-@options.where_options
+@options.location_options
 @options.output_options("text", "json")
 def wait(nodes: int | None, serving: bool, timeout: float, **flags: Any) -> None:
     """Wait until all nodes answer and agree that the cluster is healthy. Nothing is changed."""
     from valkey_bootstrap.operations.observe.wait import wait_healthy
 
-    refuse_count(flags["words"], nodes)
-    frame = ClusterCliContext(flags)
-    reporter = Reporter(",".join(frame.query.clusters) or frame.query.default, frame.progress)
+    reject_positional_count(flags["words"], nodes)
+    ctx = ClusterCliContext(flags)
+    reporter = Reporter(",".join(ctx.query.clusters) or ctx.query.default, ctx.progress)
     # `Cluster.wait` has a fixed list of nodes. Here the cluster is looked up each time, since nodes may still join.
-    found = frame.run(lambda: wait_healthy(frame.find, reporter, nodes=nodes, timeout=timeout, serving=serving))
-    state = "is healthy" if found.healthy else found.discovery.serving
-    text = f'{found.discovery.title} "{found.name}" {state}: {plural(len(found.nodes), "node")}'
-    frame.show(found.as_dict(), [text], quiet=[hosts_line(found.nodes)])
+    result = ctx.run(lambda: wait_healthy(ctx.find_deployment, reporter, nodes=nodes, timeout=timeout, serving=serving))
+    state = "is healthy" if result.healthy else result.discovery.serving
+    summary = f'{result.discovery.title} "{result.name}" {state}: {plural(len(result.nodes), "node")}'
+    ctx.show(result.as_dict(), [summary], quiet=[hosts_line(result.nodes)])

@@ -11,30 +11,30 @@ from valkey_bootstrap.doctor.repair_actions import (
     Turn,
     Wait,
 )
-from valkey_bootstrap.doctor.rules.users import keeping_users, with_same_user
-from valkey_bootstrap.errors import see_log
-from valkey_bootstrap.planning.settings import as_servers_read
+from valkey_bootstrap.doctor.rules.users import nodes_with_same_acl, persist_users_actions
+from valkey_bootstrap.errors import log_hint
+from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.planning.text import MEGABYTE, listing
-from valkey_bootstrap.reconcile.rules.cluster_health import lost_redundancy
+from valkey_bootstrap.reconcile.rules.cluster_health import find_cluster_gaps
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.views import responding_servers
-from valkey_bootstrap.reconcile.rules.writes import NO_ANSWER, PROBE_KEY
+from valkey_bootstrap.reconcile.rules.writes import PROBE_KEY, PROBE_TIMED_OUT
 
-_USABLE_MEMORY = 0.75
+_USABLE_MEMORY_RATIO = 0.75
 """The fraction of a machine's or container's memory that servers may use."""
 
-REPAIR_DISK = "free some space, and make its folder writable"
-REPAIR_SNAPSHOTS = f"{REPAIR_DISK}; or, if its log says `fork`, set `vm.overcommit_memory=1` on its machine"
+DISK_ADVICE = "free some space, and make its folder writable"
+SNAPSHOT_ADVICE = f"{DISK_ADVICE}; or, if its log says `fork`, set `vm.overcommit_memory=1` on its machine"
 
 
-def refused_writes(evidence: Evidence) -> Iterator[Finding]:
-    for name, words in evidence.refusals.items():
-        yield explain(evidence, name, words)
+def check_refused_writes(evidence: Evidence) -> Iterator[Finding]:
+    for name, reply in evidence.refusals.items():
+        yield explain_error_reply(evidence, name, reply)
 
 
-def explain(evidence: Evidence, name: str, words: str) -> Finding:
-    """Explain the error reply, or `NO_ANSWER`, of a node that refused a write or every command."""
-    return replace(_explain_reply(evidence, name, words), evidence=(words,))
+def explain_error_reply(evidence: Evidence, name: str, reply: str) -> Finding:
+    """Explain the error reply, or `PROBE_TIMED_OUT`, of a node that refused a write or every command."""
+    return replace(_explain_reply(evidence, name, reply), evidence=(reply,))
 
 
 def _explain_reply(evidence: Evidence, name: str, reply: str) -> Finding:  # noqa: PLR0911 - one for each error
@@ -42,99 +42,99 @@ def _explain_reply(evidence: Evidence, name: str, reply: str) -> Finding:  # noq
     # `Evidence.call_command`.
     match reply.partition(" ")[0]:
         case "NOREPLICAS":
-            return _too_few_in_sync(evidence, name)
+            return _report_too_few_in_sync(evidence, name)
         case "OOM":
-            return _memory_full(evidence, name)
+            return _report_memory_full(evidence, name)
         case "MISCONF":
-            return _cannot_save(evidence, name, reply)
+            return _report_save_failure(evidence, name, reply)
         case "NOPERM":
-            return _may_not_write(evidence, name, reply)
+            return _report_write_denied(evidence, name, reply)
         case "BUSY":
             kind = "FUNCTION" if "FUNCTION KILL" in reply else "SCRIPT"
-            repair = f"stop it: {evidence.call(kind, 'KILL', nodes=[name])}"
+            repair = f"stop it: {evidence.call_command(kind, 'KILL', nodes=[name])}"
             repair += "; if it has written already, only `SHUTDOWN NOSAVE` ends it, and the server with it"
             return Finding(name, "busy", f"runs a {kind.lower()} that does not end", repair)
         case "LOADING":
             # A loading server replies only between chunks of data, so a reply means that it is making progress.
-            need = Wait("wait until it has loaded everything")
-            return Finding(name, "loading", "is still loading its data", needs=(need,))
-        case _ if reply == NO_ANSWER:
-            repair = f"end the pause: {evidence.call('CLIENT UNPAUSE', nodes=[name])}"
+            action = Wait("wait until it has loaded everything")
+            return Finding(name, "loading", "is still loading its data", needs=(action,))
+        case _ if reply == PROBE_TIMED_OUT:
+            repair = f"end the pause: {evidence.call_command('CLIENT UNPAUSE', nodes=[name])}"
             return Finding(name, "writes-paused", "answers reads, but not writes: they are paused", repair)
         case _:
-            turn = evidence.if_managed(Turn.START)
-            return Finding(name, "refuses", f"refuses commands: {reply}", see_log(name), turn=turn)
+            phase = evidence.phase_if_managed(Turn.START)
+            return Finding(name, "refuses", f"refuses commands: {reply}", log_hint(name), turn=phase)
 
 
-def _too_few_in_sync(evidence: Evidence, name: str) -> Finding:
+def _report_too_few_in_sync(evidence: Evidence, name: str) -> Finding:
     key = "min-replicas-to-write"
     finding = Finding(name, "too-few-in-sync", "refuses writes: too few of its replicas are in sync", setting=key)
-    lagging = _lagging(evidence, name)
+    lagging = _find_lagging_replicas(evidence, name)
     if not evidence.cluster and not responding_servers(evidence.views).keys() >= set(lagging):
         # Unresponsive external servers may be gone permanently.
         lagging = []
-    possible = _replicas_in_sync(evidence, name) + len(lagging)
+    possible = _count_replicas_in_sync(evidence, name) + len(lagging)
     if lagging and possible >= int(evidence.setting(name, key) or 0):
-        need = Wait(f"wait for {listing(lagging)} to be in sync")
-        return replace(finding, needs=(need,))
+        action = Wait(f"wait for {listing(lagging)} to be in sync")
+        return replace(finding, needs=(action,))
     value = possible
     if evidence.cluster:
         # `set` gives all nodes the same value.
-        value = min(possible, _recorded_number(evidence, key), _fewest_replicas(evidence))
-    words = "add replicas, or allow writes with those that it has"
-    return replace(finding, needs=(Configure(words, key, str(value), _alike_in_shard(evidence, name, key)),))
+        value = min(possible, _recorded_int(evidence, key), _min_replica_count(evidence))
+    advice = "add replicas, or allow writes with those that it has"
+    return replace(finding, needs=(Configure(advice, key, str(value), _affected_shard_nodes(evidence, name, key)),))
 
 
-def _fewest_replicas(evidence: Evidence) -> int:
+def _min_replica_count(evidence: Evidence) -> int:
     """Return the lowest replica count of any primary with slots, including unresponsive replicas."""
     nodes = responding_servers(evidence.views).values()
     owners = [view for view in nodes if view.myself.slots]
     return min((sum(peer.primary == view.id for peer in view.peers.values()) for view in owners), default=0)
 
 
-def _memory_full(evidence: Evidence, name: str) -> Finding:
+def _report_memory_full(evidence: Evidence, name: str) -> Finding:
     key = "maxmemory"
     finding = Finding(name, "memory-full", "refuses writes: its memory is full", setting=key)
-    nodes = _alike_in_shard(evidence, name, key)
+    nodes = _affected_shard_nodes(evidence, name, key)
     # `set` gives all nodes the same limit, so it must be high enough for each of them.
-    concerned = evidence.details if evidence.cluster else nodes
-    used = max(evidence.details.get(each, NodeDetails()).number("used_memory") for each in (name, *concerned))
-    recorded = _recorded_number(evidence, key)
-    if evidence.cluster and (not recorded or used < recorded * _USABLE_MEMORY):
-        words = "replace the limit that was set by hand with that of the cluster"
-        return replace(finding, needs=(Configure(words, key, evidence.recorded.get(key, "0"), nodes),))
-    if not _has_room(evidence, name, 2 * used):
+    affected = evidence.details if evidence.cluster else nodes
+    used = max(evidence.details.get(node, NodeDetails()).info_int("used_memory") for node in (name, *affected))
+    recorded = _recorded_int(evidence, key)
+    if evidence.cluster and (not recorded or used < recorded * _USABLE_MEMORY_RATIO):
+        advice = "replace the limit that was set by hand with that of the cluster"
+        return replace(finding, needs=(Configure(advice, key, evidence.recorded_settings.get(key, "0"), nodes),))
+    if not _has_memory_capacity(evidence, name, 2 * used):
         return replace(finding, repair="delete keys, or add primaries on other machines")
     limit = f"{2 * used // MEGABYTE + 1}mb"
     return replace(finding, needs=(Configure("delete keys, or allow it more memory", key, limit, nodes),))
 
 
-def _recorded_number(evidence: Evidence, key: str) -> int:
+def _recorded_int(evidence: Evidence, key: str) -> int:
     """Return the value that managed servers start with, for a setting whose default is 0."""
-    value = as_servers_read(evidence.recorded).get(key, "")
+    value = normalize_settings(evidence.recorded_settings).get(key, "")
     return int(value) if value.isdecimal() else 0
 
 
-def _alike_in_shard(evidence: Evidence, primary: str, key: str) -> tuple[str, ...]:
+def _affected_shard_nodes(evidence: Evidence, primary: str, key: str) -> tuple[str, ...]:
     """Return a primary, and those of its replicas that would have the same fault after a failover."""
-    return tuple(name for name in evidence.shard_of(primary) if name in evidence.alike(primary, key))
+    return tuple(name for name in evidence.shard_of(primary) if name in evidence.nodes_with_same_setting(primary, key))
 
 
-def _cannot_save(evidence: Evidence, name: str, reply: str) -> Finding:
-    words = "refuses writes: it cannot save data to its disk"
+def _report_save_failure(evidence: Evidence, name: str, reply: str) -> Finding:
+    message = "refuses writes: it cannot save data to its disk"
     if name in evidence.servers and evidence.servers[name].state == "missing":
         # Another finding reports the deleted directory, and how to shut the server down without losing data.
-        return Finding(name, "cannot-save", words, setting="dir", needs=(evidence.start_again(name),))
+        return Finding(name, "cannot-save", message, setting="dir", needs=(evidence.start_action(name),))
     if "AOF" in reply:
-        repair = REPAIR_DISK
+        repair = DISK_ADVICE
     else:
-        meanwhile = "until then, allow writes without snapshots, and set this back to yes afterwards"
-        call = evidence.call("CONFIG SET stop-writes-on-bgsave-error no", nodes=[name])
-        repair = f"{REPAIR_SNAPSHOTS}; {meanwhile}: {call}"
-    return Finding(name, "cannot-save", words, repair, "dir")
+        workaround = "until then, allow writes without snapshots, and set this back to yes afterwards"
+        call = evidence.call_command("CONFIG SET stop-writes-on-bgsave-error no", nodes=[name])
+        repair = f"{SNAPSHOT_ADVICE}; {workaround}: {call}"
+    return Finding(name, "cannot-save", message, repair, "dir")
 
 
-def _may_not_write(evidence: Evidence, name: str, reply: str) -> Finding:
+def _report_write_denied(evidence: Evidence, name: str, reply: str) -> Finding:
     if " command" in reply:
         advice = "allow the user to write"
         permission = "+@write"
@@ -145,49 +145,51 @@ def _may_not_write(evidence: Evidence, name: str, reply: str) -> Finding:
         # The key patterns that another user needs are unknown.
         advice = "allow the user its own keys and the key of this test"
         permission = f"~*{PROBE_KEY}"
-    change = evidence.change(
-        "ACL SETUSER", evidence.user, permission, nodes=with_same_user(evidence, name, evidence.user)
+    change = evidence.config_command(
+        "ACL SETUSER", evidence.user, permission, nodes=nodes_with_same_acl(evidence, name, evidence.user)
     )
-    words = f"refuses writes of the user {evidence.user}"
-    return Finding(name, "acl-no-writes", words, f"{advice}: {change}", "ACL", needs=keeping_users(evidence))
+    message = f"refuses writes of the user {evidence.user}"
+    return Finding(name, "acl-no-writes", message, f"{advice}: {change}", "ACL", needs=persist_users_actions(evidence))
 
 
-def _lagging(evidence: Evidence, name: str) -> list[str]:
+def _find_lagging_replicas(evidence: Evidence, name: str) -> list[str]:
     """Return a primary's missing replicas: those that are unresponsive, are disconnected, or have left it.
 
     Other findings explain why.
     """
     nodes = responding_servers(evidence.views)
-    ids = {view.id: each for each, view in nodes.items()}
-    lines = [peer for view in nodes.values() for peer in view.peers.values() if ids.get(peer.primary or "") == name]
-    lacking = {
-        ids.get(peer.id) or evidence.silent_at(peer) or str(peer.address)
-        for peer in lines
-        if "noaddr" not in peer.flags and (peer.id not in ids or nodes[ids[peer.id]].link != "up")
+    names = {view.id: node for node, view in nodes.items()}
+    replicas = [
+        peer for view in nodes.values() for peer in view.peers.values() if names.get(peer.primary or "") == name
+    ]
+    missing = {
+        names.get(peer.id) or evidence.unresponsive_name(peer) or str(peer.address)
+        for peer in replicas
+        if "noaddr" not in peer.flags and (peer.id not in names or nodes[names[peer.id]].link != "up")
     }
-    gaps = lost_redundancy(evidence.views, check_converged(evidence.views))
-    return sorted(lacking | {gap.spare for gap in gaps if gap.spare and gap.primary == name})
+    gaps = find_cluster_gaps(evidence.views, check_converged(evidence.views))
+    return sorted(missing | {gap.spare for gap in gaps if gap.spare and gap.primary == name})
 
 
-def _replicas_in_sync(evidence: Evidence, name: str) -> int:
+def _count_replicas_in_sync(evidence: Evidence, name: str) -> int:
     """Return how many replicas count towards `min-replicas-to-write`: those that have recently sent an ack."""
     count = evidence.details.get(name, NodeDetails()).info.get("min_slaves_good_slaves", "")
     if count.isdecimal():
         return int(count)
     nodes = responding_servers(evidence.views)
-    ids = [view.id for each, view in nodes.items() if each == name]
+    ids = [view.id for node, view in nodes.items() if node == name]
     return sum(view.myself.primary in ids and view.link == "up" for view in nodes.values())
 
 
-def _has_room(evidence: Evidence, name: str, wanted: int) -> bool:
+def _has_memory_capacity(evidence: Evidence, name: str, required: int) -> bool:
     """Return whether a server's machine and container are known to have this many bytes of memory for it.
 
     Otherwise the kernel would kill the server. Other nodes on the same machine may need as much, and a quarter is
     reserved for everything else.
     """
-    total = evidence.details.get(name, NodeDetails()).number("total_system_memory")
-    hosts = {each: where.meet.host for each, where in evidence.nodes.items()}
-    sharing = sum(bool(evidence.cluster) or host == hosts.get(name) for host in hosts.values())
+    total = evidence.details.get(name, NodeDetails()).info_int("total_system_memory")
+    hosts = {node: addresses.meet.host for node, addresses in evidence.nodes.items()}
+    nodes_on_host = sum(bool(evidence.cluster) or host == hosts.get(name) for host in hosts.values())
     server = evidence.servers.get(name)
     available = server.memory if server and server.memory else total
-    return 0 < wanted <= available * _USABLE_MEMORY and wanted * sharing <= total * _USABLE_MEMORY
+    return 0 < required <= available * _USABLE_MEMORY_RATIO and required * nodes_on_host <= total * _USABLE_MEMORY_RATIO

@@ -43,10 +43,12 @@ _LOG_CAUSES: tuple[tuple[str, str, str], ...] = (
     ("FATAL CONFIG FILE ERROR", "bad-setting", "it refuses its configuration"),
 )
 
-_MODULE = re.compile(r"(failed to load: (?P<reason>.*)\n.*)?Can't load module from (?P<path>\S+): server aborting")
+_MODULE_ERROR = re.compile(
+    r"(failed to load: (?P<reason>.*)\n.*)?Can't load module from (?P<path>\S+): server aborting"
+)
 """Logged before a server exits because it cannot load a module. The module's own messages have a different format."""
 
-_ACL = re.compile(r"because of ACL errors: (?P<lines>.*?)\.? WARNING: ACL errors")
+_ACL_ERROR = re.compile(r"because of ACL errors: (?P<lines>.*?)\.? WARNING: ACL errors")
 """Logged before a server exits because of its ACL file. It contains no passwords (`ACLLoadFromFile`, acl.c)."""
 
 _STARTING = " is starting oO0OoO0OoO0Oo"
@@ -57,48 +59,48 @@ _LOADING = "Server initialized"
 _LOADED = "Ready to accept connections"
 """Between these two lines, a server loads its data files."""
 
-_COMPLAINT = re.compile(r"\d # (?!WARNING)")
+_ERROR_LINE = re.compile(r"\d # (?!WARNING)")
 """Matches the start of an error line, excluding the warnings about the machine that appear at every startup."""
 
-_ASKED_TO_END = re.compile("shutdown", re.IGNORECASE)
+_SHUTDOWN_REQUEST = re.compile("shutdown", re.IGNORECASE)
 
 _CRASH_REPORT = re.compile(r"^-{6} STACK TRACE -{6}$.*?(?=^\S+ .* is starting oO0|\Z)", re.MULTILINE | re.DOTALL)
 """Matches the stack trace and debug output, over a hundred lines, that follow the reason for a crash."""
 
-_OF_EVERY_SENTINEL = re.compile(r"^.*<lua> Unable to determine .*$", re.MULTILINE)
+_SENTINEL_STARTUP_NOISE = re.compile(r"^.*<lua> Unable to determine .*$", re.MULTILINE)
 """Logged by every Valkey 9.1 Sentinel at startup. It contains "unknown command", but is harmless."""
 
 
-def cause_in_log(log: str) -> ExitCause:
+def find_exit_cause(log: str) -> ExitCause:
     """Return why a server last exited. The name is ``died`` if the cause is unknown."""
     _, _, last_run = log.rpartition(_STARTING)
-    log = _OF_EVERY_SENTINEL.sub("", _CRASH_REPORT.sub("", last_run))
-    module_error = _MODULE.search(log)
+    log = _SENTINEL_STARTUP_NOISE.sub("", _CRASH_REPORT.sub("", last_run))
+    module_error = _MODULE_ERROR.search(log)
     if module_error:
         path = module_error["path"]
         reason = module_error["reason"] or "see its log"
         return ExitCause("module", f"it cannot load the module {path}: {reason.removeprefix(f'{path}: ')}")
-    acl_error = _ACL.search(log)
+    acl_error = _ACL_ERROR.search(log)
     if acl_error:
         lines = re.sub(rf"(/[^:]*/)?{re.escape(ACL_FILE)}:", "line ", acl_error["lines"])
         return ExitCause("acl-file", f"it refuses its ACL file: {lines}")
-    for mark, name, text in _LOG_CAUSES:
-        if mark.lower() in log.lower():
-            return ExitCause(name, text)
-    if _gave_up_loading(log):
+    for marker, name, description in _LOG_CAUSES:
+        if marker.lower() in log.lower():
+            return ExitCause(name, description)
+    if _exited_while_loading(log):
         return ExitCause(UNREADABLE_DATA, "it cannot load its data files")
     return ExitCause("died", "it stopped")
 
 
-def _gave_up_loading(log: str) -> bool:
+def _exited_while_loading(log: str) -> bool:
     """Return whether a server exited on its own while loading its data, regardless of the error message."""
     _, began, rest = log.partition(_LOADING)
-    if not began or _LOADED in rest or _ASKED_TO_END.search(rest):
+    if not began or _LOADED in rest or _SHUTDOWN_REQUEST.search(rest):
         return False
-    return _COMPLAINT.search(rest) is not None
+    return _ERROR_LINE.search(rest) is not None
 
 
-def last_words(log: str, number: int) -> list[str]:
+def last_log_lines(log: str, count: int) -> list[str]:
     """Return the last non-empty lines of a log. After a crash, these are the lines that give its reason."""
     lines = _CRASH_REPORT.sub("", log).splitlines()
-    return [line.rstrip() for line in lines if line.strip()][-number:]
+    return [line.rstrip() for line in lines if line.strip()][-count:]

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Mapping
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, LostFiles
 from valkey_bootstrap.doctor.repair_actions import ManualAction, RepairAction, Resume
-from valkey_bootstrap.doctor.rules.error_replies import REPAIR_DISK
-from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA, cause_in_log, last_words
-from valkey_bootstrap.errors import see_log
+from valkey_bootstrap.doctor.rules.error_replies import DISK_ADVICE
+from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA, find_exit_cause, last_log_lines
+from valkey_bootstrap.errors import log_hint
 from valkey_bootstrap.planning.text import MEGABYTE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_nodes, responding_servers
@@ -17,7 +17,7 @@ from valkey_bootstrap.runtimes.servers import Server
 LAST_LOG_LINES = 2
 """The number of trailing log lines shown as evidence of why a server stopped."""
 
-LOST_FILES: Mapping[LostFiles, str] = {
+LOST_FILES_MESSAGES: Mapping[LostFiles, str] = {
     "data": "its data files are gone",
     "all": "its files are gone",
     "damaged": "one of its data files is empty or gone",
@@ -31,64 +31,64 @@ RecoveryFactory = Callable[[str], tuple[RepairAction, ...]]
 """Returns the actions that recover a stopped node. They depend on where its mode keeps other copies of the keys."""
 
 
-def not_running(evidence: Evidence, bring_back: RecoveryFactory) -> Iterator[Finding]:
+def check_not_running(evidence: Evidence, recovery_actions: RecoveryFactory) -> Iterator[Finding]:
     """Explain the nodes of `Evidence.not_running`, except for local processes that run without their directory."""
     for name, server in evidence.servers.items():
         if server.state == "missing" and name not in responding_nodes(evidence.views):
-            words = f"the {evidence.kind_of(name)} does not exist any more"
-            yield Finding(name, "server-missing", words, needs=bring_back(name))
+            message = f"the {evidence.node_kind(name)} does not exist any more"
+            yield Finding(name, "server-missing", message, needs=recovery_actions(name))
         elif server.state == "missing" and server.container:
             repair = f"replace NAME with its present name, which `docker ps` shows: `docker rename NAME {name}`"
             yield Finding(name, "container-renamed", "the server answers, but its container was renamed", repair)
         elif server.state == "paused":
-            yield _paused(evidence, name, server)
+            yield _report_paused(evidence, name, server)
         elif server.state == "stopped":
-            yield _stopped(evidence, name, server, bring_back(name))
-        elif name in evidence.off_network:
+            yield _report_stopped(evidence, name, server, recovery_actions(name))
+        elif name in evidence.detached_containers:
             finding = Finding(name, "container-disconnected", "its container is not in the cluster's network any more")
             yield evidence.restart_if_managed(finding, "connects it again")
 
 
-def _paused(evidence: Evidence, name: str, server: Server) -> Finding:
-    need: RepairAction
+def _report_paused(evidence: Evidence, name: str, server: Server) -> Finding:
+    action: RepairAction
     if evidence.cluster:
-        need = Resume("resume it", name)
+        action = Resume("resume it", name)
     elif server.container:
-        need = ManualAction(f"resume it: `docker unpause {server.container}`")
+        action = ManualAction(f"resume it: `docker unpause {server.container}`")
     else:
-        need = ManualAction(f"resume it: `kill -CONT {server.pid}`")
-    words = f"the {evidence.kind_of(name)} is paused: it accepts connections, but does not answer"
-    return Finding(name, "server-paused", words, evidence=(server.detail,), needs=(need,))
+        action = ManualAction(f"resume it: `kill -CONT {server.pid}`")
+    message = f"the {evidence.node_kind(name)} is paused: it accepts connections, but does not answer"
+    return Finding(name, "server-paused", message, evidence=(server.detail,), needs=(action,))
 
 
-def _stopped(evidence: Evidence, name: str, server: Server, needs: tuple[RepairAction, ...]) -> Finding:
+def _report_stopped(evidence: Evidence, name: str, server: Server, actions: tuple[RepairAction, ...]) -> Finding:
     # Only the container engine reports an OOM kill; the log does not.
-    cause, why = cause_in_log(f"{server.log}\n{server.detail}")
+    cause, reason = find_exit_cause(f"{server.log}\n{server.detail}")
     view = evidence.views.get(name)
     if isinstance(view, PollFailure) and view.port_taken:
-        return port_taken(name, view, needs)
+        return report_port_taken(name, view, actions)
     if isinstance(view, NodeView) or (view is not None and view.code not in NOT_CONNECTED):
         cause = "port-taken"
-        why = "another program answers at its port"
-    kind = evidence.kind_of(name)
+        reason = "another program answers at its port"
+    kind = evidence.node_kind(name)
     if cause == "died":
-        words = f"the {kind} is stopped"
+        message = f"the {kind} is stopped"
         if name in evidence.lost_files:
-            words += f", and {LOST_FILES[evidence.lost_files[name]]}"
+            message += f", and {LOST_FILES_MESSAGES[evidence.lost_files[name]]}"
         elif evidence.cluster_mode and not unclaimed_slots(responding_servers(evidence.views)):
-            words += ", and the other nodes serve all slots"
+            message += ", and the other nodes serve all slots"
         detail = (server.detail,) if server.detail else ()
-        return Finding(name, "server-stopped", words, evidence=detail, needs=needs)
-    last = tuple(line.strip() for line in last_words(server.log, LAST_LOG_LINES))
-    repair = _death_repair(evidence, cause, name, server)
-    return Finding(name, f"server-{cause}", f"the {kind} stopped: {why}", repair, evidence=last, needs=needs)
+        return Finding(name, "server-stopped", message, evidence=detail, needs=actions)
+    log_tail = tuple(line.strip() for line in last_log_lines(server.log, LAST_LOG_LINES))
+    repair = _advice_for_exit_cause(evidence, cause, name, server)
+    return Finding(name, f"server-{cause}", f"the {kind} stopped: {reason}", repair, evidence=log_tail, needs=actions)
 
 
-def port_taken(name: str, view: PollFailure, needs: tuple[RepairAction, ...]) -> Finding:
-    return Finding(name, "server-port-taken", view.reason, "free the port", needs=needs)
+def report_port_taken(name: str, view: PollFailure, actions: tuple[RepairAction, ...]) -> Finding:
+    return Finding(name, "server-port-taken", view.reason, "free the port", needs=actions)
 
 
-def _death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> str:
+def _advice_for_exit_cause(evidence: Evidence, cause: str, name: str, server: Server) -> str:
     """Return what to do before restarting a stopped server. `cause` is a name from `find_exit_cause`."""
     if cause == "memory" and server.memory:
         size = f"{2 * server.memory // MEGABYTE}m"
@@ -103,14 +103,14 @@ def _death_repair(evidence: Evidence, cause: str, name: str, server: Server) -> 
         "disk-full": "free some space",
         "read-only": "make its folder writable",
         "permission": "let its user write to its folder",
-        "nodes-conf-unsaved": REPAIR_DISK,
+        "nodes-conf-unsaved": DISK_ADVICE,
         "foreign-files": "give it the server and the modules that wrote them",
         "nodes-conf": "move its `nodes.conf` away, so that it returns with a new node id",
         UNREADABLE_DATA: "if another node has taken over, move its data files away; otherwise repair them",
-    }.get(cause, see_log(name))
+    }.get(cause, log_hint(name))
 
 
-def unusable_binary(evidence: Evidence) -> Iterator[Finding]:
+def check_server_binary(evidence: Evidence) -> Iterator[Finding]:
     """Check whether the server binary was replaced by one that cannot read the data files."""
     error = evidence.start_error
     if error is not None:

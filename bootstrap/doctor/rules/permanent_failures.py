@@ -9,7 +9,7 @@ from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.reconcile.rules.replication_views import ServerView
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_servers
 
-LASTING = frozenset({
+PERMANENT_CAUSES = frozenset({
     "replica-login", "replica-forbidden", "password-differs", "login-refused", "acl-forbidden", "no-cluster-mode",
     "protected-mode", "tls-differs", "tls-one-side", "certificate-expired", "certificate-name", "certificate-authority",
     "announced-loopback", "announced-address-differs", "announced-port-differs", "announce-host-unresolvable",
@@ -19,7 +19,9 @@ LASTING = frozenset({
 """The causes that persist until a setting, a user or a firewall is changed."""
 
 
-def lasting(evidence: Evidence, findings: Sequence[Finding], awaited: Collection[str] | None = None) -> list[Finding]:
+def find_permanent_failures(
+    evidence: Evidence, findings: Sequence[Finding], awaited: Collection[str] | None = None
+) -> list[Finding]:
     """Return the findings that permanently disconnect nodes or lock clients out, or [] while waiting may still help.
 
     An address that only clients need, or that only this machine cannot reach, does not disconnect nodes. With
@@ -27,33 +29,33 @@ def lasting(evidence: Evidence, findings: Sequence[Finding], awaited: Collection
     """
     if any(isinstance(view, PollFailure) and view.code == "busy" for view in evidence.views.values()):
         return []  # for example, a server that is loading its data
-    apart = _nodes_apart(evidence, awaited or evidence.views.keys())
+    disconnected = _find_disconnected_nodes(evidence, awaited or evidence.views.keys())
 
-    def lasts(finding: Finding) -> bool:
+    def is_permanent(finding: Finding) -> bool:
         if finding.setting == ANNOUNCE_HOSTNAME:
             return finding.cause == "no-hostname"
-        return finding.cause in LASTING and finding.level == "error" and finding.node in apart
+        return finding.cause in PERMANENT_CAUSES and finding.level == "error" and finding.node in disconnected
 
-    permanent = list(filter(lasts, findings))
+    permanent = list(filter(is_permanent, findings))
     if not permanent:
         return []
     # The repair of the first finding becomes the hint, and a repaired link may delete the last copy of the keys.
     return [*(finding for finding in findings if finding.cause == "last-copy"), *permanent]
 
 
-def _nodes_apart(evidence: Evidence, awaited: Collection[str]) -> set[str]:
+def _find_disconnected_nodes(evidence: Evidence, awaited: Collection[str]) -> set[str]:
     """Return the nodes that are missing a connection to a peer. As in findings, "" stands for the whole cluster."""
     nodes = responding_servers(evidence.views)
-    unlinked = evidence.unlinked
-    apart: set[str] = set()
-    for doubt in evidence.agree().of("unknown", "link", "flag", "replication", "silent", "mode", "sentinel"):
-        if doubt.node not in awaited:
+    unlinked = evidence.unlinked_replicas
+    disconnected: set[str] = set()
+    for issue in evidence.check_converged().of("unknown", "link", "flag", "replication", "silent", "mode", "sentinel"):
+        if issue.node not in awaited:
             continue
-        primary = unlinked.get(doubt.node, "") if doubt.kind == "replication" else ""
+        primary = unlinked.get(issue.node, "") if issue.kind == "replication" else ""
         # A replica that is attached to its primary is just syncing, which can take a long time.
-        if not primary or _port_of(nodes[doubt.node]) not in nodes[primary].attached:
-            apart |= {doubt.node, doubt.about or primary}
-    return apart
+        if not primary or _port_of(nodes[issue.node]) not in nodes[primary].attached:
+            disconnected |= {issue.node, issue.about or primary}
+    return disconnected
 
 
 def _port_of(view: NodeView) -> int:

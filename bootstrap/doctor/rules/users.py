@@ -7,37 +7,37 @@ from collections.abc import Iterator, Mapping
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import ManualAction, RepairAction, RunCommand
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.rules.users import AclRules, Users, disputed_names, typical_node
+from valkey_bootstrap.reconcile.rules.users import AclRules, Users, inconsistent_users, representative_node
 
 
-def differing_users(evidence: Evidence) -> Iterator[Finding]:
-    disputed = disputed_names(evidence.users)
+def check_user_consistency(evidence: Evidence) -> Iterator[Finding]:
+    disputed = inconsistent_users(evidence.users)
     if not disputed:
         return
-    need: RepairAction
+    action: RepairAction
     if evidence.cluster:
-        need = _users_of_most(evidence)
+        action = _sync_users_action(evidence)
     else:
-        compare = evidence.call("ACL LIST")
-        need = ManualAction(f"compare them: {compare}; make them equal with `ACL SETUSER`{evidence.in_file}")
-    lines = tuple(_difference(name, evidence.users) for name in disputed)
-    words = f"the nodes do not have the same users: {listing(disputed, 10)}"
-    yield Finding("", "users-differ", words, setting="ACL", evidence=lines, level="warning", needs=(need,))
+        compare = evidence.call_command("ACL LIST")
+        action = ManualAction(f"compare them: {compare}; make them equal with `ACL SETUSER`{evidence.config_file_hint}")
+    lines = tuple(_describe_difference(name, evidence.users) for name in disputed)
+    message = f"the nodes do not have the same users: {listing(disputed, 10)}"
+    yield Finding("", "users-differ", message, setting="ACL", evidence=lines, level="warning", needs=(action,))
 
 
-def keeping_users(evidence: Evidence) -> tuple[RepairAction, ...]:
+def persist_users_actions(evidence: Evidence) -> tuple[RepairAction, ...]:
     """Return the actions that make a user's repair survive a restart, because an ACL file may have the same fault."""
-    if evidence.cluster and evidence.keeps_users and evidence.users and not evidence.watcher:
-        return (_users_of_most(evidence),)
+    if evidence.cluster and evidence.may_persist_users and evidence.users and not evidence.watcher:
+        return (_sync_users_action(evidence),)
     return ()
 
 
-def _users_of_most(evidence: Evidence) -> RunCommand:
-    node = typical_node(evidence.users)
+def _sync_users_action(evidence: Evidence) -> RunCommand:
+    node = representative_node(evidence.users)
     return RunCommand(f"give all nodes the users of {node} for good", "set", ("--keep-users", "--node", node))
 
 
-def with_same_user(evidence: Evidence, node: str, user: str) -> tuple[str, ...]:
+def nodes_with_same_acl(evidence: Evidence, node: str, user: str) -> tuple[str, ...]:
     """Return this node and all others on which a user has the same rules. A failover exposes the same fault there."""
     if node not in evidence.users:
         return (node,)
@@ -45,13 +45,13 @@ def with_same_user(evidence: Evidence, node: str, user: str) -> tuple[str, ...]:
     return tuple(name for name, users in evidence.users.items() if users.get(user) == rules)
 
 
-def _difference(name: str, by_node: Mapping[str, Users]) -> str:
+def _describe_difference(name: str, by_node: Mapping[str, Users]) -> str:
     """Describe on which nodes a user is missing, or else on which its rules differ from the majority's."""
     groups: dict[AclRules | None, list[str]] = {}
     for node, users in by_node.items():
         groups.setdefault(users.get(name), []).append(node)
     if None in groups:
         return f"{name} is missing on {listing(groups[None], 3)}"
-    usual = max(groups.values(), key=len)
-    others = [node for node in by_node if node not in usual]
-    return f"{name} has other passwords or permissions on {listing(others, 3)} than on {listing(usual, 3)}"
+    majority = max(groups.values(), key=len)
+    others = [node for node in by_node if node not in majority]
+    return f"{name} has other passwords or permissions on {listing(others, 3)} than on {listing(majority, 3)}"

@@ -7,22 +7,22 @@ from dataclasses import replace
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence
-from valkey_bootstrap.doctor.gather import gather, gather_reports
-from valkey_bootstrap.doctor.local_servers import with_local_facts
-from valkey_bootstrap.doctor.query_sentinels import watch_sentinels, with_sentinel_access
+from valkey_bootstrap.doctor.gather import gather_evidence, gather_reports
+from valkey_bootstrap.doctor.local_servers import with_local_evidence
+from valkey_bootstrap.doctor.query_sentinels import wait_for_sentinel_discovery, with_sentinel_access
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.stray_keys import with_stray_keys
-from valkey_bootstrap.doctor.watch_full_sync import watch_copies
+from valkey_bootstrap.doctor.watch_full_sync import observe_full_syncs
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.advice.lost_files import with_lost_files
-from valkey_bootstrap.operations.drivers.replication.primary_file import read_shard, recall
-from valkey_bootstrap.operations.nodes.binary_compat import check_program
-from valkey_bootstrap.operations.observe.runtime_facts import known_of, with_runtime_facts
-from valkey_bootstrap.operations.observe.status import with_stopped
-from valkey_bootstrap.operations.plan_inputs import plan_with
+from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries, read_shard
+from valkey_bootstrap.operations.nodes.binary_compat import check_binary
+from valkey_bootstrap.operations.observe.runtime_facts import initial_evidence, with_runtime_facts
+from valkey_bootstrap.operations.observe.status import mark_stopped
+from valkey_bootstrap.operations.plan_inputs import plan_existing
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, interrupted
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, find_interrupted_command
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 from valkey_bootstrap.reconcile.users import read_users
@@ -30,47 +30,47 @@ from valkey_bootstrap.reconcile.users import read_users
 
 async def collect_evidence(deployment: Deployment, clients: Clients, reporter: Reporter, *, quick: bool) -> Evidence:
     """Collect the evidence. With `quick`, skip probing addresses and reading logs."""
-    known = known_of(deployment)
-    if known.cluster_mode:
-        unfinished = await interrupted(deployment, clients)
-        known = replace(known, expected=unfinished.settings, finishing=unfinished.command)
+    initial = initial_evidence(deployment)
+    if initial.cluster_mode:
+        unfinished = await find_interrupted_command(deployment, clients)
+        initial = replace(initial, expected_settings=unfinished.settings, resume_command=unfinished.command)
     if quick:
-        evidence = await gather_reports(clients, known, reporter, quick=True)
+        evidence = await gather_reports(clients, initial, reporter, quick=True)
     else:
-        known, vantages = await with_runtime_facts(deployment, known)
-        evidence = await with_local_facts(await gather(clients, known, vantages, reporter))
+        initial, origins = await with_runtime_facts(deployment, initial)
+        evidence = await with_local_evidence(await gather_evidence(clients, initial, origins, reporter))
         if isinstance(deployment, ManagedDeployment):
             evidence = await with_lost_files(deployment, evidence)
             evidence = replace(evidence, start_error=await _find_start_error(deployment, clients))
     if isinstance(evidence, ReplicationEvidence):
-        evidence = await _with_replicated_facts(deployment, clients, evidence, reporter, quick=quick)
+        evidence = await _with_replication_evidence(deployment, clients, evidence, reporter, quick=quick)
     elif not quick:
         evidence = await with_stray_keys(clients, evidence)
-    evidence = await watch_copies(clients, evidence, reporter)
+    evidence = await observe_full_syncs(clients, evidence, reporter)
     return replace(evidence, users=await read_users(clients.only(responding_servers(evidence.views))))
 
 
-async def _with_replicated_facts(
+async def _with_replication_evidence(
     deployment: Deployment, clients: Clients, evidence: ReplicationEvidence, reporter: Reporter, *, quick: bool
 ) -> ReplicationEvidence:
-    evidence = replace(evidence, locked=await _find_locked(deployment, evidence.views))
+    evidence = replace(evidence, requires_auth=await _probe_auth_required(deployment, evidence.views))
     if quick:
-        evidence = replace(evidence, views=await with_stopped(deployment, evidence.views))
-    if isinstance(deployment, ManagedDeployment) and _is_primary_in_doubt(evidence):
-        noted = (await recall(deployment)).lead.primary
-        shard = await read_shard(deployment, noted, evidence.views, deployment.running_servers)
+        evidence = replace(evidence, views=await mark_stopped(deployment, evidence.views))
+    if isinstance(deployment, ManagedDeployment) and _is_primary_unclear(evidence):
+        recorded_primary = (await load_primaries(deployment)).current.primary
+        shard = await read_shard(deployment, recorded_primary, evidence.views, deployment.running_servers)
         evidence = replace(evidence, shard=shard)
     if quick:
         return evidence
     evidence = await with_sentinel_access(clients, evidence)
     # Managed Sentinels are restarted instead. Other errors may be the reason, and are repaired first.
     if not evidence.cluster and _only_sentinels_lag(evidence):
-        return await watch_sentinels(clients, evidence, reporter)
+        return await wait_for_sentinel_discovery(clients, evidence, reporter)
     return evidence
 
 
-def _is_primary_in_doubt(evidence: ReplicationEvidence) -> bool:
-    roles = [view.role for view in evidence.answering_servers.values()]
+def _is_primary_unclear(evidence: ReplicationEvidence) -> bool:
+    roles = [view.role for view in evidence.responding_servers.values()]
     return roles.count("primary") != 1 and bool(roles or evidence.lost_files)
 
 
@@ -85,17 +85,19 @@ async def _find_start_error(cluster: ManagedDeployment, clients: Clients) -> Boo
     if not stopped or record.network is not None:
         return None
     try:
-        await check_program(await plan_with(cluster), stopped, record, cluster.runtime, clients, Reporter(cluster.name))
+        await check_binary(
+            await plan_existing(cluster), stopped, record, cluster.runtime, clients, Reporter(cluster.name)
+        )
     except BootstrapError as error:
         if error.code == "older-server":
             return error
     return None
 
 
-async def _find_locked(deployment: Deployment, views: Views) -> dict[str, bool]:
+async def _probe_auth_required(deployment: Deployment, views: Views) -> dict[str, bool]:
     """Return, for each reachable node, whether it rejects unauthenticated clients."""
-    reached = {name for name, view in views.items() if not isinstance(view, PollFailure) or view.code == "login"}
-    addresses = {node.name: node.addresses.control for node in deployment.nodes if node.name in reached}
+    reachable = {name for name, view in views.items() if not isinstance(view, PollFailure) or view.code == "login"}
+    addresses = {node.name: node.addresses.control for node in deployment.nodes if node.name in reachable}
     anonymous = deployment.access.with_login(replace(deployment.credentials, user=None, password=None))
     async with open_clients(anonymous.connect, addresses) as clients:
         replies, errors = await run_per_node(addresses, lambda name: clients.run(name, ("PING",)))

@@ -16,7 +16,7 @@ def after_takeover(views: Views, dead_id: str, replica: str) -> Views:
     successor = nodes[replica].id
     slots = nodes[replica].peers[dead_id].slots
 
-    def changed_line(peer: Peer) -> Peer:
+    def update_peer(peer: Peer) -> Peer:
         if peer.id == successor:
             return replace(peer, flags=peer.flags - {"slave"} | {"master"}, primary=None, slots=slots)
         if peer.id == dead_id:
@@ -25,39 +25,39 @@ def after_takeover(views: Views, dead_id: str, replica: str) -> Views:
             return replace(peer, primary=successor)
         return peer
 
-    def changed(view: NodeView) -> NodeView:
-        peers = {node_id: changed_line(peer) for node_id, peer in view.peers.items()}
+    def update_view(view: NodeView) -> NodeView:
+        peers = {node_id: update_peer(peer) for node_id, peer in view.peers.items()}
         if view.id == successor:
             return replace(view, peers=peers, link="")
         if view.myself.primary == dead_id:
             return replace(view, peers=peers, link="up")
         return replace(view, peers=peers)
 
-    return _each_changed(views, changed)
+    return _map_views(views, update_view)
 
 
-def after_forgetting(views: Views, ids: Collection[str]) -> Views:
-    def changed(view: NodeView) -> NodeView:
+def after_forget(views: Views, ids: Collection[str]) -> Views:
+    def update_view(view: NodeView) -> NodeView:
         return replace(view, peers={node_id: peer for node_id, peer in view.peers.items() if node_id not in ids})
 
-    return _each_changed(views, changed)
+    return _map_views(views, update_view)
 
 
 def after_reset(views: Views, name: str) -> Views:
     """Return the views in which the node has no keys, slots, primary or peers."""
     view = responding_servers(views)[name]
-    own = replace(view.myself, flags=frozenset({"myself", "master"}), primary=None, slots=(), open_slots=())
-    return {**views, name: replace(view, peers={view.id: own}, keys={}, link="")}
+    myself = replace(view.myself, flags=frozenset({"myself", "master"}), primary=None, slots=(), open_slots=())
+    return {**views, name: replace(view, peers={view.id: myself}, keys={}, link="")}
 
 
-def after_meeting(views: Views, member: str, name: str) -> Views:
+def after_meet(views: Views, member: str, name: str) -> Views:
     """Return the views in which `member` knows the node `name`."""
     nodes = responding_servers(views)
-    line = replace(nodes[name].myself, flags=nodes[name].myself.flags - {"myself"})
-    return {**views, member: replace(nodes[member], peers={**nodes[member].peers, line.id: line})}
+    peer = replace(nodes[name].myself, flags=nodes[name].myself.flags - {"myself"})
+    return {**views, member: replace(nodes[member], peers={**nodes[member].peers, peer.id: peer})}
 
 
-def _each_changed(views: Views, changed: Callable[[NodeView], NodeView]) -> Views:
-    found: dict[str, View] = dict(views)
-    found |= {name: changed(view) for name, view in responding_servers(views).items()}
-    return found
+def _map_views(views: Views, update_view: Callable[[NodeView], NodeView]) -> Views:
+    updated: dict[str, View] = dict(views)
+    updated |= {name: update_view(view) for name, view in responding_servers(views).items()}
+    return updated

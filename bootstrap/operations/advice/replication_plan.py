@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from valkey_bootstrap.doctor.planner import Planner, RepairBlocked
 from valkey_bootstrap.doctor.repair_actions import AwaitFailover, CompleteFormation, Promote
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, SentinelAccess
-from valkey_bootstrap.doctor.rules.replication.monitoring import monitor_commands, remove_commands
+from valkey_bootstrap.doctor.rules.replication.monitoring import sentinel_monitor_commands, sentinel_remove_commands
 from valkey_bootstrap.doctor.rules.replication.sentinels import has_unknown_sentinels
 from valkey_bootstrap.doctor.steps import RequestedAction
-from valkey_bootstrap.operations.drivers.replication.roles import FOLLOW_NO_SERVER
+from valkey_bootstrap.operations.drivers.replication.roles import REPLICAOF_NOWHERE
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View
 
@@ -22,132 +22,139 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure, View
 class ReplicationPlanner(Planner[ReplicationEvidence]):
     """Promotes the server with the keys before any step could empty it."""
 
-    def _rescue(self) -> None:
-        super()._rescue()
-        awaited = self.steps.asked(AwaitFailover)
+    def _rescue_data(self) -> None:
+        super()._rescue_data()
+        awaited = self.steps.requests_for(AwaitFailover)
         if awaited:
-            raise RepairBlocked(awaited[0].need.words)
-        asked = self.steps.asked(Promote)
-        if not asked:
+            raise RepairBlocked(awaited[0].action.advice)
+        requests = self.steps.requests_for(Promote)
+        if not requests:
             return
         evidence = self._evidence
-        is_deposing = asked[0].need.former in evidence.answering_servers
+        demotes_primary = requests[0].action.old_primary in evidence.responding_servers
         if not evidence.cluster:
-            self._check_promotion(asked[0].need)
-            self._promote_external(asked)
-        elif is_deposing:
-            self._promote_managed(asked)
-            self.steps.add(f"start the other nodes again: {self._completing_command(())}", asked)
-        if is_deposing:
+            self._check_promotion(requests[0].action)
+            self._promote_external(requests)
+        elif demotes_primary:
+            self._promote_managed(requests)
+            self.steps.add(f"start the other nodes again: {self._completion_command(())}", requests)
+        if demotes_primary:
             # The other repairs assume the old roles, and some would restore them.
             raise RepairBlocked("leave the rest until all nodes have their new roles, which takes some seconds")
 
     def _replace_nodes(self) -> None:
         """Plan `failover` after the repairs that it needs. A stopped managed primary is harmless until `start`."""
-        asked = self.steps.asked(Promote)
-        if asked and self._evidence.cluster:
-            self._promote_managed(asked)
+        requests = self.steps.requests_for(Promote)
+        if requests and self._evidence.cluster:
+            self._promote_managed(requests)
 
-    def _promote_managed(self, asked: Sequence[RequestedAction[Promote]]) -> None:
+    def _promote_managed(self, requests: Sequence[RequestedAction[Promote]]) -> None:
         """Promote a managed server. `failover` promotes an out-of-sync replica only if no primary responds."""
         evidence = self._evidence
-        need = asked[0].need
-        successor = evidence.answering_servers.get(need.node)
+        action = requests[0].action
+        successor = evidence.responding_servers.get(action.node)
         commands = []
         # `start --node` refuses to let Sentinels choose among replicas that were stopped.
-        if successor is None or need.former in evidence.answering_servers:
-            others = [name for name, view in evidence.views.items() if name != need.node and self._runs(name, view)]
+        if successor is None or action.old_primary in evidence.responding_servers:
+            others = [
+                name for name, view in evidence.views.items() if name != action.node and self._is_running(name, view)
+            ]
             if others:
-                commands.append(evidence.for_nodes("stop", others))
+                commands.append(evidence.node_command("stop", others))
         # Grant the permissions only now, because Sentinels that have them could demote the successor.
-        lacking = evidence.sentinel_access.get(need.node, SentinelAccess()).lacking.get(evidence.user)
-        if lacking and need.former in evidence.answering_servers:
-            commands.append(evidence.call("ACL SETUSER", evidence.user, *lacking, nodes=[need.node]))
+        missing_rules = evidence.sentinel_access.get(action.node, SentinelAccess()).missing_rules.get(evidence.user)
+        if missing_rules and action.old_primary in evidence.responding_servers:
+            commands.append(evidence.call_command("ACL SETUSER", evidence.user, *missing_rules, nodes=[action.node]))
         if successor is None:
-            commands.append(evidence.for_nodes("start", [need.node]))
+            commands.append(evidence.node_command("start", [action.node]))
         elif successor.follows is None:
             commands.append(
-                f"make it a replica of no server with {evidence.call(*FOLLOW_NO_SERVER, nodes=[need.node])}"
+                f"make it a replica of no server with {evidence.call_command(*REPLICAOF_NOWHERE, nodes=[action.node])}"
             )
-        commands.append(evidence.command("failover", need.node))
-        self.steps.add_command(", then ".join(commands), asked)
+        commands.append(evidence.cli_command("failover", action.node))
+        self.steps.add_command(", then ".join(commands), requests)
 
-    def _runs(self, name: str, view: View) -> bool:
+    def _is_running(self, name: str, view: View) -> bool:
         server = self._evidence.servers.get(name)
         if server is not None:
             return server.state in ("running", "paused")
         return not (isinstance(view, PollFailure) and view.stopped)
 
-    def _check_promotion(self, need: Promote) -> None:
+    def _check_promotion(self, action: Promote) -> None:
         """Raise `RepairBlocked` if an external server would refuse its promotion, or Sentinels would undo it."""
         evidence = self._evidence
-        leave = f"leave {need.former} as it is for now"
+        hold = f"leave {action.old_primary} as it is for now"
         if has_unknown_sentinels(evidence):
             raise RepairBlocked(
-                f"{leave}: further Sentinels watch these servers, and would undo a promotion; stop them, or add their"
+                f"{hold}: further Sentinels watch these servers, and would undo a promotion; stop them, or add their"
                 " addresses to the next command"
             )
-        if evidence.sentinel_access.get(need.node, SentinelAccess()).refuses_replicaof:
+        if evidence.sentinel_access.get(action.node, SentinelAccess()).refuses_replicaof:
             raise RepairBlocked(
-                f"{leave}: {need.node} has to take over, but refuses REPLICAOF; pass a user who may run it with --user,"
-                " or promote it under the new name of that command"
+                f"{hold}: {action.node} has to take over, but refuses REPLICAOF; pass a user who may run it"
+                " with --user, or promote it under the new name of that command"
             )
 
-    def _promote_external(self, asked: Sequence[RequestedAction[Promote]]) -> None:
+    def _promote_external(self, requests: Sequence[RequestedAction[Promote]]) -> None:
         """Promote an external server. The Sentinels must forget their primary first, or they would undo it.
 
         `SENTINEL FAILOVER` cannot target a specific replica, and rejects one that is unknown or has been disconnected
         for a long time.
         """
         evidence = self._evidence
-        successor = asked[0].need.node
-        sentinels = list(evidence.answering_sentinels)
-        if any(view.quorum > len(evidence.sentinels) for view in evidence.answering_sentinels.values()):
+        successor = requests[0].action.node
+        sentinels = list(evidence.responding_sentinels)
+        if any(view.quorum > len(evidence.sentinels) for view in evidence.responding_sentinels.values()):
             known = listing(evidence.sentinels)
             self.steps.add(
-                f"if there are other Sentinels than {known}, stop here, and pass their addresses, too", asked
+                f"if there are other Sentinels than {known}, stop here, and pass their addresses, too", requests
             )
-        commands = (remove_commands(evidence, sentinels), evidence.change("REPLICAOF NO ONE", nodes=[successor]))
-        self.steps.add_command(", then ".join(filter(None, commands)), asked)
-        others = [name for name in evidence.answering_servers if name != successor]
+        commands = (
+            sentinel_remove_commands(evidence, sentinels),
+            evidence.config_command("REPLICAOF NO ONE", nodes=[successor]),
+        )
+        self.steps.add_command(", then ".join(filter(None, commands)), requests)
+        others = [name for name in evidence.responding_servers if name != successor]
         if others:
-            follow = evidence.replicaof(successor, others) + evidence.in_file
-            self.steps.add(f"if {successor} has taken over, make the other servers its replicas: {follow}", asked)
+            replicaof = evidence.replicaof_commands(successor, others) + evidence.config_file_hint
+            self.steps.add(f"if {successor} has taken over, make the other servers its replicas: {replicaof}", requests)
         if sentinels:
-            monitor = monitor_commands(evidence, sentinels, successor)
-            self.steps.add(f"if {successor} has taken over, let the Sentinels watch it: {monitor}", asked)
-        self._configure_absent(asked)
+            monitor = sentinel_monitor_commands(evidence, sentinels, successor)
+            self.steps.add(f"if {successor} has taken over, let the Sentinels watch it: {monitor}", requests)
+        self._reconfigure_unresponsive(requests)
 
-    def _configure_absent(self, asked: Sequence[RequestedAction[Promote]]) -> None:
+    def _reconfigure_unresponsive(self, requests: Sequence[RequestedAction[Promote]]) -> None:
         """Reconfigure the unresponsive nodes, whose old config files would restore the old roles when they return."""
         evidence = self._evidence
-        successor = asked[0].need.node
-        where = evidence.handed_out(successor)
+        successor = requests[0].action.node
+        addr = evidence.advertised_address(successor)
         absent = [name for name, view in evidence.views.items() if isinstance(view, PollFailure)]
         servers = listing([name for name in absent if name not in evidence.sentinels])
         sentinels = listing([name for name in absent if name in evidence.sentinels])
         if servers:
-            change = f"configure {servers} with `replicaof {where.host} {where.port}`"
-            self.steps.add(f"if {successor} has taken over, {change} before the next start", asked)
+            change = f"configure {servers} with `replicaof {addr.host} {addr.port}`"
+            self.steps.add(f"if {successor} has taken over, {change} before the next start", requests)
         if sentinels:
             # A Sentinel that lists its primary as a replica, too, makes that server replicate itself.
             change = (
-                f"write {where.host} {where.port} into the line `sentinel monitor` of {sentinels}, and delete the lines"
+                f"write {addr.host} {addr.port} into the line `sentinel monitor` of {sentinels}, and delete the lines"
                 " `sentinel known-replica` there"
             )
-            self.steps.add(f"if {successor} has taken over, {change}, before the next start", asked)
+            self.steps.add(f"if {successor} has taken over, {change}, before the next start", requests)
 
-    def _regroup(self) -> None:
-        asked = self.steps.asked(Promote)
-        if asked and not self._evidence.cluster:
-            words = "check the result with all addresses, since the Sentinels have forgotten replicas without a link"
-            self.steps.add(f"{words}: {self._evidence.doctor_command}", asked)
+    def _reassign_replicas(self) -> None:
+        requests = self.steps.requests_for(Promote)
+        if requests and not self._evidence.cluster:
+            advice = "check the result with all addresses, since the Sentinels have forgotten replicas without a link"
+            self.steps.add(f"{advice}: {self._evidence.doctor_command}", requests)
 
-    def _completing_command(self, flags: Sequence[str]) -> str:
-        ended = {self.steps.findings[each.finding].node for each in self.steps.asked(CompleteFormation)}
-        staying = [name for name in self._evidence.without_directory if name not in ended]
-        if staying:
+    def _completion_command(self, flags: Sequence[str]) -> str:
+        restarting = {
+            self.steps.findings[request.finding].node for request in self.steps.requests_for(CompleteFormation)
+        }
+        remaining = [name for name in self._evidence.without_directory if name not in restarting]
+        if remaining:
             raise RepairBlocked(
-                f"leave the rest for now, since `start` refuses while {listing(staying)} has no directory"
+                f"leave the rest for now, since `start` refuses while {listing(remaining)} has no directory"
             )
-        return super()._completing_command(flags)
+        return super()._completion_command(flags)

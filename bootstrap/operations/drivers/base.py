@@ -58,8 +58,8 @@ class ModeDriver(Protocol):
         self,
         ctx: ManagedContext,
         layout: Layout | None,
-        tell: ProgressCallback,
-        may_remain: Collection[HealthIssueKind],
+        on_progress: ProgressCallback,
+        tolerated: Collection[HealthIssueKind],
     ) -> Views:
         """Apply the roles of a layout without losing a write, and wait for convergence.
 
@@ -88,13 +88,13 @@ class ModeDriver(Protocol):
 
     # Injected faults.
 
-    def require_successor(self, ctx: ManagedContext, victims: FaultTargets) -> None:
+    def require_successor(self, ctx: ManagedContext, targets: FaultTargets) -> None:
         """Raise `Conflict` unless each primary among the targets has a replica that can be promoted."""
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
         """Ensure that the current roles are on disk, regardless of what changed them."""
 
     async def await_failover(
-        self, ctx: ManagedContext, kind: FaultKind, victims: FaultTargets, tell: ProgressCallback
+        self, ctx: ManagedContext, kind: FaultKind, targets: FaultTargets, on_progress: ProgressCallback
     ) -> Mapping[str, str]:
         """Wait until clients are served without the targets. Return a mapping of lost primary to successor."""

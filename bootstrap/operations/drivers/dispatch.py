@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.base import ModeDriver
 from valkey_bootstrap.operations.nodes.safeguards import before_start, before_stop
-from valkey_bootstrap.operations.observe.polling import ProgressCallback, tell_nothing
+from valkey_bootstrap.operations.observe.polling import ProgressCallback, ignore_progress
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
@@ -57,8 +57,8 @@ async def stop_if_running(ctx: ManagedContext, names: Sequence[str]) -> None:
 async def converge(
     ctx: ManagedContext,
     layout: Layout | None = None,
-    tell: ProgressCallback = tell_nothing,
-    may_remain: Collection[HealthIssueKind] = (),
+    on_progress: ProgressCallback = ignore_progress,
+    tolerated: Collection[HealthIssueKind] = (),
 ) -> Views:
     """Call `ModeDriver.converge` with the full timeout."""
-    return await driver_for(ctx.deployment).converge(ctx.for_step(), layout, tell, may_remain)
+    return await driver_for(ctx.deployment).converge(ctx.for_step(), layout, on_progress, tolerated)

@@ -9,7 +9,7 @@ from functools import partial
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_stopped, stop_if_running
-from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
+from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.text import listing
@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 _SYNC_SECONDS = 4.0
 
 
-async def trial_server(ctx: ManagedContext) -> str:
+async def choose_trial_server(ctx: ManagedContext) -> str:
     """Return the server to start when any one will do, preferring a replica."""
     plan = await ctx.load_plan()
     names = [node.name for node in (*plan.replicas, *plan.primaries)]
@@ -54,14 +54,14 @@ async def temporarily_started(
         running = ctx.clients.only({*names, *ctx.running})
         if len(running.names) > 1 and (in_sync or relies_on_snapshots(ctx.plan.spec.settings)):
             async with driver_for(ctx.deployment).fast_gossip(ctx, running):
-                await poll_until(running, _unlinked_replicas, _SYNC_SECONDS)
+                await poll_until(running, _describe_unlinked_replicas, _SYNC_SECONDS)
         yield
     finally:
         verb = "has" if len(names) == 1 else "have"
         until = f"{listing(names, 3)} {verb} stopped again"
-        await finish_anyway(partial(stop_if_running, ctx, names), ctx.reporter, until=until)
+        await run_uninterrupted(partial(stop_if_running, ctx, names), ctx.reporter, until=until)
 
 
-def _unlinked_replicas(views: Views) -> str:
+def _describe_unlinked_replicas(views: Views) -> str:
     unlinked = [name for name, view in responding_servers(views).items() if view.link == "down"]
     return f"{listing(unlinked, 3)} not in sync" if unlinked else ""

@@ -9,10 +9,10 @@ from valkey_bootstrap.errors import NotConverged, UsageError
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
-from valkey_bootstrap.operations.nodes.certificate_reload import renew
+from valkey_bootstrap.operations.nodes.certificate_reload import reload_certificates
 from valkey_bootstrap.operations.observe.polling import poll_until
-from valkey_bootstrap.operations.plan_inputs import prepared
-from valkey_bootstrap.operations.security.protection import certify
+from valkey_bootstrap.operations.plan_inputs import prepare_resources
+from valkey_bootstrap.operations.security.protection import ensure_certificates
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address, local_addresses
 from valkey_bootstrap.planning.build import build_plan
@@ -23,12 +23,12 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import (
     Deployment,
-    managed,
+    require_managed,
 )
 from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
-from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
+from valkey_bootstrap.reconcile.tuning import apply_override, live_change_settings, managed_override
 from valkey_bootstrap.runtimes.base import Record
 
 
@@ -41,7 +41,7 @@ async def announce(
     `ports` are in node order. Without `host`, the current host is kept.
     """
     reporter = Reporter(cluster.name, observer)
-    async with begin_operation(managed(cluster), Intent("announce"), reporter, timeout=timeout) as ctx:
+    async with begin_operation(require_managed(cluster), Intent("announce"), reporter, timeout=timeout) as ctx:
         deployment = ctx.deployment
         runtime = deployment.runtime
         record = deployment.record
@@ -53,19 +53,19 @@ async def announce(
             replace(node, addresses=local_addresses(node.port, Address(host or node.addresses.host.host, port)))
             for node, port in zip(record.nodes, ports, strict=True)
         )
-        plan = await prepared(build_plan(spec, site, kept=replace(record.kept, nodes=nodes)), runtime)
+        plan = await prepare_resources(build_plan(spec, site, retained=replace(record.kept, nodes=nodes)), runtime)
         if spec.tls:
             await _renew_certificates(ctx.with_plan(plan).for_step())
         # Recorded first: if this command is killed, the next start of a server announces the new address.
         await runtime.amend(plan)
         total = plural(len(ports), "address", "addresses")
         with reporter.phase("announce", f"Announcing {total}", f"Announced {total}", total=len(ports)):
-            views = await _announce(plan, ctx.clients, reporter, timeout)
-        made = await deployment.refreshed()
+            views = await _apply_addresses(plan, ctx.clients, reporter, timeout)
+        refreshed = await deployment.refreshed()
         state = await ctx.final_state()
     seconds = reporter.elapsed
     return CreateResult(
-        made, plan, views, made=False, changed=True, seconds=seconds, timeline=reporter.timeline, state=state
+        refreshed, plan, views, made=False, changed=True, seconds=seconds, timeline=reporter.timeline, state=state
     )
 
 
@@ -76,14 +76,15 @@ def _check_ports(record: Record, ports: Sequence[int], server: ServerInfo) -> No
             code="announce-impossible",
             hint=f"see their addresses: `valkey-bootstrap status {record.name} -v`",
         )
-    own = [node.port for node in record.nodes]
-    if len(ports) != len(own):
+    node_ports = [node.port for node in record.nodes]
+    if len(ports) != len(node_ports):
         raise UsageError(
-            f"{plural(len(ports), 'port')} given for {plural(len(own), 'node')}",
-            hint=f"the nodes use the ports {' '.join(map(str, own))}: give the published port of each, in this order",
+            f"{plural(len(ports), 'port')} given for {plural(len(node_ports), 'node')}",
+            hint=f"the nodes use the ports {' '.join(map(str, node_ports))}: "
+            "give the published port of each, in this order",
         )
-    if list(ports) != own and not server.has(client_port_setting(tls=False)):
-        port_range = f"{own[0]}-{own[-1]}"
+    if list(ports) != node_ports and not server.has(client_port_setting(tls=False)):
+        port_range = f"{node_ports[0]}-{node_ports[-1]}"
         raise UsageError(
             f"{server} cannot send clients to other ports than its own: that needs Valkey 9.0",
             code="announce-impossible",
@@ -96,15 +97,15 @@ async def _renew_certificates(ctx: ManagedContext) -> None:
     plan = ctx.plan
     stored = await ctx.load_secrets()
     # `start` renews the certificates of the other nodes.
-    answering = responding_servers(await ctx.clients.poll_patiently())
-    secrets = await certify(stored, [node for node in plan.nodes if node.name in answering])
-    await renew(ctx, secrets, stored)
+    responding = responding_servers(await ctx.clients.poll_with_retries())
+    secrets = await ensure_certificates(stored, [node for node in plan.nodes if node.name in responding])
+    await reload_certificates(ctx, secrets, stored)
     await ctx.deployment.runtime.store_secrets(plan.name, secrets.files)
 
 
-async def _announce(plan: Plan, clients: Clients, reporter: Reporter, timeout: float) -> Views:
+async def _apply_addresses(plan: Plan, clients: Clients, reporter: Reporter, timeout: float) -> Views:
     """Set the addresses on the running servers, and wait until each server redirects clients to them."""
-    views = await clients.poll_patiently()
+    views = await clients.poll_with_retries()
     running = clients.only(responding_servers(views))
     commands = {}
     for node in plan.nodes:
@@ -112,17 +113,17 @@ async def _announce(plan: Plan, clients: Clients, reporter: Reporter, timeout: f
         settings = client_settings(node.addresses.announced, node.port, plan.server, tls=plan.spec.tls)
         commands[node.name] = [config_set(settings)]
 
-    def old_addresses(now: Views) -> HealthReport:
-        agreement = check_converged(now, {name: plan.announced[name] for name in running.names})
-        return HealthReport(None, agreement.of("address"))
+    def address_issues(polled: Views) -> HealthReport:
+        health = check_converged(polled, {name: plan.announced[name] for name in running.names})
+        return HealthReport(None, health.of("address"))
 
-    async with fast_window(own_window(plan, in_use), running, reporter):
+    async with apply_override(managed_override(plan, live_change_settings), running, reporter):
         await running.run_checked({name: commands[name] for name in running.names})
-        last = await poll_until(clients, lambda now: ", ".join(old_addresses(now).by_node()), timeout)
-    if not last.missing:
-        return last.views
+        result = await poll_until(clients, lambda polled: ", ".join(address_issues(polled).by_node()), timeout)
+    if not result.missing:
+        return result.views
     raise NotConverged(
         f"some nodes still send clients to the old addresses after {timeout:g} s",
-        nodes=old_addresses(last.views).by_node(),
+        nodes=address_issues(result.views).by_node(),
         hint=f"see what is wrong: `valkey-bootstrap doctor {plan.name}`",
     )

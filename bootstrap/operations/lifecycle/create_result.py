@@ -52,7 +52,7 @@ class CreateResult:
         return replace(make_status(self.deployment, self.state, self.views), unprotected=self.unprotected)
 
 
-def announce_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:
+def report_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:
     """Report the plan: its node counts, the choices made on the caller's behalf, and its warnings."""
     server = str(plan.server)
     if plan.network:

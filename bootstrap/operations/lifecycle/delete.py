@@ -7,10 +7,10 @@ from math import inf
 import anyio
 
 from valkey_bootstrap.errors import NodeFailed, NotConverged
-from valkey_bootstrap.operations.lookup.find import only, raise_first
-from valkey_bootstrap.operations.state.locking import claim_in_turn
+from valkey_bootstrap.operations.lookup.find import raise_engine_error, require_single_cluster
+from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.deployment import Deployment, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, require_managed
 from valkey_bootstrap.runtimes import Inventory
 from valkey_bootstrap.runtimes.base import Runtime
 
@@ -21,7 +21,7 @@ DELETE_SECONDS = 60.0
 async def delete(runtime: Runtime, name: str) -> bool:
     """Delete a cluster's servers and everything that belongs to them. Return whether the cluster existed."""
     async with runtime.claim(name):
-        return await delete_claimed(runtime, name)
+        return await delete_locked(runtime, name)
 
 
 async def delete_orphan(runtime: Runtime, name: str) -> bool:
@@ -29,35 +29,35 @@ async def delete_orphan(runtime: Runtime, name: str) -> bool:
     async with runtime.claim(name):
         if not any(record.orphan for record in await runtime.inventory(name)):
             return False
-        return await delete_claimed(runtime, name)
+        return await delete_locked(runtime, name)
 
 
-async def delete_claimed(runtime: Runtime, name: str) -> bool:
+async def delete_locked(runtime: Runtime, name: str) -> bool:
     """Implement `delete`. The caller must hold the cluster's lock."""
     existed = bool(await runtime.inventory(name))
-    left = await runtime.remove(name)
-    if left:
+    leftovers = await runtime.remove(name)
+    if leftovers:
         raise NodeFailed(
-            f'parts of "{name}" could not be removed: {listing(left)}',
+            f'parts of "{name}" could not be removed: {listing(leftovers)}',
             code="left-behind",
             hint=f"try again: `valkey-bootstrap delete {name}`; or remove them by hand",
         )
     return existed
 
 
-async def delete_own(deployment: Deployment, *, until: float = 0.0) -> bool:
+async def delete_deployment(deployment: Deployment, *, until: float = 0.0) -> bool:
     """Delete the cluster that a handle refers to.
 
     If it has already been deleted and another cluster now has its name, that cluster is kept. `until` is the deadline
     for acquiring the lock; see `acquire_cluster_lock`.
     """
-    cluster = managed(deployment, "delete them")
+    cluster = require_managed(deployment, "delete them")
     runtime = cluster.runtime
     name = cluster.name
-    async with claim_in_turn(runtime, name, until=until):
+    async with acquire_cluster_lock(runtime, name, until=until):
         if any(record.created_at != cluster.record.created_at for record in await runtime.inventory(name)):
             return False
-        return await delete_claimed(runtime, name)
+        return await delete_locked(runtime, name)
 
 
 async def delete_temporary(deployment: Deployment) -> bool:
@@ -66,7 +66,7 @@ async def delete_temporary(deployment: Deployment) -> bool:
     If another operation is still working on the cluster, wait for it to finish first.
     """
     with anyio.move_on_after(DELETE_SECONDS, shield=True):
-        return await delete_own(deployment, until=inf)
+        return await delete_deployment(deployment, until=inf)
     raise NotConverged(
         f'the cluster "{deployment.name}" was not deleted within {DELETE_SECONDS:g} s',
         code="left-behind",
@@ -74,14 +74,14 @@ async def delete_temporary(deployment: Deployment) -> bool:
     )
 
 
-async def delete_named(name: str, inventory: Inventory) -> bool:
+async def delete_by_name(name: str, inventory: Inventory) -> bool:
     """Delete the cluster of this name in the runtime that has it.
 
     If no runtime has a record of the cluster, an interrupted command may still have left parts of it. These are
     removed from every runtime.
     """
-    if inventory.found:
-        return await delete(only(inventory.found, name).runtime, name)
-    raise_first(inventory.errors)
-    existed = [await delete(runtime, name) for runtime in inventory.answered]
+    if inventory.clusters:
+        return await delete(require_single_cluster(inventory.clusters, name).runtime, name)
+    raise_engine_error(inventory.errors)
+    existed = [await delete(runtime, name) for runtime in inventory.runtimes]
     return any(existed)

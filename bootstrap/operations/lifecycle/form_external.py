@@ -10,40 +10,40 @@ import anyio
 
 from valkey_bootstrap.concurrency import run_per_node, running_loop
 from valkey_bootstrap.errors import NodeFailed, SpecError
-from valkey_bootstrap.events import FLOOR, Observer, Reporter
+from valkey_bootstrap.events import LEGACY_READY_FIELDS, Observer, Reporter
 from valkey_bootstrap.operations.context import Deadline, OperationContext
-from valkey_bootstrap.operations.drivers.cluster.admission import refusal, without_forwarded
-from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster, until_loaded
+from valkey_bootstrap.operations.drivers.cluster.admission import confirm_rejections, rejection_error
+from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster, wait_until_loaded
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
 from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
-from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, announce_plan
+from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, report_plan
 from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.security.auth_check import warn_if_open
 from valkey_bootstrap.planning.addressing import NodeAddresses, external_addresses
-from valkey_bootstrap.planning.build import plan_members
+from valkey_bootstrap.planning.build import build_external_plan
 from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
-from valkey_bootstrap.reconcile.rules.admission import Rejection, admit
-from valkey_bootstrap.reconcile.rules.shards import with_present_slots
-from valkey_bootstrap.reconcile.rules.views import LATE, NodeView, PollFailure, Views, responding_servers
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
+from valkey_bootstrap.reconcile.rules.admission import Rejection, check_can_form
+from valkey_bootstrap.reconcile.rules.shards import with_current_slots
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, NodeView, PollFailure, Views, responding_servers
 from valkey_bootstrap.runtimes.port_probes import resolve
 
-_APPEAR_POLL_SECONDS = 0.25
+_WAIT_POLL_SECONDS = 0.25
 _HANDSHAKE_SECONDS = 2.0
 
 
 def plan_form(targets: Sequence[ServerAddress], replicas: int | None) -> Plan:
     """Plan the cluster from the addresses alone, without querying any server. `form --dry-run` prints this plan."""
-    members = [(external_addresses(target.address, target.address.host), target.place) for target in targets]
+    members = [(external_addresses(target.address, target.address.host), target.failure_domain) for target in targets]
     assumed = ServerInfo("valkey", ASSUMED_SERVER, "")
-    plan = plan_members(members, replicas, assumed, shard_of=_shard_of(targets))
-    assumptions = ("every server is empty and in cluster mode; none was asked", *_assumptions_about_machines(targets))
+    plan = build_external_plan(members, replicas, assumed, shard_of=_shard_indexes(targets))
+    assumptions = ("every server is empty and in cluster mode; none was asked", *_machine_assumptions(targets))
     return replace(plan, assumptions=assumptions)
 
 
@@ -72,30 +72,30 @@ async def form(
         if wait:
             await _await_servers(clients, reporter, deadline)
         with reporter.phase("survey", "Asking the servers", "Asked the servers", total=len(addresses)):
-            plan, exists = await _survey(targets, clients, replicas, deadline, access)
-        announce_plan(plan, reporter, exists=exists)
+            plan, exists = await _plan_from_servers(targets, clients, replicas, deadline, access)
+        report_plan(plan, reporter, exists=exists)
         loopback_warning = _loopback_warning(plan)
         if loopback_warning and not exists:
             reporter.warn(loopback_warning)
-        by_shards = bool(_shard_of(targets))
+        by_shards = bool(_shard_indexes(targets))
         if not by_shards:
-            for assumption in _assumptions_about_machines(targets):
+            for assumption in _machine_assumptions(targets):
                 reporter.emit("note.made", message=assumption)
         if by_shards and exists:
             await copy_users(clients, reporter, managed=False)
         nodes = tuple(Node(node.name, node.index, node.host, node.zone, node.addresses) for node in plan.nodes)
         ctx = OperationContext(Deployment(reporter.cluster, None, access, nodes), reporter, deadline).with_plan(plan)
         ctx.all_clients = clients
-        formed = await form_cluster(ctx, _command(targets, plan), by_shards=by_shards)
+        formed = await form_cluster(ctx, _form_command(targets, plan), by_shards=by_shards)
         views = await verify_cluster(ctx, formed)
-    deployment = deployment_of_others(reporter.cluster, access, nodes)
+    deployment = external_deployment(reporter.cluster, access, nodes)
     without_slots = [shard.primary for shard in plan.layout.shards if not shard.slots]
     if without_slots:
         rebalance = deployment.command("rebalance")
         reporter.warn(f"no slots yet for {listing(without_slots)}; to move some there, run {rebalance}")
     unprotected = await warn_if_open(deployment, views, reporter)
     seconds = reporter.elapsed
-    reporter.emit("cluster.ready", seconds=round(seconds, 3), created=formed.changed, **FLOOR)
+    reporter.emit("cluster.ready", seconds=round(seconds, 3), created=formed.changed, **LEGACY_READY_FIELDS)
     return CreateResult(
         deployment,
         plan,
@@ -108,21 +108,21 @@ async def form(
     )
 
 
-def _shard_of(targets: Sequence[ServerAddress]) -> list[int]:
+def _shard_indexes(targets: Sequence[ServerAddress]) -> list[int]:
     return [target.shard for target in targets if target.shard is not None]
 
 
-def _command(targets: Sequence[ServerAddress], plan: Plan) -> str:
+def _form_command(targets: Sequence[ServerAddress], plan: Plan) -> str:
     """Return the command line that forms the same cluster."""
     shards: dict[int, list[str]] = {}
     for target in targets:
         if target.shard is not None:
             shards.setdefault(target.shard, []).append(str(target))
     if shards:
-        words = [f"--shard={','.join(servers)}" for servers in shards.values()]
+        args = [f"--shard={','.join(servers)}" for servers in shards.values()]
     else:
-        words = [*map(str, targets), "--replicas", str(plan.spec.replicas)]
-    return shlex.join(["valkey-bootstrap", "form", *words])
+        args = [*map(str, targets), "--replicas", str(plan.spec.replicas)]
+    return shlex.join(["valkey-bootstrap", "form", *args])
 
 
 async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadline) -> None:
@@ -132,13 +132,17 @@ async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadlin
     with reporter.phase("appear", "Waiting for the servers", "All servers are there", total=total) as phase:
         with anyio.move_on_after(deadline.remaining):
             while True:
-                silent = {name: view for name, view in (await clients.poll()).items() if isinstance(view, PollFailure)}
-                absent = {name: view.reason for name, view in silent.items() if view.code in ("unreachable", *LATE)}
+                failures = {
+                    name: view for name, view in (await clients.poll()).items() if isinstance(view, PollFailure)
+                }
+                absent = {
+                    name: view.reason for name, view in failures.items() if view.code in ("unreachable", *TIMEOUT_CODES)
+                }
                 if not absent:
                     return
                 name, reason = next(iter(absent.items()))
                 phase.progress(total - len(absent), f"{name} {reason}")
-                await anyio.sleep(_APPEAR_POLL_SECONDS)
+                await anyio.sleep(_WAIT_POLL_SECONDS)
         raise NodeFailed(
             f"{listing(list(absent), 3)} did not appear within {deadline.seconds:g} s",
             code="unreachable",
@@ -147,42 +151,46 @@ async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadlin
         )
 
 
-async def _survey(
+async def _plan_from_servers(
     targets: Sequence[ServerAddress], clients: Clients, replicas: int | None, deadline: Deadline, access: Access
 ) -> tuple[Plan, bool]:
     """Plan the cluster from the replies of the servers. Also return whether any already belongs to a cluster."""
     names = {str(target.address): target for target in targets}
-    ips, unresolved = await _resolve(names)
-    views = await until_loaded(clients, await clients.poll_patiently(), deadline.remaining)
+    ips, unresolved = await _resolve_hosts(names)
+    views = await wait_until_loaded(clients, await clients.poll_with_retries(), deadline.remaining)
     # Until its handshake is complete, a server with keys would not count as a member.
-    views, _ = await poll_until(clients, _open_handshake, _HANDSHAKE_SECONDS, first=views)
-    shard_of = _shard_of(targets)
-    plan = plan_members(
-        _members(targets, ips, views), replicas, _oldest_server(views), name="cluster", shard_of=shard_of
+    views, _ = await poll_until(clients, _describe_pending_handshake, _HANDSHAKE_SECONDS, first=views)
+    shard_indexes = _shard_indexes(targets)
+    plan = build_external_plan(
+        _members(targets, ips, views), replicas, _oldest_server(views), name="cluster", shard_of=shard_indexes
     )
-    if shard_of:
-        plan = with_present_slots(plan, views)
-    refused = [fault for fault in admit(plan, views, managed=False, by_shards=bool(shard_of)) if fault.node in ips]
-    confirmed = await without_forwarded(refused, plan.nodes, views, access.connect)
-    faults = (*_given_twice(targets), *unresolved, *confirmed)
-    if faults:
+    if shard_indexes:
+        plan = with_current_slots(plan, views)
+    suspected = [
+        rejection
+        for rejection in check_can_form(plan, views, managed=False, by_shards=bool(shard_indexes))
+        if rejection.node in ips
+    ]
+    confirmed = await confirm_rejections(suspected, plan.nodes, views, access.connect)
+    rejections = (*_reject_duplicates(targets), *unresolved, *confirmed)
+    if rejections:
         order = list(names)
-        error = refusal(sorted(faults, key=lambda fault: order.index(fault.node)))
-        if {fault.kind for fault in faults} == {"port"}:
+        error = rejection_error(sorted(rejections, key=lambda rejection: order.index(rejection.node)))
+        if {rejection.kind for rejection in rejections} == {"port"}:
             from valkey_bootstrap.operations.observe.timeout_causes import TimeoutDiagnoser
 
-            inquiry = TimeoutDiagnoser(plan, clients, access.credentials, (), managed=False)
-            error.hint = await inquiry.containers_hint(views) or error.hint
+            diagnoser = TimeoutDiagnoser(plan, clients, access.credentials, (), managed=False)
+            error.hint = await diagnoser.containers_hint(views) or error.hint
         raise error
     return plan, not all(view.blank for view in responding_servers(views).values())
 
 
-def _open_handshake(views: Views) -> str:
+def _describe_pending_handshake(views: Views) -> str:
     meeting = any(peer.handshake for view in responding_servers(views).values() for peer in view.peers.values())
     return "servers are still meeting" if meeting else ""
 
 
-def _assumptions_about_machines(targets: Sequence[ServerAddress]) -> tuple[str, ...]:
+def _machine_assumptions(targets: Sequence[ServerAddress]) -> tuple[str, ...]:
     """Return the assumption about the servers' machines as a sentence, or nothing if none had to be assumed."""
     undeclared = sorted({target.address.host for target in targets if not target.machine})
     if len(undeclared) < 2:
@@ -195,15 +203,15 @@ def _assumptions_about_machines(targets: Sequence[ServerAddress]) -> tuple[str, 
 def _loopback_warning(plan: Plan) -> str:
     """Return a warning if a host name resolves to a loopback address, as Debian's own host name does, or ""."""
     for node in plan.nodes:
-        given = node.addresses.host
-        found = node.addresses.meet
-        if found.loopback and not given.loopback:
-            where = f"{given.host} is {found.host} on this machine"
-            return f"{where}, so clients on other machines cannot use the cluster; to change that, give its IP address"
+        specified = node.addresses.host
+        resolved = node.addresses.meet
+        if resolved.loopback and not specified.loopback:
+            cause = f"{specified.host} is {resolved.host} on this machine"
+            return f"{cause}, so clients on other machines cannot use the cluster; to change that, give its IP address"
     return ""
 
 
-async def _resolve(names: Mapping[str, ServerAddress]) -> tuple[dict[str, str], tuple[Rejection, ...]]:
+async def _resolve_hosts(names: Mapping[str, ServerAddress]) -> tuple[dict[str, str], tuple[Rejection, ...]]:
     """Return the servers' IP addresses, which CLUSTER MEET requires, and a rejection for each unresolvable name."""
 
     async def resolve_host(name: str) -> str:
@@ -230,7 +238,7 @@ def _members(
             if view.cluster_mode:
                 bus_port = view.myself.bus_port
         addresses = external_addresses(target.address, ips.get(name, ""), bus_port)
-        members.append((addresses, replace(target.place, zone=zone)))
+        members.append((addresses, replace(target.failure_domain, zone=zone)))
     return members
 
 
@@ -239,6 +247,6 @@ def _oldest_server(views: Views) -> ServerInfo:
     return min(servers, key=lambda server: server.version, default=ServerInfo("valkey", ASSUMED_SERVER, ""))
 
 
-def _given_twice(targets: Sequence[ServerAddress]) -> tuple[Rejection, ...]:
+def _reject_duplicates(targets: Sequence[ServerAddress]) -> tuple[Rejection, ...]:
     names = [str(target.address) for target in targets]
     return tuple(Rejection(name, "twice", "is given twice") for name in dict.fromkeys(names) if names.count(name) > 1)

@@ -16,21 +16,21 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for
-from valkey_bootstrap.operations.drivers.temporary_start import temporarily_started, trial_server
-from valkey_bootstrap.operations.lifecycle.unblock import end_write_pauses, recover_servers
+from valkey_bootstrap.operations.drivers.temporary_start import choose_trial_server, temporarily_started
+from valkey_bootstrap.operations.lifecycle.unblock import recover_servers, unpause_writes
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
 from valkey_bootstrap.operations.nodes.shutdown import delete_nodes
-from valkey_bootstrap.operations.plan_inputs import plan_with, prepared
+from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.ports import taken_error
+from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import (
     Deployment,
     ManagedDeployment,
-    managed,
+    require_managed,
 )
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_ANY_SERVER, CLEAR_PRIMARY, Command
@@ -41,7 +41,7 @@ from valkey_bootstrap.runtimes.base import Record, Runtime
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.sources import Sources
 
-FOLLOW_MILLISECONDS = 1500
+REPLICA_WAIT_MILLISECONDS = 1500
 """How long replicas may take to apply the flush of their primary. It is shorter than the timeout of a client."""
 
 _CommandCheck = Callable[[Views], Awaitable[bool]]
@@ -67,46 +67,46 @@ async def reset(
     `sources` are read and validated before anything is deleted, and loaded at the end. The servers may evict these keys
     if `allow_eviction` is set, or if the cluster was created with it.
     """
-    cluster = managed(deployment, "delete their data")
+    cluster = require_managed(deployment, "delete their data")
     intent = Intent("reset" if plan else "reset after attach")
     # A failed test may have left an operation running.
     async with begin_operation(
         cluster, intent, reporter, timeout=timeout, wait_for_lock=True, dry_run=preview is not None
     ) as ctx:
-        await _refuse_taken_ports(ctx.deployment, plan)
+        await _require_free_ports(ctx.deployment, plan)
         loading: list[PreviewStep] = []
         if sources is not None and not sources.was_loaded:
             loading = await _check_sources(ctx, sources)
-            ctx.deadline.begin_again()  # the time for reading the data does not count
+            ctx.deadline.restart()  # the time for reading the data does not count
         if preview is not None:
-            preview.steps += [*await _deleting_steps(ctx), *loading]
+            preview.steps += [*await _preview_deletion(ctx), *loading]
             return ctx.deployment
         if sources is not None and not sources.was_loaded:
-            await ctx.record(replace(ctx.stored, loading=await sources.full_names()))
-        await ctx.finish_other_work()
+            await ctx.store_state(replace(ctx.stored, loading=await sources.full_names()))
+        await ctx.undo_blocking_faults()
         plan = await _restore_nodes(ctx, plan)
         cluster = ctx.deployment
-        await _empty_and_repair(ctx.with_plan(plan))
+        await _flush_and_repair(ctx.with_plan(plan))
         if sources is not None:
-            await _load(cluster, plan, sources, reporter, timeout, allow_eviction=allow_eviction)
+            await _load_seed_data(cluster, plan, sources, reporter, timeout, allow_eviction=allow_eviction)
         if ctx.stored.loading is not None:
-            await ctx.record(replace(ctx.stored, loading=None))
+            await ctx.store_state(replace(ctx.stored, loading=None))
     return cluster
 
 
-async def _refuse_taken_ports(cluster: ManagedDeployment, plan: Plan | None) -> None:
+async def _require_free_ports(cluster: ManagedDeployment, plan: Plan | None) -> None:
     """Raise `PortTaken` if a node could not restart. Any later, the other nodes would have left the cluster."""
     if plan is not None:
         planned = {node.name for node in plan.nodes}
-        staying = tuple(node for node in cluster.record.nodes if node.name in planned)
-        cluster = replace(cluster, record=replace(cluster.record, nodes=staying))
+        retained = tuple(node for node in cluster.record.nodes if node.name in planned)
+        cluster = replace(cluster, record=replace(cluster.record, nodes=retained))
     taken = await find_taken_host_ports(cluster, bus=True)
     if taken:
-        raise taken_error(taken)
+        raise port_taken_error(taken)
 
 
-async def _deleting_steps(ctx: ManagedContext) -> list[PreviewStep]:
-    nodes = responding_servers(await ctx.clients.only(ctx.running).poll_patiently())
+async def _preview_deletion(ctx: ManagedContext) -> list[PreviewStep]:
+    nodes = responding_servers(await ctx.clients.only(ctx.running).poll_with_retries())
     steps = []
     for name in ctx.deployment.addresses:
         if name not in nodes:
@@ -118,11 +118,11 @@ async def _deleting_steps(ctx: ManagedContext) -> list[PreviewStep]:
 
 async def _check_sources(ctx: ManagedContext, sources: Sources) -> list[PreviewStep]:
     """Raise an error if the cluster could not load the seed data. Return the preview steps for loading it."""
-    from valkey_bootstrap.operations.lifecycle.seed_data import read_for_plan
+    from valkey_bootstrap.operations.lifecycle.seed_data import read_seed_data
     from valkey_bootstrap.operations.transfer.load import LoadOptions, check_commands, loading_steps
 
     cluster = ctx.deployment
-    data = await read_for_plan(sources, await plan_with(cluster), cluster.runtime, ctx.reporter, ctx.timeout)
+    data = await read_seed_data(sources, await plan_existing(cluster), cluster.runtime, ctx.reporter, ctx.timeout)
     if data.scripts:
         check = partial(check_commands, ctx, data=data, options=LoadOptions(ctx.timeout))
         if ctx.dry_run:
@@ -135,7 +135,7 @@ async def _check_sources(ctx: ManagedContext, sources: Sources) -> list[PreviewS
 async def _check_if_possible(ctx: ManagedContext, check: _CommandCheck) -> None:
     # A server whose writes are paused responds to the poll, but not to the check.
     with suppress(Unreachable):
-        if await check(await ctx.clients.only(ctx.running).poll_patiently()):
+        if await check(await ctx.clients.only(ctx.running).poll_with_retries()):
             return
     ctx.reporter.warn("no server answers, so none has checked the commands")
 
@@ -146,18 +146,18 @@ async def _recover_and_check(ctx: ManagedContext, check: _CommandCheck) -> None:
 
     async def check_on(names: Collection[str]) -> bool:
         views = await ctx.clients.only(names).poll()
-        await end_write_pauses(ctx.clients, views)
+        await unpause_writes(ctx.clients, views)
         return await check(views)
 
     if await check_on(ctx.running - ctx.state.lost_nodes):
         return
-    await ctx.finish_other_work()
+    await ctx.undo_blocking_faults()
     await ctx.load_plan()
     if cluster.running_servers:
         await recover_servers(ctx, await cluster.runtime.inspect(cluster.name), disposable=False)
         checked = await check_on(cluster.addresses)
     else:
-        name = await trial_server(ctx)
+        name = await choose_trial_server(ctx)
         async with temporarily_started(ctx, [name]):
             checked = await check_on([name])
     if not checked:
@@ -168,7 +168,7 @@ async def _recover_and_check(ctx: ManagedContext, check: _CommandCheck) -> None:
         )
 
 
-async def _load(
+async def _load_seed_data(
     cluster: ManagedDeployment,
     plan: Plan,
     sources: Sources,
@@ -177,7 +177,7 @@ async def _load(
     *,
     allow_eviction: bool,
 ) -> None:
-    from valkey_bootstrap.operations.transfer.load import LoadOptions, fill
+    from valkey_bootstrap.operations.transfer.load import LoadOptions, load_data
 
     emptied = plan.layout if sources.was_loaded else None
     data = await sources.read(reporter, timeout)
@@ -185,7 +185,7 @@ async def _load(
         timeout, allow_eviction=allow_eviction or cluster.record.allow_eviction, disposable=True, emptied=emptied
     )
     try:
-        await fill(cluster, data, reporter, options)
+        await load_data(cluster, data, reporter, options)
     except NodeFailed as error:
         error.hint = f"the keys from before the reset are deleted; {error.hint}"
         raise
@@ -199,15 +199,15 @@ async def _restore_nodes(ctx: ManagedContext, plan: Plan | None) -> Plan:
     cluster = ctx.deployment
     if not _is_configured_as_planned(cluster, plan):
         with_planned_nodes = replace(cluster, record=replace(cluster.record, nodes=plan.nodes))
-        plan = await plan_with(with_planned_nodes, nodes=len(plan.servers), replicas=plan.spec.replicas)
-        plan = await prepared(plan, cluster.runtime)
-    if await _undo_changes(plan, cluster.record, cluster.runtime):
+        plan = await plan_existing(with_planned_nodes, nodes=len(plan.servers), replicas=plan.spec.replicas)
+        plan = await prepare_resources(plan, cluster.runtime)
+    if await _undo_topology_changes(plan, cluster.record, cluster.runtime):
         await ctx.switch_to(await cluster.refreshed())
         plan = await ctx.plan_with()
     return plan
 
 
-async def _empty_and_repair(ctx: ManagedContext) -> None:
+async def _flush_and_repair(ctx: ManagedContext) -> None:
     cluster = ctx.deployment
     plan = ctx.plan
     clients = ctx.all_clients
@@ -215,14 +215,14 @@ async def _empty_and_repair(ctx: ManagedContext) -> None:
     servers = await cluster.runtime.inspect(cluster.name)
     if all(server.state == "running" for server in servers.values()):
         views = await clients.poll()
-        if _is_as_planned(plan, cluster.topology.agree(views)):
+        if _is_as_planned(plan, cluster.topology.check_converged(views)):
             # This can fail if a failover has completed since the poll. The repair reveals any other problem.
             with suppress(NodeFailed):
-                await _empty(plan, clients, views)
+                await _flush_all(plan, clients, views)
                 return
     recovered = await recover_servers(ctx, servers, disposable=True)
     views = await driver_for(cluster).restore_plan(ctx, recovered)
-    await _empty(plan, clients, views)
+    await _flush_all(plan, clients, views)
 
 
 def _is_configured_as_planned(cluster: ManagedDeployment, plan: Plan) -> bool:
@@ -235,7 +235,7 @@ def _is_configured_as_planned(cluster: ManagedDeployment, plan: Plan) -> bool:
     )
 
 
-async def _undo_changes(plan: Plan, record: Record, runtime: Runtime) -> bool:
+async def _undo_topology_changes(plan: Plan, record: Record, runtime: Runtime) -> bool:
     """Remove added nodes, and restore the planned ones in the record. Return whether a command had changed them."""
 
     def members(nodes: Sequence[PlannedNode]) -> set[object]:
@@ -250,29 +250,29 @@ async def _undo_changes(plan: Plan, record: Record, runtime: Runtime) -> bool:
     return True
 
 
-def _is_as_planned(plan: Plan, found: HealthReport) -> bool:
-    return found.healthy and found.layout == plan.layout
+def _is_as_planned(plan: Plan, health: HealthReport) -> bool:
+    return health.healthy and health.layout == plan.layout
 
 
-async def _empty(plan: Plan, clients: Clients, views: Views) -> None:
+async def _flush_all(plan: Plan, clients: Clients, views: Views) -> None:
     """Delete all keys, functions and scripts, including on the replicas."""
     replica_counts = {shard.primary: len(shard.replicas) for shard in plan.layout.shards}
     commands: dict[str, list[Command]] = {}
     for name in plan.layout.nodes:
         if name in replica_counts:
-            commands[name] = _commands_for_primary(views[name], replica_counts[name])
+            commands[name] = _primary_flush_commands(views[name], replica_counts[name])
         else:
             commands[name] = list(CLEAR_ANY_SERVER)
     replies = await clients.run_checked(commands)
-    late = _late_replicas(replica_counts, replies)
-    if late:
+    lagging = _find_lagging_replicas(replica_counts, replies)
+    if lagging:
         raise NodeFailed(
-            f"replicas did not delete their keys within {FOLLOW_MILLISECONDS / 1000:g} s", code="replicas-late",
-            nodes=late, hint=f"see what is wrong: `valkey-bootstrap doctor {plan.name}`",
+            f"replicas did not delete their keys within {REPLICA_WAIT_MILLISECONDS / 1000:g} s", code="replicas-late",
+            nodes=lagging, hint=f"see what is wrong: `valkey-bootstrap doctor {plan.name}`",
         )  # fmt: skip
 
 
-def _commands_for_primary(view: View, replicas: int) -> list[Command]:
+def _primary_flush_commands(view: View, replicas: int) -> list[Command]:
     """Return the commands that flush a primary and wait for its replicas."""
     databases = {"db0"}
     if isinstance(view, NodeView):
@@ -284,16 +284,16 @@ def _commands_for_primary(view: View, replicas: int) -> list[Command]:
         commands.append(("FLUSHDB", "SYNC"))
     commands.append(("SELECT", "0"))
     if replicas:
-        commands.append(("WAIT", str(replicas), str(FOLLOW_MILLISECONDS)))
+        commands.append(("WAIT", str(replicas), str(REPLICA_WAIT_MILLISECONDS)))
     return commands
 
 
-def _late_replicas(replica_counts: Mapping[str, int], replies: Mapping[str, object]) -> dict[str, str]:
+def _find_lagging_replicas(replica_counts: Mapping[str, int], replies: Mapping[str, object]) -> dict[str, str]:
     """Return the primaries with lagging replicas, each with a message on how many replicas acknowledged in time."""
-    found = {}
+    lagging = {}
     for name, replicas in replica_counts.items():
-        answers = replies[name]
-        assert isinstance(answers, (list, tuple))
-        if replicas and not isinstance(answers[-1], ServerError) and answers[-1] < replicas:
-            found[name] = f"{answers[-1]} of {plural(replicas, 'replica')} did"
-    return found
+        results = replies[name]
+        assert isinstance(results, (list, tuple))
+        if replicas and not isinstance(results[-1], ServerError) and results[-1] < replicas:
+            lagging[name] = f"{results[-1]} of {plural(replicas, 'replica')} did"
+    return lagging

@@ -20,12 +20,12 @@ from valkey_bootstrap.runtimes.base import Runtime
 ROLLBACK_SECONDS = 15.0
 """How long cleaning up after a failure or an interruption may take."""
 
-_ON_THE_CLUSTER = re.compile("`valkey-bootstrap (?!create)")
+_CLUSTER_COMMAND = re.compile("`valkey-bootstrap (?!create)")
 """Matches a command in a hint that requires an existing cluster."""
 
 
 @dataclass(frozen=True, slots=True)
-class Rollback:
+class RollbackPolicy:
     """Determines whether a cluster is removed when a command fails or is interrupted.
 
     Args:
@@ -34,74 +34,74 @@ class Rollback:
         in_use: returns whether clients may have written to the cluster. If so, it is removed only after an error.
     """
 
-    made: bool
+    created: bool
     retain: bool
     in_use: Callable[[], bool]
 
 
 @asynccontextmanager
-async def rollback(runtime: Runtime, name: str, reporter: Reporter, undo: Rollback) -> AsyncIterator[None]:
+async def rollback(runtime: Runtime, name: str, reporter: Reporter, policy: RollbackPolicy) -> AsyncIterator[None]:
     """Remove the cluster if the block raises or is cancelled, subject to `policy`."""
     try:
         yield
     except BaseException as error:
         interrupted = not isinstance(error, Exception)
-        if not undo.made or (interrupted and undo.in_use()):
+        if not policy.created or (interrupted and policy.in_use()):
             raise
-        if undo.retain:
-            reporter.mention(
+        if policy.retain:
+            reporter.emit_safely(
                 "note.made",
                 message=f'the unfinished cluster "{name}" was kept; delete it: {delete_command(name)}',
                 important=True,
             )
         elif not (isinstance(error, Conflict) and error.code == "busy"):
             # If another command holds the lock, that command cleans up.
-            await run_shielded(partial(_undo_in_time, runtime, name, reporter, error))
+            await run_shielded(partial(_roll_back_with_timeout, runtime, name, reporter, error))
         raise
 
 
-async def _undo_in_time(runtime: Runtime, name: str, reporter: Reporter, error: BaseException) -> None:
+async def _roll_back_with_timeout(runtime: Runtime, name: str, reporter: Reporter, error: BaseException) -> None:
     with anyio.move_on_after(ROLLBACK_SECONDS) as scope:
         try:
-            await _undo(runtime, name, reporter, error)
-        except BootstrapError as undone:
+            await _roll_back(runtime, name, reporter, error)
+        except BootstrapError as rollback_error:
             # The original error propagates. A failed removal, for example because the engine is gone, only causes a
             # warning.
-            again = f"{undone.message}; try again: {delete_command(name)}"
-            reporter.mention("warning.raised", message=f'"{name}" could not be deleted: {again}')
+            detail = f"{rollback_error.message}; try again: {delete_command(name)}"
+            reporter.emit_safely("warning.raised", message=f'"{name}" could not be deleted: {detail}')
     if scope.cancelled_caught:
-        late = f'"{name}" was not deleted within {ROLLBACK_SECONDS:g} s; try again: {delete_command(name)}'
-        reporter.mention("warning.raised", message=late)
+        message = f'"{name}" was not deleted within {ROLLBACK_SECONDS:g} s; try again: {delete_command(name)}'
+        reporter.emit_safely("warning.raised", message=message)
 
 
 def delete_command(name: str) -> str:
     return f"`valkey-bootstrap delete {name}`"
 
 
-async def _undo(runtime: Runtime, name: str, reporter: Reporter, error: BaseException) -> None:
+async def _roll_back(runtime: Runtime, name: str, reporter: Reporter, error: BaseException) -> None:
     reason = error.message if isinstance(error, BootstrapError) else "interrupted"
     if not await runtime.inventory(name):
         # The command failed before it created anything.
         return
-    reporter.mention("rollback.started", reason=reason)
-    logs = ""
+    reporter.emit_safely("rollback.started", reason=reason)
+    log_dir = ""
     if isinstance(error, BootstrapError) and not isinstance(error, Taken):
         try:
-            logs = await save_logs(runtime, name, told=error.nodes)
-        except OSError as unsaved:
+            log_dir = await save_logs(runtime, name, shown=error.nodes)
+        except OSError as save_error:
             # The first error may have been a full disk. Then removing the cluster frees space.
-            reporter.mention("warning.raised", message=f"the logs could not be saved: {unsaved}")
-    left = await runtime.remove(name)
-    if isinstance(error, BootstrapError) and _ON_THE_CLUSTER.search(error.hint):
+            reporter.emit_safely("warning.raised", message=f"the logs could not be saved: {save_error}")
+    leftovers = await runtime.remove(name)
+    if isinstance(error, BootstrapError) and _CLUSTER_COMMAND.search(error.hint):
         # The hint names a command for the cluster, which is gone now.
-        if logs:
-            error.hint = f"see the logs of its servers in {logs}"
+        if log_dir:
+            error.hint = f"see the logs of its servers in {log_dir}"
         else:
             error.hint = "add --retain to keep the servers"
-    reporter.mention("rollback.finished", left=tuple(left), logs=logs)
+    reporter.emit_safely("rollback.finished", left=tuple(leftovers), logs=log_dir)
 
 
-async def save_logs(runtime: Runtime, name: str, folder: str = "", *, told: Mapping[str, str] | None = None) -> str:
+async def save_logs(runtime: Runtime, name: str, directory: str = "", *, shown: Mapping[str, str] | None = None) -> str:
     """Write every node's log to a directory, by default a temporary one, and return its path.
 
     `shown` holds the output that the user already sees for each node. If that includes all logs, nothing is written,
@@ -109,14 +109,14 @@ async def save_logs(runtime: Runtime, name: str, folder: str = "", *, told: Mapp
     """
     names = [node.name for record in await runtime.inventory(name) for node in record.nodes]
     logs, _ = await run_per_node(names, lambda node: runtime.logs(name, node))
-    if all(text.strip() in (told or {}).get(node, "") for node, text in logs.items()):
+    if all(log.strip() in (shown or {}).get(node, "") for node, log in logs.items()):
         return ""
-    return await in_thread(_write_logs, logs, folder or None, name)
+    return await in_thread(_write_logs, logs, directory or None, name)
 
 
-def _write_logs(logs: Mapping[str, str], folder: str | None, name: str) -> str:
-    target = Path(folder or tempfile.mkdtemp(prefix=f"valkey-bootstrap-{name}-logs-"))
+def _write_logs(logs: Mapping[str, str], directory: str | None, name: str) -> str:
+    target = Path(directory or tempfile.mkdtemp(prefix=f"valkey-bootstrap-{name}-logs-"))
     target.mkdir(parents=True, exist_ok=True)
-    for node, text in logs.items():
-        (target / f"{node}.log").write_text(text)
+    for node, log in logs.items():
+        (target / f"{node}.log").write_text(log)
     return str(target)

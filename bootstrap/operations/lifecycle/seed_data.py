@@ -6,10 +6,10 @@ import re
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.nodes.binary_compat import with_format
+from valkey_bootstrap.operations.nodes.binary_compat import with_rdb_version
 from valkey_bootstrap.operations.transfer.source_summary import SourceData
 from valkey_bootstrap.operations.transfer.sources import Sources
-from valkey_bootstrap.operations.transfer.target_checks import Target, refuse_unfit
+from valkey_bootstrap.operations.transfer.target_checks import LoadTarget, refuse_incompatible_data
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_versions import is_untested
 from valkey_bootstrap.runtimes.base import Record, Runtime
@@ -29,14 +29,14 @@ def recorded_sources(record: Record) -> tuple[str, ...]:
     raise UsageError(message, code="unknown-sources", hint="name the data by `from_`, or none by `from_=()`")
 
 
-async def read_for_plan(
+async def read_seed_data(
     sources: Sources, plan: Plan, runtime: Runtime, reporter: Reporter, timeout: float
 ) -> SourceData:
     """Read the sources. Raises `UsageError` unless the planned servers, which need not be running, can load them."""
     data = await sources.read(reporter, timeout)
     server = plan.server
     if data.snapshots and is_untested(server):
-        server = await with_format(server, runtime)
+        server = await with_rdb_version(server, runtime)
     has_modules = server.brings_modules or any(node.modules for node in plan.nodes)
-    refuse_unfit(data, Target(server, plan.spec.settings, has_modules, plan.spec.discovery.has_slots))
+    refuse_incompatible_data(data, LoadTarget(server, plan.spec.settings, has_modules, plan.spec.discovery.has_slots))
     return data

@@ -8,22 +8,22 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import stop_nodes
 from valkey_bootstrap.operations.lookup.find import find_node
-from valkey_bootstrap.operations.nodes.safeguards import save_again
-from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_losses
+from valkey_bootstrap.operations.nodes.safeguards import rewrite_deleted_aof
+from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_changes
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.reconcile.deployment import Deployment, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, require_managed
 
 
 async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporter) -> tuple[str, ...]:
     """Stop the running servers of a cluster, or those of `refs`, and return their names."""
-    async with begin_operation(managed(cluster), Intent("stop"), reporter) as ctx:
+    async with begin_operation(require_managed(cluster), Intent("stop"), reporter) as ctx:
         deployment = ctx.deployment
         record = deployment.record
         named = [await find_node(deployment, ref) for ref in refs]
         chosen = {node.name for node in named or deployment.nodes}
         running = [name for name in deployment.names if name in chosen & record.running]
-        await save_again(ctx)
-        await warn_of_losses(ctx, ctx.clients.only(running), restarts=False)
+        await rewrite_deleted_aof(ctx)
+        await warn_of_unsaved_changes(ctx, ctx.clients.only(running), restarts=False)
         if running and deployment.saves_nothing:
             reporter.warn("these servers save nothing: keys that no running replica has are lost")
         await stop_nodes(ctx, running)

@@ -9,7 +9,7 @@ from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
-from valkey_bootstrap.reconcile.rules.views import LATE, PollFailure, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, Views, responding_servers
 from valkey_bootstrap.runtimes.servers import Server
 
 
@@ -26,42 +26,42 @@ async def recover_servers(ctx: ManagedContext, servers: Mapping[str, Server], *,
     if started or frozen:
         # A server that was frozen may be blocked, too. One that rejects the password counts only once others respond.
         views = await _unblock(ctx.all_clients, cluster)
-        if _hanging(views):
+        if _find_hung_servers(views):
             started += await start_if_stopped(ctx, disposable=disposable)
     return None if started else views
 
 
 async def _unblock(clients: Clients, cluster: ManagedDeployment) -> Views:
     """Kill scripts, lift `CLIENT PAUSE`, and kill the servers that still hang. Return the views of the last poll."""
-    views = await _end_scripts(clients)
+    views = await _kill_scripts(clients)
     # No command can interrupt `CLIENT PAUSE ALL`, or a script that has already written.
-    await run_per_node(_hanging(views), lambda name: cluster.runtime.control(cluster.name, name, "kill"))
+    await run_per_node(_find_hung_servers(views), lambda name: cluster.runtime.control(cluster.name, name, "kill"))
     # A paused replica applies no writes, so it would never be in sync.
-    await end_write_pauses(clients, views)
+    await unpause_writes(clients, views)
     return views
 
 
-async def end_write_pauses(clients: Clients, views: Views) -> None:
+async def unpause_writes(clients: Clients, views: Views) -> None:
     await run_per_node(responding_servers(views), lambda name: clients.run(name, ("CLIENT", "UNPAUSE")))
 
 
-async def _end_scripts(clients: Clients) -> Views:
+async def _kill_scripts(clients: Clients) -> Views:
     """Kill the scripts that keep servers busy, and return the views of the last poll."""
-    views = await clients.poll_patiently()
+    views = await clients.poll_with_retries()
     busy = [name for name, view in views.items() if isinstance(view, PollFailure) and view.code == "busy"]
     if not busy:
         return views
     # The client of the script gets an error. If the server were killed, the client would send the script again.
     await run_per_node(busy, lambda name: clients.run(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL")))
-    return await clients.poll_patiently()
+    return await clients.poll_with_retries()
 
 
-def _hanging(views: Views) -> list[str]:
+def _find_hung_servers(views: Views) -> list[str]:
     """Return the servers that cannot be queried and need a restart. Servers that are still loading only need time.
 
     If all servers reject the caller, for example because of a wrong password, the servers are not at fault.
     """
-    silent = {name: view for name, view in views.items() if isinstance(view, PollFailure)}
-    if len(silent) == len(views) and not any(view.code in ("busy", *LATE) for view in silent.values()):
+    failures = {name: view for name, view in views.items() if isinstance(view, PollFailure)}
+    if len(failures) == len(views) and not any(view.code in ("busy", *TIMEOUT_CODES) for view in failures.values()):
         return []
-    return [name for name, view in silent.items() if not view.loading]
+    return [name for name, view in failures.items() if not view.loading]

@@ -8,19 +8,19 @@ from typing import Any, Literal
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, UsageError
-from valkey_bootstrap.operations.lookup.host_names import by_host_names
+from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
 from valkey_bootstrap.operations.observe.status import NodeStatus, describe_nodes
 from valkey_bootstrap.planning.plan import Node, Role
 from valkey_bootstrap.planning.slots import expand, key_slot
-from valkey_bootstrap.reconcile.clients import Clients, error_text
+from valkey_bootstrap.reconcile.clients import Clients, node_error_message
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
-from valkey_bootstrap.reconcile.nodes import Reply, ServerError, harmless_reply
+from valkey_bootstrap.reconcile.nodes import Reply, ServerError, escape_reply
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 
-Which = Literal["all", "primaries", "replicas", "owner"]
+NodeSelector = Literal["all", "primaries", "replicas", "owner"]
 
-_WITH_SHARD_CHANNELS = ("SPUBLISH", "SSUBSCRIBE", "SUNSUBSCRIBE")
+_SHARDED_PUBSUB_COMMANDS = ("SPUBLISH", "SSUBSCRIBE", "SUNSUBSCRIBE")
 """Shard channels hash to slots like keys, but `COMMAND GETKEYS` does not report them."""
 
 
@@ -46,7 +46,7 @@ class Answer:
 
 
 async def call(
-    deployment: Deployment, command: Command, which: Which | int | Sequence[str | int] = "all", *, timeout: float
+    deployment: Deployment, command: Command, which: NodeSelector | int | Sequence[str | int] = "all", *, timeout: float
 ) -> list[Answer]:
     """Run a command on several nodes concurrently.
 
@@ -70,15 +70,15 @@ async def call(
             which = list(deployment.sentinels)
         if which == "owner":
             which = await _owner_of_first_key(command, clients, views, nodes) or "all"
-        chosen = [node.name for node in await _choose_nodes(deployment, which, roles, views)]
-        limits = {name: None if isinstance(view, PollFailure) else timeout for name, view in views.items()}
-        replies, errors = await run_per_node(chosen, lambda name: clients.read(name, command, within=limits[name]))
+        targets = [node.name for node in await _select_nodes(deployment, which, roles, views)]
+        timeouts = {name: None if isinstance(view, PollFailure) else timeout for name, view in views.items()}
+        replies, errors = await run_per_node(targets, lambda name: clients.read(name, command, within=timeouts[name]))
     answers = []
-    for name in chosen:
+    for name in targets:
         if name in errors and _has_shut_down(command, errors[name]):
             answers.append(Answer(name, roles[name], "OK"))
         elif name in errors:
-            answers.append(Answer(name, roles[name], None, error_text(name, errors[name])))
+            answers.append(Answer(name, roles[name], None, node_error_message(name, errors[name])))
         else:
             answers.append(_answer_from_reply(name, roles[name], replies[name][0]))
     return answers
@@ -101,7 +101,7 @@ async def _owner_of_first_key(
         responding_servers(views), lambda name: clients.read(name, ("COMMAND", "GETKEYS", *command))
     )
     keys = next((reply for [reply] in replies.values() if isinstance(reply, list)), [])
-    if command[0].upper() in _WITH_SHARD_CHANNELS:
+    if command[0].upper() in _SHARDED_PUBSUB_COMMANDS:
         keys = list(command[1:2])
     if not keys:
         return []
@@ -112,8 +112,8 @@ async def _owner_of_first_key(
     return [name for name, ranges in slots.items() if slot in expand(ranges)]
 
 
-async def _choose_nodes(
-    deployment: Deployment, which: Which | int | Sequence[str | int], roles: dict[str, Role | None], views: Views
+async def _select_nodes(
+    deployment: Deployment, which: NodeSelector | int | Sequence[str | int], roles: dict[str, Role | None], views: Views
 ) -> Sequence[Node]:
     if which == "all":
         return [node for node in deployment.nodes if not node.sentinel]
@@ -122,16 +122,16 @@ async def _choose_nodes(
     if which == "replicas":
         return [node for node in deployment.nodes if roles[node.name] == "replica"]
     ids = {
-        name: part.id for name, part in deployment.topology.parts(views).items() if name in responding_servers(views)
+        name: info.id for name, info in deployment.topology.roles(views).items() if name in responding_servers(views)
     }
     refs = [which] if isinstance(which, str | int) else which
-    names = await by_host_names(deployment, refs)
-    found = [resolve_node(names.get(ref, ref), deployment.nodes, ids) for ref in refs]
-    return list(dict.fromkeys(found))
+    names = await resolve_host_refs(deployment, refs)
+    nodes = [resolve_node(names.get(ref, ref), deployment.nodes, ids) for ref in refs]
+    return list(dict.fromkeys(nodes))
 
 
 def _answer_from_reply(name: str, role: Role | None, raw_reply: Reply) -> Answer:
-    reply = harmless_reply(raw_reply)
+    reply = escape_reply(raw_reply)
     if isinstance(reply, ServerError):
         return Answer(name, role, None, reply.text)
     return Answer(name, role, reply)

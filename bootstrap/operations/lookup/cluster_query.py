@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import node_name
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.redaction import HIDDEN, shown_command_line
+from valkey_bootstrap.redaction import REDACTED, mask_command_line
 
-FOR_ALL_NODES = {"call", "logs", "restart", "start", "stop"}
+ALL_NODES_COMMANDS = {"call", "logs", "restart", "start", "stop"}
 """The commands that apply to all nodes of a cluster if the command line names none."""
 
 
@@ -31,10 +31,10 @@ class KnownCluster:
     name: str
     addresses: frozenset[str] = frozenset()
 
-    def has(self, node: str) -> bool:
+    def has_node(self, node: str) -> bool:
         """Return whether `node` is the address or full name of a node. Names match with any index."""
-        stem = node_name(self.name, 0).removesuffix("0")
-        return node in self.addresses or (node.startswith(stem) and node.removeprefix(stem).isdecimal())
+        prefix = node_name(self.name, 0).removesuffix("0")
+        return node in self.addresses or (node.startswith(prefix) and node.removeprefix(prefix).isdecimal())
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,40 +53,40 @@ class ClusterQuery:
     clusters: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()
     default: str = ""
-    typed: tuple[str, ...] = ()
-    for_one_node: str = ""
+    argv: tuple[str, ...] = ()
+    node_command: str = ""
 
     @property
     def name(self) -> str:
         """The cluster name if one was specified, otherwise ""."""
         if self.clusters:
-            given = self.clusters[0]
+            ref = self.clusters[0]
         elif self.nodes:
             return ""
         else:
-            given = self.default
-        return "" if is_address(given) else given
+            ref = self.default
+        return "" if is_address(ref) else ref
 
     @property
     def addresses(self) -> tuple[str, ...]:
         """The addresses passed as CLUSTER. Empty if the cluster is identified by name or through a NODE."""
-        given = self.clusters
-        if not given and not self.nodes:
-            given = split_addresses(self.default)
-        return tuple(filter(is_address, given))
+        refs = self.clusters
+        if not refs and not self.nodes:
+            refs = split_addresses(self.default)
+        return tuple(filter(is_address, refs))
 
 
-def is_address(word: str) -> bool:
+def is_address(arg: str) -> bool:
     """Return whether an argument is intended as HOST:PORT. Names never contain a colon."""
-    return ":" in word
+    return ":" in arg
 
 
-def split_addresses(word: str) -> tuple[str, ...]:
+def split_addresses(arg: str) -> tuple[str, ...]:
     """Split a comma-separated list of addresses, as printed by ``--quiet``. A name is not split."""
     # A password in a URL may contain commas, and is only recognised in the whole URL.
-    if is_address(word) and "://" not in word:
-        return tuple(word.split(","))
-    return (word,)
+    if is_address(arg) and "://" not in arg:
+        return tuple(arg.split(","))
+    return (arg,)
 
 
 def choose_cluster(
@@ -104,15 +104,15 @@ def choose_cluster(
     # Case 1: CLUSTER is a name.
     if query.clusters and query.name:
         if query.name not in names:
-            raise no_cluster(query, known)
+            raise no_cluster_error(query, known)
         return query.name
 
     # Case 2: CLUSTER is a list of addresses. They may belong to a managed cluster.
     if query.clusters:
-        return next((each.name for each in known if each.addresses.issuperset(query.clusters)), query.clusters)
+        return next((cluster.name for cluster in known if cluster.addresses.issuperset(query.clusters)), query.clusters)
 
     # Case 3: a NODE is a full name or an address.
-    owners = list(dict.fromkeys(each.name for each in known if any(map(each.has, query.nodes))))
+    owners = list(dict.fromkeys(cluster.name for cluster in known if any(map(cluster.has_node, query.nodes))))
     if len(owners) > 1:
         message = f"these are nodes of different clusters: {listing(query.nodes)}"
         raise UsageError(message, hint="name nodes of one cluster")
@@ -123,9 +123,9 @@ def choose_cluster(
         return addresses
 
     # Case 4: a cluster name was passed as NODE.
-    mistaken = next((node for node in query.nodes if node in names and not node.isdecimal()), "")
-    if mistaken:
-        raise _cluster_given_as_node(query.typed, mistaken, names_nodes=len(query.nodes) > 1)
+    cluster_as_node = next((node for node in query.nodes if node in names and not node.isdecimal()), "")
+    if cluster_as_node:
+        raise _cluster_as_node_error(query.argv, cluster_as_node, has_other_nodes=len(query.nodes) > 1)
 
     # Case 5: the command line does not identify a cluster. Use the default.
     if query.default:
@@ -135,32 +135,32 @@ def choose_cluster(
     if len(names) == 1 and complete:
         return names[0]
     if not names:
-        raise no_cluster(query, known)
-    named = next((word for word in query.typed[1:] if word in names), "")
-    if named:
-        raise misplaced(query.typed, named)
-    raise _several_clusters(query.typed, names)
+        raise no_cluster_error(query, known)
+    misplaced_name = next((arg for arg in query.argv[1:] if arg in names), "")
+    if misplaced_name:
+        raise misplaced_cluster_error(query.argv, misplaced_name)
+    raise _ambiguous_cluster_error(query.argv, names)
 
 
-def _cluster_given_as_node(typed: Sequence[str], name: str, *, names_nodes: bool) -> UsageError:
-    if typed and typed[0] not in FOR_ALL_NODES and not names_nodes:
+def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: bool) -> UsageError:
+    if argv and argv[0] not in ALL_NODES_COMMANDS and not has_other_nodes:
         hint = f"name a node: `valkey-bootstrap status {name}` lists them"
     else:
-        right = f"-c {name}"
-        if name in typed:
-            right = corrected(typed, name, "-c", name)
-        hint = f"for the cluster use {right.replace(' --node -c ', ' -c ')}"
+        suggestion = f"-c {name}"
+        if name in argv:
+            suggestion = with_arg_replaced(argv, name, "-c", name)
+        hint = f"for the cluster use {suggestion.replace(' --node -c ', ' -c ')}"
     return UsageError(f'"{name}" is a cluster, not a node', code="no-such-node", hint=hint)
 
 
-def _several_clusters(typed: Sequence[str], names: Sequence[str]) -> UsageError:
+def _ambiguous_cluster_error(argv: Sequence[str], names: Sequence[str]) -> UsageError:
     hint = "say which one by its name"
-    if typed:
-        hint = f"say which one: {with_option(typed, '-c', 'NAME')}"
+    if argv:
+        hint = f"say which one: {with_option(argv, '-c', 'NAME')}"
     return UsageError(f"there are {len(names)} clusters: {listing(names)}", code="which-cluster", hint=hint)
 
 
-def no_cluster(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:
+def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:
     """Return the error for an unknown cluster name. Without a name, it reports that no cluster exists."""
     message = "there is no cluster"
     if query.name:
@@ -171,74 +171,74 @@ def no_cluster(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError
 def _no_cluster_hint(query: ClusterQuery, known: Sequence[KnownCluster]) -> str:
     if not known:
         return "create one: `valkey-bootstrap --nodes 6 --replicas 1`"
-    owner = next((cluster.name for cluster in known if cluster.has(query.name)), "")
-    if owner and query.for_one_node:
-        return f'it is a node of "{owner}": use `valkey-bootstrap {query.for_one_node} {query.name}`'
+    owner = next((cluster.name for cluster in known if cluster.has_node(query.name)), "")
+    if owner and query.node_command:
+        return f'it is a node of "{owner}": use `valkey-bootstrap {query.node_command} {query.name}`'
     if owner:
         return f'it is a node of "{owner}": use {_with_other_cluster(query, owner)}'
-    meant = similar_name(query.name, known)
-    if meant:
-        return f"did you mean {_with_other_cluster(query, meant)}?"
+    suggestion = find_similar_name(query.name, known)
+    if suggestion:
+        return f"did you mean {_with_other_cluster(query, suggestion)}?"
     return f"existing clusters: {listing([cluster.name for cluster in known])}"
 
 
 def _with_other_cluster(query: ClusterQuery, name: str) -> str:
     """Return the command line with the cluster name replaced by `name`. For API calls, return only the name."""
-    if not query.typed:
+    if not query.argv:
         return f'"{name}"'
-    if query.name in query.typed:
-        return corrected(query.typed, query.name, name)
-    return with_option(query.typed, "-c", name)
+    if query.name in query.argv:
+        return with_arg_replaced(query.argv, query.name, name)
+    return with_option(query.argv, "-c", name)
 
 
-def similar_name(name: str, known: Sequence[KnownCluster]) -> str:
+def find_similar_name(name: str, known: Sequence[KnownCluster]) -> str:
     """Return the cluster name that `name` is probably a typo of, or "".
 
     A typo is two swapped letters, or one missing or extra letter. Digits never count, since they often number clusters:
     a script that deletes "ci-1" twice does not mean "ci-2".
     """
-    return next((each.name for each in known if _is_typo(name, each.name) or _is_typo(each.name, name)), "")
+    return next((other.name for other in known if _is_typo(name, other.name) or _is_typo(other.name, name)), "")
 
 
-def _is_typo(typed: str, meant: str) -> bool:
+def _is_typo(typed: str, intended: str) -> bool:
     """Return whether swapping two adjacent letters of `typed`, or dropping one letter, yields `intended`."""
     swapped = (
-        typed[:at] + typed[at + 1] + typed[at] + typed[at + 2 :]
-        for at in range(len(typed) - 1)
-        if typed[at : at + 2].isalpha()
+        typed[:index] + typed[index + 1] + typed[index] + typed[index + 2 :]
+        for index in range(len(typed) - 1)
+        if typed[index : index + 2].isalpha()
     )
-    shortened = (typed[:at] + typed[at + 1 :] for at, letter in enumerate(typed) if letter.isalpha())
-    return meant in (*swapped, *shortened)
+    shortened = (typed[:index] + typed[index + 1 :] for index, letter in enumerate(typed) if letter.isalpha())
+    return intended in (*swapped, *shortened)
 
 
-def misplaced(typed: Sequence[str], name: str) -> UsageError:
+def misplaced_cluster_error(argv: Sequence[str], name: str) -> UsageError:
     """Return the error for a cluster name where a command expects other arguments, as in ``call shop DBSIZE``."""
-    at = typed.index(name)
-    right = with_option((*typed[:at], *typed[at + 1 :]), "-c", name)
-    return UsageError(f'the cluster "{name}" needs its flag: -c {name}', hint=f"use {right}")
+    index = argv.index(name)
+    suggestion = with_option((*argv[:index], *argv[index + 1 :]), "-c", name)
+    return UsageError(f'the cluster "{name}" needs its flag: -c {name}', hint=f"use {suggestion}")
 
 
-def corrected(typed: Sequence[str], word: str, *better: str) -> str:
+def with_arg_replaced(argv: Sequence[str], arg: str, *replacement: str) -> str:
     """Return the command line in backticks, with one argument replaced."""
-    at = typed.index(word)
-    return quoted(*typed[:at], *better, *typed[at + 1 :])
+    index = argv.index(arg)
+    return format_command_hint(*argv[:index], *replacement, *argv[index + 1 :])
 
 
-def with_option(typed: Sequence[str], *option: str) -> str:
+def with_option(argv: Sequence[str], *option: str) -> str:
     """Return the command line in backticks, with an option added.
 
     The option is normally appended. For `call`, or if ``--`` is present, it goes right after the subcommand, because
     the trailing arguments form another command.
     """
-    if "--" in typed or typed[0] == "call":
-        return quoted(typed[0], *option, *typed[1:])
-    return quoted(*typed, *option)
+    if "--" in argv or argv[0] == "call":
+        return format_command_hint(argv[0], *option, *argv[1:])
+    return format_command_hint(*argv, *option)
 
 
-def quoted(*words: str) -> str:
+def format_command_hint(*args: str) -> str:
     """Format a command line for a hint, with passwords redacted."""
-    shown = shown_command_line(words)
-    command = f"`{shlex.join(['valkey-bootstrap', *shown])}`"
-    if shown == list(words):
+    safe_args = mask_command_line(args)
+    command = f"`{shlex.join(['valkey-bootstrap', *safe_args])}`"
+    if safe_args == list(args):
         return command
-    return f"{command}, with your secret in place of {HIDDEN}"
+    return f"{command}, with your secret in place of {REDACTED}"

@@ -9,14 +9,14 @@ from typing import NamedTuple
 
 from valkey_bootstrap import concurrency
 from valkey_bootstrap.operations.lookup.discover_sentinel import find_sentinel_seeds
-from valkey_bootstrap.operations.lookup.host_names import addresses_of
+from valkey_bootstrap.operations.lookup.host_names import lookup_ips
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
-from valkey_bootstrap.planning.field_values import looks_like_an_address
+from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.clients import open_clients
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
@@ -29,22 +29,22 @@ from valkey_bootstrap.reconcile.rules.views import (
 )
 
 
-class _Advice(NamedTuple):
+class _ErrorAdvice(NamedTuple):
     """The code and the hint of an error."""
 
     code: str
     hint: str
 
 
-_ADVICE: Mapping[str, _Advice] = {
+_ADVICE: Mapping[str, _ErrorAdvice] = {
     # Keyed by the `PollFailure.code` of a node that could not be queried.
-    "login": _Advice(code="login-failed", hint="give the password with --password-file"),
-    "certificate": _Advice(
+    "login": _ErrorAdvice(code="login-failed", hint="give the password with --password-file"),
+    "certificate": _ErrorAdvice(
         code="certificate",
         hint="give the certificate of its authority with --tls-ca FILE, and connect to an address that it is valid for",
     ),
-    "tls": _Advice(code="tls", hint="leave out --tls, or give the server's TLS port"),
-    "unreachable": _Advice(
+    "tls": _ErrorAdvice(code="tls", hint="leave out --tls, or give the server's TLS port"),
+    "unreachable": _ErrorAdvice(
         code="unreachable",
         hint="give an address at which a running node listens (see its `bind` setting); "
         "if the cluster uses TLS, add --tls",
@@ -81,32 +81,32 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
         sentinels = await find_sentinel_seeds(seeds, access)
         if sentinels is not None:
             return sentinels
-    if not nodes and not (every_seed and _have_faults(views)):
-        error = _unreachable(views, seeds, access)
+    if not nodes and not (every_seed and _has_server_faults(views)):
+        error = _unreachable_error(views, seeds, access)
         if every_seed:
             error.hint += _hint_for_sentinels(views)
         raise error
-    found: dict[str, _Found] = {}
-    _add_members(found, nodes, tls=access.credentials.tls)
-    answers = await _ask_other_members(found, views, access)
-    if nodes and len(responding_servers(answers)) < len(answers):
+    discovered: dict[str, _DiscoveredNode] = {}
+    _add_members(discovered, nodes, tls=access.credentials.tls)
+    member_views = await _poll_other_members(discovered, views, access)
+    if nodes and len(responding_servers(member_views)) < len(member_views):
         first_seed = Address.parse(next(iter(nodes)))
-        await _look_at_host(first_seed.host, found, answers, access)
-    addresses_before_renaming = {member.address for member in found.values()}
+        await _retry_on_host(first_seed.host, discovered, member_views, access)
+    addresses_before_renaming = {member.address for member in discovered.values()}
     if any(map(_has_host_name, seeds)):
-        await _use_host_names(found, responding_servers({**views, **answers}), access)
+        await _use_host_names(discovered, responding_servers({**views, **member_views}), access)
 
-    ordered = sorted(found.values(), key=lambda member: (member.is_replica, member.slots, str(member.address)))
-    locations = [_Location(member.address, member.reported_host, member.bus_port) for member in ordered]
+    ordered = sorted(discovered.values(), key=lambda member: (member.is_replica, member.slots, str(member.address)))
+    locations = [_ServerLocation(member.address, member.reported_host, member.bus_port) for member in ordered]
     if every_seed:
         listed = addresses_before_renaming | {member.address for member in ordered}
-        locations += [_Location(seed, "", seed.port + BUS_OFFSET) for seed in seeds if seed not in listed]
+        locations += [_ServerLocation(seed, "", seed.port + BUS_OFFSET) for seed in seeds if seed not in listed]
     members = [await _make_node(index, location) for index, location in enumerate(locations)]
     # Use the address of a responding node as the name, so that commands in hints can reach the cluster.
     name = next(iter(nodes), str(seeds[0]))
-    deployment = deployment_of_others(name, access, tuple(members))
-    answered = {seed: str(found[view.id].address) for seed, view in nodes.items() if view.id in found}
-    return replace(deployment, seeds=answered)
+    deployment = external_deployment(name, access, tuple(members))
+    seed_nodes = {seed: str(discovered[view.id].address) for seed, view in nodes.items() if view.id in discovered}
+    return replace(deployment, seeds=seed_nodes)
 
 
 def _may_be_sentinel(view: View) -> bool:
@@ -130,24 +130,26 @@ def _hint_for_sentinels(views: Views) -> str:
 def _has_host_name(address: Address) -> bool:
     """Return whether the host is a host name other than `localhost`, rather than an IP address."""
     is_ipv6 = ":" in address.host
-    return not (address.loopback or is_ipv6 or looks_like_an_address(address.host))
+    return not (address.loopback or is_ipv6 or looks_like_ipv4(address.host))
 
 
-async def _ask_other_members(found: dict[str, _Found], seed_views: Views, access: Access) -> Views:
+async def _poll_other_members(discovered: dict[str, _DiscoveredNode], seed_views: Views, access: Access) -> Views:
     """Poll the live members other than the seeds, add the nodes they know to `discovered`, and return their views.
 
     A seed may have forgotten a live node that other nodes still know. If that node were omitted, its slots would appear
     to have no owner.
     """
-    alive = {str(member.address): member.address for member in found.values() if member.alive}
-    unasked = {name: address for name, address in alive.items() if name not in seed_views}
-    async with open_clients(access.connect, unasked) as clients:
-        answers = await clients.poll()
-    _add_members(found, responding_servers(answers), tls=access.credentials.tls, only_alive=True)
-    return answers
+    alive = {str(member.address): member.address for member in discovered.values() if member.alive}
+    unpolled = {name: address for name, address in alive.items() if name not in seed_views}
+    async with open_clients(access.connect, unpolled) as clients:
+        views = await clients.poll()
+    _add_members(discovered, responding_servers(views), tls=access.credentials.tls, only_alive=True)
+    return views
 
 
-async def _use_host_names(found: dict[str, _Found], nodes: Mapping[str, NodeView], access: Access) -> None:
+async def _use_host_names(
+    discovered: dict[str, _DiscoveredNode], nodes: Mapping[str, NodeView], access: Access
+) -> None:
     """Address nodes by their announced host names, if these resolve to them. Used when the user passes host names.
 
     This includes the seeds, since a seed's name may reach a different node each time, like a Kubernetes Service.
@@ -155,19 +157,19 @@ async def _use_host_names(found: dict[str, _Found], nodes: Mapping[str, NodeView
     names = {peer.id: peer.hostname for view in nodes.values() for peer in view.peers.values() if peer.hostname}
 
     async def rename(node_id: str) -> None:
-        before = found[node_id].address
-        named = Address(names[node_id], before.port)
-        if named != before and before.host not in await addresses_of(named.host):
+        current = discovered[node_id].address
+        named = Address(names[node_id], current.port)
+        if named != current and current.host not in await lookup_ips(named.host):
             async with open_clients(access.connect, {node_id: named}) as clients:
-                answering = responding_servers(await clients.poll())
-                if [view.id for view in answering.values()] != [node_id]:
+                responding = responding_servers(await clients.poll())
+                if [view.id for view in responding.values()] != [node_id]:
                     return
-        found[node_id] = found[node_id]._replace(address=named)
+        discovered[node_id] = discovered[node_id]._replace(address=named)
 
-    await concurrency.run_per_node(names.keys() & found.keys(), rename)
+    await concurrency.run_per_node(names.keys() & discovered.keys(), rename)
 
 
-async def _look_at_host(host: str, found: dict[str, _Found], answers: Views, access: Access) -> None:
+async def _retry_on_host(host: str, discovered: dict[str, _DiscoveredNode], views: Views, access: Access) -> None:
     """Retry unreachable nodes on the host of a node that responds.
 
     Nodes may announce addresses that work only for other clients (`cluster-announce-client-ipv4`), or only inside a
@@ -175,21 +177,21 @@ async def _look_at_host(host: str, found: dict[str, _Found], answers: Views, acc
     """
     expected_ids = {
         str(Address(host, member.address.port)): node_id
-        for node_id, member in found.items()
-        if isinstance(answers.get(str(member.address)), PollFailure)
+        for node_id, member in discovered.items()
+        if isinstance(views.get(str(member.address)), PollFailure)
     }
     async with open_clients(access.connect, {name: Address.parse(name) for name in expected_ids}) as clients:
         for name, view in responding_servers(await clients.poll()).items():
             if view.id == expected_ids[name]:
-                found[view.id] = found[view.id]._replace(address=Address.parse(name))
+                discovered[view.id] = discovered[view.id]._replace(address=Address.parse(name))
 
 
-def _have_faults(views: Views) -> bool:
+def _has_server_faults(views: Views) -> bool:
     """Return whether a server is running at any seed, but a server-side fault keeps it from responding as a node."""
     return any(isinstance(view, NodeView) or view.code in _SERVER_FAULTS for view in views.values())
 
 
-def _unreachable(views: Views, seeds: Sequence[Address], access: Access) -> Unreachable:
+def _unreachable_error(views: Views, seeds: Sequence[Address], access: Access) -> Unreachable:
     """Return the error for when no seed responds as a cluster node. It includes the reason for each seed."""
     reasons = {
         name: view.reason if isinstance(view, PollFailure) else "is not in cluster mode" for name, view in views.items()
@@ -199,7 +201,7 @@ def _unreachable(views: Views, seeds: Sequence[Address], access: Access) -> Unre
     code, hint = next((advice for kind, advice in _ADVICE.items() if kind in codes), _ADVICE["unreachable"])
     if not codes:
         code = "no-cluster-mode"
-    if _have_faults(views) and codes.isdisjoint(_ADVICE):
+    if _has_server_faults(views) and codes.isdisjoint(_ADVICE):
         doctor = shlex.join(["valkey-bootstrap", "doctor", *map(str, seeds), *access.credentials.flags])
         hint = f"see how to repair it: `{doctor}`"
     message = "none of the given servers answers as a node of a cluster"
@@ -213,7 +215,7 @@ def _unreachable(views: Views, seeds: Sequence[Address], access: Access) -> Unre
     )
 
 
-class _Found(NamedTuple):
+class _DiscoveredNode(NamedTuple):
     """A node of the cluster, as the node itself or another node describes it in CLUSTER NODES."""
 
     address: Address
@@ -224,7 +226,7 @@ class _Found(NamedTuple):
     slots: tuple[SlotRange, ...]
 
 
-class _Location(NamedTuple):
+class _ServerLocation(NamedTuple):
     """Where a server listens. `reported_host` is "" for a seed that no node knows."""
 
     address: Address
@@ -233,7 +235,7 @@ class _Location(NamedTuple):
 
 
 def _add_members(
-    found: dict[str, _Found], nodes: Mapping[str, NodeView], *, tls: bool, only_alive: bool = False
+    discovered: dict[str, _DiscoveredNode], nodes: Mapping[str, NodeView], *, tls: bool, only_alive: bool = False
 ) -> None:
     """Add every node that `nodes` know to `discovered`, keyed by id. A node's report about itself takes precedence.
 
@@ -245,16 +247,16 @@ def _add_members(
                 continue
             if peer.id == view.id:
                 # A node learns its address from other nodes, so its own line may lack it. It responded at `name`.
-                found[peer.id] = _found_at(Address.parse(name), peer)
-            elif peer.id not in found:
+                discovered[peer.id] = _node_from_peer(Address.parse(name), peer)
+            elif peer.id not in discovered:
                 address = peer.address
                 if tls and peer.hostname:
                     address = Address(peer.hostname, peer.address.port)
-                found[peer.id] = _found_at(address, peer)
+                discovered[peer.id] = _node_from_peer(address, peer)
 
 
-def _found_at(address: Address, peer: Peer) -> _Found:
-    return _Found(
+def _node_from_peer(address: Address, peer: Peer) -> _DiscoveredNode:
+    return _DiscoveredNode(
         address=address,
         reported_host=peer.address.host,
         bus_port=peer.bus_port or address.port + BUS_OFFSET,
@@ -264,13 +266,13 @@ def _found_at(address: Address, peer: Peer) -> _Found:
     )
 
 
-async def _make_node(index: int, location: _Location) -> Node:
+async def _make_node(index: int, location: _ServerLocation) -> Node:
     address = location.address
-    meet = Address(await _resolve(address.host, location.reported_host), address.port)
+    meet = Address(await _resolve_peer_ip(address.host, location.reported_host), address.port)
     return Node(str(address), index, meet.host, "", NodeAddresses(address, address, address, meet, location.bus_port))
 
 
-async def _resolve(host: str, reported: str) -> str:
+async def _resolve_peer_ip(host: str, reported: str) -> str:
     """Return the IP address at which other nodes reach a host.
 
     If the host resolves to several addresses, or to a loopback address, the one that the nodes report is preferred. An
@@ -278,7 +280,7 @@ async def _resolve(host: str, reported: str) -> str:
     """
     if host == reported:
         return host
-    ips = await addresses_of(host)
+    ips = await lookup_ips(host)
     if not ips:
         return host
     if reported in ips or (reported and Address(ips[0], 0).loopback):

@@ -16,21 +16,21 @@ from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import TRIES, open_clients
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, deployment_of_others
+from valkey_bootstrap.reconcile.clients import MAX_ATTEMPTS, open_clients
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
 from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
 from valkey_bootstrap.reconcile.health_checkers.replication import ReplicationHealthChecker
 from valkey_bootstrap.reconcile.nodes import Credentials, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import as_map, mode_of, parse_info
 
-_WHO: tuple[Command, ...] = (("INFO", "server"), ("INFO", "replication"))
+_IDENTITY_COMMANDS: tuple[Command, ...] = (("INFO", "server"), ("INFO", "replication"))
 
 
-class _Answer(NamedTuple):
+class _NodeIdentity(NamedTuple):
     """A node's `INFO` fields, and the credentials that it accepted."""
 
-    login: Credentials
+    credentials: Credentials
     info: Mapping[str, str]
 
     @property
@@ -42,7 +42,7 @@ class _Answer(NamedTuple):
 class SentinelSeeds(Deployment):
     """User-supplied addresses, at least one of which belongs to a Sentinel. `nodes` is still empty."""
 
-    answers: Mapping[Address, _Answer | None] = field(default_factory=dict, repr=False, compare=False)
+    identities: Mapping[Address, _NodeIdentity | None] = field(default_factory=dict, repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +59,8 @@ class ExternalSentinels(Deployment):
 
     @property
     def discovery(self) -> ModeInfo:
-        locked = any(self.accepted[name].password for name in self.sentinels if name in self.accepted)
-        return ModeInfo("sentinel", self.primary_name, sentinel_auth=locked)
+        requires_auth = any(self.accepted[name].password for name in self.sentinels if name in self.accepted)
+        return ModeInfo("sentinel", self.primary_name, sentinel_auth=requires_auth)
 
     @property
     def topology(self) -> HealthChecker:
@@ -69,47 +69,49 @@ class ExternalSentinels(Deployment):
 
 async def find_sentinel_seeds(seeds: Sequence[Address], access: Access) -> SentinelSeeds | None:
     """Return the seeds with their identities, or None if none is a Sentinel that this tool can access."""
-    access = deployment_of_others("", access, ()).access
-    answers = await _introduce(seeds, access)
-    sentinels = [seed for seed, answer in answers.items() if answer and answer.is_sentinel]
+    access = external_deployment("", access, ()).access
+    identities = await _identify_nodes(seeds, access)
+    sentinels = [seed for seed, identity in identities.items() if identity and identity.is_sentinel]
     if not sentinels:
         return None
-    return SentinelSeeds(str(sentinels[0]), None, access, (), answers)
+    return SentinelSeeds(str(sentinels[0]), None, access, (), identities)
 
 
-async def _introduce(addresses: Iterable[Address], access: Access) -> dict[Address, _Answer | None]:
+async def _identify_nodes(addresses: Iterable[Address], access: Access) -> dict[Address, _NodeIdentity | None]:
     """Query each node's identity. It is None for a node that does not respond, or rejects all credentials."""
     by_name = {str(address): address for address in addresses}
 
-    async def ask(name: str) -> _Answer | None:
-        for login in _logins_to_try(access.credentials):
+    async def identify(name: str) -> _NodeIdentity | None:
+        for credentials in _credentials_to_try(access.credentials):
             try:
-                replies = await _run(by_name[name], access.with_login(login), _WHO)
+                replies = await _run_with_retries(by_name[name], access.with_login(credentials), _IDENTITY_COMMANDS)
             except Unreachable as error:
                 if error.code == "login-failed":
                     continue
                 raise
-            return _Answer(login, parse_info("\n".join(reply for reply in replies if isinstance(reply, str))))
+            return _NodeIdentity(
+                credentials, parse_info("\n".join(reply for reply in replies if isinstance(reply, str)))
+            )
         return None
 
-    found, _ = await run_per_node(by_name, ask)
-    return {address: found.get(name) for name, address in by_name.items()}
+    identities, _ = await run_per_node(by_name, identify)
+    return {address: identities.get(name) for name, address in by_name.items()}
 
 
-def _logins_to_try(given: Credentials) -> Iterator[Credentials]:
+def _credentials_to_try(credentials: Credentials) -> Iterator[Credentials]:
     """Yield credentials to try. Sentinels rarely share their servers' users; a node without a password rejects one."""
-    yield given
-    if given.username:
-        yield replace(given, user=DEFAULT_USER)
-    if given.user:
-        yield replace(given, user=None, password=None, password_file="")
+    yield credentials
+    if credentials.username:
+        yield replace(credentials, user=DEFAULT_USER)
+    if credentials.user:
+        yield replace(credentials, user=None, password=None, password_file="")
 
 
-async def _run(address: Address, access: Access, commands: Sequence[Command]) -> Sequence[Reply]:
+async def _run_with_retries(address: Address, access: Access, commands: Sequence[Command]) -> Sequence[Reply]:
     """Run commands on a dedicated connection, retrying on timeouts: a Sentinel blocked on DNS responds late."""
     name = str(address)
     async with open_clients(access.connect, {name: address}) as clients:
-        for _ in range(TRIES - 1):
+        for _ in range(MAX_ATTEMPTS - 1):
             try:
                 return await clients.run(name, *commands)
             except Unreachable as error:
@@ -118,7 +120,7 @@ async def _run(address: Address, access: Access, commands: Sequence[Command]) ->
         return await clients.run(name, *commands)
 
 
-class _Listed(NamedTuple):
+class _ListedNode(NamedTuple):
     """A node as a Sentinel lists it."""
 
     address: Address
@@ -126,121 +128,133 @@ class _Listed(NamedTuple):
     sentinel: bool
 
 
-async def discover_watched(seeds: SentinelSeeds, primary_name: str | None = None) -> ExternalSentinels:
+async def discover_monitored(seeds: SentinelSeeds, primary_name: str | None = None) -> ExternalSentinels:
     """Return all nodes that the Sentinels know under `primary_name`, which is optional if they monitor one primary.
 
     Raises:
         UsageError: the Sentinels do not monitor that name, monitor nothing, or monitor several and none was chosen.
     """
     access = seeds.access
-    answers = dict(seeds.answers)
-    name = await _choose_name(seeds, primary_name)
-    listed: list[_Listed] = []
+    identities = dict(seeds.identities)
+    name = await _choose_primary_name(seeds, primary_name)
+    listed: list[_ListedNode] = []
     own_ids: dict[Address, str] = {}
     # Query the seeds and then their peers: a Sentinel that cannot authenticate to the primary finds no replicas.
     for _ in ("seeds", "peers"):
-        unasked = {where: each for where, each in answers.items() if each and each.is_sentinel and where not in own_ids}
-        for where, (own_id, known) in (await _ask_sentinels(unasked, access, name)).items():
-            own_ids[where] = own_id
+        pending = {
+            address: node
+            for address, node in identities.items()
+            if node and node.is_sentinel and address not in own_ids
+        }
+        for address, (own_id, known) in (await _query_sentinels(pending, access, name)).items():
+            own_ids[address] = own_id
             listed += known
-        answers |= await _introduce(
-            dict.fromkeys(each.address for each in listed if each.address not in answers), access
+        identities |= await _identify_nodes(
+            dict.fromkeys(node.address for node in listed if node.address not in identities), access
         )
-    own_ids |= {where: each.info.get("run_id", "") for where, each in answers.items() if each and not each.is_sentinel}
+    own_ids |= {
+        address: node.info.get("run_id", "") for address, node in identities.items() if node and not node.is_sentinel
+    }
 
-    names = _node_names(answers, own_ids, listed)
-    sentinels = {each.address for each in listed if each.sentinel}
-    sentinels |= {where for where, each in answers.items() if each and each.is_sentinel}
-    handed_out = {names[each.address]: each.address for each in reversed(listed)}
-    places = sorted((where for where in answers if names[where] == str(where)), key=lambda where: where in sentinels)
-    nodes = tuple(
-        _make_node(index, where, handed_out.get(str(where), where), sentinel=where in sentinels)
-        for index, where in enumerate(places)
+    names = _node_names(identities, own_ids, listed)
+    sentinels = {node.address for node in listed if node.sentinel}
+    sentinels |= {address for address, node in identities.items() if node and node.is_sentinel}
+    announced = {names[node.address]: node.address for node in reversed(listed)}
+    addresses = sorted(
+        (address for address in identities if names[address] == str(address)), key=lambda address: address in sentinels
     )
-    accepted = {str(where): each.login for where, each in answers.items() if each}
-    aliases = _followed_addresses(answers, names) | names
+    nodes = tuple(
+        _make_node(index, address, announced.get(str(address), address), sentinel=address in sentinels)
+        for index, address in enumerate(addresses)
+    )
+    accepted = {str(address): node.credentials for address, node in identities.items() if node}
+    aliases = _primary_aliases(identities, names) | names
     return ExternalSentinels(seeds.name, None, access, nodes, name, accepted, aliases)
 
 
-async def _choose_name(seeds: SentinelSeeds, wanted: str | None) -> str:
+async def _choose_primary_name(seeds: SentinelSeeds, requested: str | None) -> str:
     first = Address.parse(seeds.name)
-    answer = seeds.answers[first]
-    assert answer is not None, "the seeds are named by a Sentinel that answers"
-    [reply] = await _run(first, seeds.access.with_login(answer.login), [("SENTINEL", "MASTERS")])
+    identity = seeds.identities[first]
+    assert identity is not None, "the seeds are named by a Sentinel that answers"
+    [reply] = await _run_with_retries(first, seeds.access.with_login(identity.credentials), [("SENTINEL", "MASTERS")])
     if not isinstance(reply, list):
         hint = "give a user who may run `SENTINEL` with --user"
         raise NodeFailed(f"{first} refused `SENTINEL MASTERS`: {reply}", code="refused", hint=hint)
-    names = sorted(str(as_map(each).get("name")) for each in reply)
-    if wanted in names or (wanted is None and len(names) == 1):
-        return wanted or names[0]
+    names = sorted(str(as_map(entry).get("name")) for entry in reply)
+    if requested in names or (requested is None and len(names) == 1):
+        return requested or names[0]
     if not names:
         hint = "write a line `sentinel monitor NAME HOST PORT QUORUM` in its configuration file, and restart it"
         raise UsageError(f"the Sentinel {first} watches no primary", code="no-such-cluster", hint=hint)
     hint = f"choose one, for example with --primary-name {names[0]}"
-    if wanted is None:
+    if requested is None:
         raise UsageError(f"the Sentinel {first} watches {listing(names, 12)}", code="which-cluster", hint=hint)
-    message = f'the Sentinel {first} does not watch "{wanted}", but {listing(names, 12)}'
+    message = f'the Sentinel {first} does not watch "{requested}", but {listing(names, 12)}'
     raise UsageError(message, code="no-such-cluster", hint=f"{hint}, and give clients the same name")
 
 
-async def _ask_sentinels(
-    sentinels: Mapping[Address, _Answer], access: Access, name: str
-) -> dict[Address, tuple[str, list[_Listed]]]:
+async def _query_sentinels(
+    sentinels: Mapping[Address, _NodeIdentity], access: Access, name: str
+) -> dict[Address, tuple[str, list[_ListedNode]]]:
     """Return the id of each responding Sentinel, and the nodes that it lists."""
-    questions = [("SENTINEL", "MYID"), *(("SENTINEL", what, name) for what in ("MASTER", "REPLICAS", "SENTINELS"))]
-    by_name = {str(where): where for where in sentinels}
+    commands = [("SENTINEL", "MYID"), *(("SENTINEL", kind, name) for kind in ("MASTER", "REPLICAS", "SENTINELS"))]
+    by_name = {str(address): address for address in sentinels}
 
-    async def ask(node: str) -> tuple[str, list[_Listed]]:
-        where = by_name[node]
-        own_id, primary, replicas, peers = await _run(where, access.with_login(sentinels[where].login), questions)
-        known = [*_read_list([primary], sentinel=False), *_read_list(replicas, sentinel=False)]
-        return "" if isinstance(own_id, ServerError) else str(own_id), [*known, *_read_list(peers, sentinel=True)]
+    async def query(node: str) -> tuple[str, list[_ListedNode]]:
+        address = by_name[node]
+        own_id, primary, replicas, peers = await _run_with_retries(
+            address, access.with_login(sentinels[address].credentials), commands
+        )
+        known = [*_parse_node_list([primary], sentinel=False), *_parse_node_list(replicas, sentinel=False)]
+        return "" if isinstance(own_id, ServerError) else str(own_id), [*known, *_parse_node_list(peers, sentinel=True)]
 
-    found, _ = await run_per_node(by_name, ask)
-    return {where: found[node] for node, where in by_name.items() if node in found}
+    results, _ = await run_per_node(by_name, query)
+    return {address: results[node] for node, address in by_name.items() if node in results}
 
 
-def _read_list(reply: Reply, *, sentinel: bool) -> Iterator[_Listed]:
+def _parse_node_list(reply: Reply, *, sentinel: bool) -> Iterator[_ListedNode]:
     if not isinstance(reply, list):
         return
     for fields in map(as_map, reply):
         port = str(fields.get("port", ""))
         # A peer whose address now belongs to another Sentinel is listed with port 0.
         if port.isdecimal() and int(port):
-            yield _Listed(Address(str(fields.get("ip", "")), int(port)), str(fields.get("runid", "")), sentinel)
+            yield _ListedNode(Address(str(fields.get("ip", "")), int(port)), str(fields.get("runid", "")), sentinel)
 
 
 def _node_names(
-    answers: Mapping[Address, _Answer | None], own_ids: Mapping[Address, str], listed: Iterable[_Listed]
+    identities: Mapping[Address, _NodeIdentity | None], own_ids: Mapping[Address, str], listed: Iterable[_ListedNode]
 ) -> dict[Address, str]:
     """Map each address to a node name. A node with several addresses is named by the first at which it responds."""
-    ids = {each.address: each.id for each in listed if each.id}
-    ids |= {where: own_id for where, own_id in own_ids.items() if own_id}
-    answering_first = sorted(answers, key=lambda where: answers[where] is None)
+    ids = {node.address: node.id for node in listed if node.id}
+    ids |= {address: own_id for address, own_id in own_ids.items() if own_id}
+    responding_first = sorted(identities, key=lambda address: identities[address] is None)
     by_id: dict[str, str] = {}
-    by_run: dict[str, str] = {}
+    by_run_id: dict[str, str] = {}
     names = {}
-    for where in answering_first:
-        names[where] = by_id.setdefault(ids.get(where, str(where)), str(where))
-        answer = answers[where]
-        if answer is not None and "run_id" in answer.info:
+    for address in responding_first:
+        names[address] = by_id.setdefault(ids.get(address, str(address)), str(address))
+        identity = identities[address]
+        if identity is not None and "run_id" in identity.info:
             # Sentinels with a copied configuration file have the same `myid`.
-            names[where] = by_run.setdefault(answer.info["run_id"], str(where))
+            names[address] = by_run_id.setdefault(identity.info["run_id"], str(address))
     return names
 
 
-def _followed_addresses(answers: Mapping[Address, _Answer | None], names: Mapping[Address, str]) -> dict[Address, str]:
+def _primary_aliases(
+    identities: Mapping[Address, _NodeIdentity | None], names: Mapping[Address, str]
+) -> dict[Address, str]:
     """Map each address that a connected replica replicates from to its primary. Only the replica may know that host."""
-    infos = {names[where]: each.info for where, each in answers.items() if each}
+    infos = {names[address]: identity.info for address, identity in identities.items() if identity}
     primaries = {info.get("master_replid"): name for name, info in infos.items() if info.get("role") == "master"}
-    found = {}
+    aliases = {}
     for info in infos.values():
         port = info.get("master_port", "")
         if info.get("master_link_status") == "up" and info.get("master_replid") in primaries and port.isdecimal():
-            found[Address(info.get("master_host", ""), int(port))] = primaries[info.get("master_replid")]
-    return found
+            aliases[Address(info.get("master_host", ""), int(port))] = primaries[info.get("master_replid")]
+    return aliases
 
 
-def _make_node(index: int, where: Address, handed_out: Address, *, sentinel: bool) -> Node:
-    addresses = NodeAddresses(where, handed_out, where, handed_out, 0, handed_out)
-    return Node(str(where), index, where.host, "", addresses, sentinel=sentinel)
+def _make_node(index: int, address: Address, announced: Address, *, sentinel: bool) -> Node:
+    addresses = NodeAddresses(address, announced, address, announced, 0, announced)
+    return Node(str(address), index, address.host, "", addresses, sentinel=sentinel)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, KnownCluster, choose_cluster
-from valkey_bootstrap.operations.lookup.host_names import by_host_names
+from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
 from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.operations.security.protection import open_deployment
 from valkey_bootstrap.planning.addressing import Address
@@ -16,11 +16,11 @@ from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_no
 from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
 from valkey_bootstrap.runtimes.base import Record
 
-DIAL_SECONDS = 1.0
+PROBE_SECONDS = 1.0
 """How long to wait for a server to accept a connection before its address is considered free."""
 
 
-async def find_any(
+async def find_cluster_or_seeds(
     query: ClusterQuery, runtime: str = "auto", *, state_root: str | None = None, stopped: bool = True
 ) -> ListedCluster | tuple[str, ...]:
     """Return the managed cluster that the query selects, or the query's addresses if they belong to none.
@@ -38,8 +38,8 @@ async def find_any(
         # Looking up one name is faster than listing all clusters. It also raises an error for an unreadable record,
         # whereas a listing skips that cluster.
         inventory = await list_clusters(runtime, state_root=state_root, name=query.name)
-        if inventory.found:
-            return only(inventory.found, query.name)
+        if inventory.clusters:
+            return require_single_cluster(inventory.clusters, query.name)
     try:
         inventory = await list_clusters(runtime, state_root=state_root)
     except RuntimeUnavailable:
@@ -47,7 +47,7 @@ async def find_any(
             # The addresses alone are enough to reach external servers.
             return query.clusters
         raise
-    known = [known_cluster(each.record) for each in inventory.found]
+    known = [known_cluster(listed.record) for listed in inventory.clusters]
     try:
         chosen = choose_cluster(query, known, complete=not inventory.errors)
     except UsageError as error:
@@ -57,13 +57,13 @@ async def find_any(
     if isinstance(chosen, tuple):
         if not stopped:
             return chosen
-        return await _stopped_at(chosen, inventory.found) or chosen
-    found = only([each for each in inventory.found if each.record.name == chosen], chosen)
-    if found.record.error:
-        raise found.record.error
-    if query.addresses and await _are_foreign(query.addresses, found):
+        return await _find_stopped_cluster(chosen, inventory.clusters) or chosen
+    cluster = require_single_cluster([listed for listed in inventory.clusters if listed.record.name == chosen], chosen)
+    if cluster.record.error:
+        raise cluster.record.error
+    if query.addresses and await _is_address_reused(query.addresses, cluster):
         return query.addresses
-    return found
+    return cluster
 
 
 def _raise_if_engine_failed(
@@ -73,7 +73,7 @@ def _raise_if_engine_failed(
     if error.code == "which-cluster" and known:
         for failure in failures:
             failure.hint = f"name the cluster, for example `-c {known[0].name}`; or {failure.hint}"
-    raise_first(failures)
+    raise_engine_error(failures)
 
 
 def _mention_stopped_engine(error: UsageError, inventory: Inventory, name: str) -> None:
@@ -82,50 +82,56 @@ def _mention_stopped_engine(error: UsageError, inventory: Inventory, name: str) 
         return
     cluster = f'"{name}"' if name else "it"
     start_engine = f"start Docker if {cluster} runs in containers"
-    if inventory.found:
+    if inventory.clusters:
         error.hint = f"{start_engine}; {error.hint}"
     else:
         error.hint = f"{start_engine}; or {error.hint}"
 
 
-async def open_found(found: ListedCluster | tuple[str, ...], access: Access, *, every_seed: bool = False) -> Deployment:
+async def open_cluster_or_seeds(
+    match: ListedCluster | tuple[str, ...], access: Access, *, every_seed: bool = False
+) -> Deployment:
     """Return the deployment for a result of `find_cluster_or_seeds`.
 
     Raises:
         Unreachable: no server responds at these addresses.
     """
-    if isinstance(found, ListedCluster):
-        return await open_deployment(found.record, found.runtime, access)
+    if isinstance(match, ListedCluster):
+        return await open_deployment(match.record, match.runtime, access)
     from valkey_bootstrap.operations.lookup.discover import discover
     from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
 
-    return await discover([target.address for target in parse_targets(found)], access, every_seed=every_seed)
+    return await discover([target.address for target in parse_targets(match)], access, every_seed=every_seed)
 
 
-async def _stopped_at(addresses: Sequence[str], found: Sequence[ListedCluster]) -> ListedCluster | None:
+async def _find_stopped_cluster(addresses: Sequence[str], clusters: Sequence[ListedCluster]) -> ListedCluster | None:
     """Return the stopped cluster with these addresses. None if there are several, or if a server responds there."""
-    stopped = [each for each in found if not each.record.running and _spellings(each.record).issuperset(addresses)]
+    stopped = [
+        listed
+        for listed in clusters
+        if not listed.record.running and _address_aliases(listed.record).issuperset(addresses)
+    ]
     if len(stopped) != 1:
         return None
-    return None if await _any_accepts(addresses) else stopped[0]
+    return None if await _is_any_port_open(addresses) else stopped[0]
 
 
-async def _are_foreign(addresses: Sequence[str], found: ListedCluster) -> bool:
+async def _is_address_reused(addresses: Sequence[str], cluster: ListedCluster) -> bool:
     """Return whether the addresses belong to stopped nodes of the cluster, and another server is now using one."""
-    record = found.record
+    record = cluster.record
     nodes = [node.name for node in record.nodes if not node.addresses.spellings.isdisjoint(addresses)]
     if not record.running.isdisjoint(nodes):
         return False
-    running = await found.runtime.are_running(record.name, nodes)
-    return set(running.values()) == {False} and await _any_accepts(addresses)
+    running = await cluster.runtime.are_running(record.name, nodes)
+    return set(running.values()) == {False} and await _is_any_port_open(addresses)
 
 
-async def _any_accepts(addresses: Sequence[str]) -> bool:
+async def _is_any_port_open(addresses: Sequence[str]) -> bool:
     from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 
     for address in map(Address.parse, addresses):
-        dial = await LocalOrigin().dial(address.host, address.port, timeout=DIAL_SECONDS)
-        if dial.outcome == "open":
+        result = await LocalOrigin().dial(address.host, address.port, timeout=PROBE_SECONDS)
+        if result.outcome == "open":
             return True
     return False
 
@@ -134,26 +140,26 @@ def known_cluster(record: Record) -> KnownCluster:
     """Return the name and the addresses by which a command line can refer to a recorded cluster."""
     if not record.running:
         return KnownCluster(record.name)
-    return KnownCluster(record.name, _spellings(record))
+    return KnownCluster(record.name, _address_aliases(record))
 
 
-def _spellings(record: Record) -> frozenset[str]:
+def _address_aliases(record: Record) -> frozenset[str]:
     return frozenset().union(*(node.addresses.spellings for node in record.nodes))
 
 
-def only(found: Sequence[ListedCluster], name: str) -> ListedCluster:
+def require_single_cluster(clusters: Sequence[ListedCluster], name: str) -> ListedCluster:
     """Return the only cluster with this name. Raises `UsageError` if several runtimes have one."""
-    if len(found) == 1:
-        return found[0]
-    kinds = listing([each.record.runtime for each in found])
+    if len(clusters) == 1:
+        return clusters[0]
+    runtimes = listing([cluster.record.runtime for cluster in clusters])
     raise UsageError(
-        f'there are {len(found)} clusters "{name}": {kinds}',
+        f'there are {len(clusters)} clusters "{name}": {runtimes}',
         code="which-cluster",
-        hint=f"choose one with --runtime {found[0].record.runtime} or --runtime {found[1].record.runtime}",
+        hint=f"choose one with --runtime {clusters[0].record.runtime} or --runtime {clusters[1].record.runtime}",
     )
 
 
-def raise_first(errors: Sequence[RuntimeUnavailable]) -> None:
+def raise_engine_error(errors: Sequence[RuntimeUnavailable]) -> None:
     """Raise `RuntimeUnavailable` if an engine could not be queried.
 
     That engine may have clusters, so "there is no cluster" would be a guess.
@@ -164,7 +170,7 @@ def raise_first(errors: Sequence[RuntimeUnavailable]) -> None:
 
 async def find_node(deployment: Deployment, ref: str | int) -> Node:
     """Return the node that a name, an index, a ``host:port`` or a node id prefix refers to."""
-    names = await by_host_names(deployment, [ref])
+    names = await resolve_host_refs(deployment, [ref])
     ref = names.get(ref, ref)
     try:
         return resolve_node(ref, deployment.nodes)

@@ -15,37 +15,37 @@ _ANY_PORT = 0
 _INDEX_OR_ID = re.compile("[0-9a-fA-F]*")
 
 
-async def by_host_names(cluster: Deployment, refs: Iterable[str | int]) -> dict[str | int, str]:
+async def resolve_host_refs(cluster: Deployment, refs: Iterable[str | int]) -> dict[str | int, str]:
     """Map ``HOST:PORT`` references to node names. ``HOST`` alone is enough if only one node runs there.
 
     References that `resolve_node` understands are omitted, as are those that match no node.
     """
     if cluster.runtime:
         return {}
-    known = {text for node in cluster.nodes for text in node.addresses.spellings}
+    known = {alias for node in cluster.nodes for alias in node.addresses.spellings}
     names = {}
     for ref in refs:
         if ref in known or _INDEX_OR_ID.fullmatch(str(ref)):
             continue
-        fitting = await _nodes_at(cluster, str(ref))
-        if len(fitting) > 1:
+        matches = await _nodes_at(cluster, str(ref))
+        if len(matches) > 1:
             raise UsageError(
-                f"{ref!r} fits several nodes: {listing(fitting)}", code="ambiguous-node", hint="add the port"
+                f"{ref!r} fits several nodes: {listing(matches)}", code="ambiguous-node", hint="add the port"
             )
         # A seed may point to a different network interface of its server than the one that the cluster uses.
-        name = fitting[0] if fitting else cluster.seeds.get(str(ref))
+        name = matches[0] if matches else cluster.seeds.get(str(ref))
         if name:
             names[ref] = name
     return names
 
 
-async def _nodes_at(cluster: Deployment, place: str) -> list[str]:
+async def _nodes_at(cluster: Deployment, ref: str) -> list[str]:
     """Return the names of the nodes that ``HOST:PORT`` or ``HOST`` resolves to."""
     try:
-        address = Address.parse(place)
+        address = Address.parse(ref)
     except ValueError:
-        address = Address(place, _ANY_PORT)
-    ips = await addresses_of(address.host)
+        address = Address(ref, _ANY_PORT)
+    ips = await lookup_ips(address.host)
     return [
         node.name
         for node in cluster.nodes
@@ -53,7 +53,7 @@ async def _nodes_at(cluster: Deployment, place: str) -> list[str]:
     ]
 
 
-async def addresses_of(host: str) -> list[str]:
+async def lookup_ips(host: str) -> list[str]:
     """Return the IP addresses of a host, or an empty list if it cannot be resolved."""
     from valkey_bootstrap.runtimes.port_probes import resolve
 

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.planning.spec import RuntimeKind
     from valkey_bootstrap.reconcile.deployment import Deployment
 
-VARIABLE = "VALKEY_BOOTSTRAP_RUN"
+RUN_ENV_VAR = "VALKEY_BOOTSTRAP_RUN"
 
 
 class RunCluster(NamedTuple):
@@ -21,8 +21,8 @@ class RunCluster(NamedTuple):
     state_root: str
     created_at: str
 
-    def as_variable(self) -> dict[str, str]:
-        return {VARIABLE: json.dumps(self._asdict())}
+    def as_env(self) -> dict[str, str]:
+        return {RUN_ENV_VAR: json.dumps(self._asdict())}
 
     def is_same(self, other: Deployment) -> bool:
         """Compare name and creation time: another runtime or state directory may have a cluster of the same name."""
@@ -34,10 +34,10 @@ class RunCluster(NamedTuple):
         )
 
 
-def run_cluster() -> RunCluster | None:
+def current_run_cluster() -> RunCluster | None:
     """Return the cluster of the `run` command that started this process, or None."""
     try:
-        document = json.loads(os.environ[VARIABLE])
+        document = json.loads(os.environ[RUN_ENV_VAR])
         return RunCluster(*(document[name] for name in RunCluster._fields))
     except (KeyError, TypeError, ValueError):
         # The environment variable is unset, or was not set by `run`.

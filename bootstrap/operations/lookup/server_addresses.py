@@ -23,12 +23,12 @@ class ServerAddress:
     @classmethod
     def parse(cls, text: str) -> ServerAddress:
         """Parse a server address. Raises `ValueError` if it is malformed."""
-        where, _, domain = text.partition("@")
+        address, _, domain = text.partition("@")
         machine, _, zone = domain.partition("/")
-        return cls(Address.parse(where), machine, zone)
+        return cls(Address.parse(address), machine, zone)
 
     @property
-    def place(self) -> FailureDomain:
+    def failure_domain(self) -> FailureDomain:
         """The failure domain. If no machine is declared, each host counts as one, as in valkey-cli."""
         return FailureDomain(self.machine or self.address.host, self.zone)
 
@@ -40,21 +40,21 @@ class ServerAddress:
         return str(self.address)
 
 
-def parse_targets(texts: Sequence[str]) -> tuple[ServerAddress, ...]:
+def parse_targets(args: Sequence[str]) -> tuple[ServerAddress, ...]:
     """Parse server addresses. Raises a single `UsageError` that lists all invalid ones."""
-    found = []
-    wrong = []
-    for text in texts:
+    servers = []
+    errors = []
+    for arg in args:
         try:
-            found.append(ServerAddress.parse(text))
+            servers.append(ServerAddress.parse(arg))
         except ValueError:
-            wrong.append(f"{text!r} is not HOST:PORT")
-    if wrong:
+            errors.append(f"{arg!r} is not HOST:PORT")
+    if errors:
         hint = "give HOST:PORT, or HOST:PORT@MACHINE/ZONE"
-        if any("://" in text for text in texts):
+        if any("://" in arg for arg in args):
             hint = "give HOST:PORT instead of a URL, and the login with --user and --password-file"
-        raise UsageError("; ".join(wrong), code="bad-address", hint=hint)
-    return tuple(found)
+        raise UsageError("; ".join(errors), code="bad-address", hint=hint)
+    return tuple(servers)
 
 
 def parse_servers(
@@ -64,9 +64,9 @@ def parse_servers(
     if not shards:
         return parse_targets(servers)
     if servers or replicas is not None:
-        other = f"{servers[0]}, which is in no shard" if servers else "--replicas"
+        conflicting = f"{servers[0]}, which is in no shard" if servers else "--replicas"
         hint = "give each primary with its replicas: --shard HOST:PORT,HOST:PORT"
-        raise UsageError(f"--shard cannot be combined with {other}", hint=hint)
+        raise UsageError(f"--shard cannot be combined with {conflicting}", hint=hint)
     parsed: list[ServerAddress] = []
     for number, shard in enumerate(shards):
         parsed.extend(replace(server, shard=number) for server in _parse_shard(shard))

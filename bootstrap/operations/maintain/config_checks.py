@@ -12,26 +12,26 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.temporary_start import temporarily_started
-from valkey_bootstrap.operations.nodes.persistence import APPEND_ONLY, SNAPSHOT, write_anew
-from valkey_bootstrap.operations.observe.status import require_answers
+from valkey_bootstrap.operations.nodes.persistence import AOF, RDB, persist_to_disk
+from valkey_bootstrap.operations.observe.status import require_responses
 from valkey_bootstrap.planning.config_risks import (
     ConfigChange,
     Risk,
     RiskKind,
-    Wording,
-    find_costs,
-    judged_settings,
-    tightened,
+    SettingsFormatter,
+    checked_settings,
+    find_risks,
+    tightened_settings,
 )
-from valkey_bootstrap.planning.configuration import relies_on_snapshots, saves_every_write
+from valkey_bootstrap.planning.configuration import aof_enabled, relies_on_snapshots
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.settings import with_changes
+from valkey_bootstrap.planning.settings import merge_settings
 from valkey_bootstrap.planning.slots import gaps
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
-from valkey_bootstrap.reconcile.keyspace_stats import selected_databases, take_census
-from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, leaders
+from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats, selected_databases
+from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, primary_stats
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 
@@ -46,16 +46,16 @@ class NewSettings:
         wording: formats the alternative values that hints suggest.
     """
 
-    given: Mapping[str, str]
+    values: Mapping[str, str]
     unset: Collection[str]
     modules: Collection[str]
-    wording: Wording
+    wording: SettingsFormatter
 
     def applied_to(self, case: ConfigChange) -> ConfigChange:
-        return replace(case, settings=with_changes(case.settings, self.given, self.unset))
+        return replace(case, settings=merge_settings(case.settings, self.values, self.unset))
 
 
-async def weigh(ctx: ManagedContext, new: NewSettings) -> None:
+async def check_config_risks(ctx: ManagedContext, new: NewSettings) -> None:
     """Reject settings that would delete all data or lock this tool out, and warn about other risks.
 
     Only a server can report what its data files contain. Stopped servers are therefore started briefly if their keys
@@ -63,98 +63,98 @@ async def weigh(ctx: ManagedContext, new: NewSettings) -> None:
     """
     cluster = ctx.deployment
     clients = ctx.clients
-    census = await take_census(clients.only(ctx.running))
-    cases = await _cases(census, cluster, clients, new)
-    at_stake = {key for case in cases for key in tightened(case, new.applied_to(case))}
-    removes_databases = _removes_databases(cluster, at_stake)
-    needed = [] if ctx.dry_run else _needed_servers(cluster, census, at_stake)
+    stats = await fetch_keyspace_stats(clients.only(ctx.running))
+    cases = await _build_cases(stats, cluster, clients, new)
+    risky = {key for case in cases for key in tightened_settings(case, new.applied_to(case))}
+    removes_databases = _removes_databases(cluster, risky)
+    to_start = [] if ctx.dry_run else _servers_to_start(cluster, stats, risky)
     async with AsyncExitStack() as stack:
-        if needed:
-            trial = ctx.with_plan(await _plan_without(at_stake, ctx, new))
-            servers = plural(len(needed), "stopped server")
+        if to_start:
+            trial = ctx.with_plan(await _plan_without(risky, ctx, new))
+            servers = plural(len(to_start), "stopped server")
             with ctx.reporter.phase("look", f"Asking {servers} for their keys", f"Asked {servers}"):
-                await stack.enter_async_context(temporarily_started(trial, needed, in_sync=removes_databases))
-        running = clients.only({*ctx.running, *needed})
+                await stack.enter_async_context(temporarily_started(trial, to_start, in_sync=removes_databases))
+        running = clients.only({*ctx.running, *to_start})
         if removes_databases:
             # The keyspace stats omit servers that are unresponsive or still loading.
-            await require_answers(cluster, running)
-        if needed or removes_databases:
-            cases = await _cases(await take_census(running), cluster, clients, new)
+            await require_responses(cluster, running)
+        if to_start or removes_databases:
+            cases = await _build_cases(await fetch_keyspace_stats(running), cluster, clients, new)
         _refuse_or_warn([new.applied_to(case) for case in cases], new, ctx.reporter)
         if removes_databases and not ctx.dry_run:
             await _rewrite_data_files(cluster, running, ctx.reporter)
 
 
 def _recorded_case(cluster: ManagedDeployment) -> ConfigChange:
-    return replace(ConfigChange.of(cluster.spec), nodes=len(cluster.addresses))
+    return replace(ConfigChange.from_spec(cluster.spec), nodes=len(cluster.addresses))
 
 
-def _removes_databases(cluster: ManagedDeployment, at_stake: Collection[str]) -> bool:
-    return _recorded_case(cluster).databases_setting in at_stake
+def _removes_databases(cluster: ManagedDeployment, risky: Collection[str]) -> bool:
+    return _recorded_case(cluster).databases_setting in risky
 
 
 async def _rewrite_data_files(cluster: ManagedDeployment, running: Clients, reporter: Reporter) -> None:
     """Remove emptied databases from the files. A server without them would replay their commands in database 0."""
     settings = cluster.spec.settings
-    if saves_every_write(settings):
-        await write_anew(APPEND_ONLY, cluster, running, reporter)
+    if aof_enabled(settings):
+        await persist_to_disk(AOF, cluster, running, reporter)
     # A non-cluster server without persistence keeps no RDB file after a full sync. If one were written here, the server
     # would load it at every later start.
     elif cluster.discovery.has_slots or relies_on_snapshots(settings):
-        await write_anew(SNAPSHOT, cluster, running, reporter)
+        await persist_to_disk(RDB, cluster, running, reporter)
 
 
-async def _cases(
-    census: KeyspaceStats, cluster: ManagedDeployment, clients: Clients, new: NewSettings
+async def _build_cases(
+    stats: KeyspaceStats, cluster: ManagedDeployment, clients: Clients, new: NewSettings
 ) -> list[ConfigChange]:
     """Return two cases per server: one with its current settings, and one with the settings of its next start."""
-    present, _ = await run_per_node(census, partial(read_settings, clients=clients, keys=judged_settings()))
+    current, _ = await run_per_node(stats, partial(read_settings, clients=clients, keys=checked_settings()))
     recorded = _recorded_case(cluster)
     selected: Mapping[str, set[int]] = {}
-    if recorded.databases_setting in (*new.given, *new.unset):
-        selected = await selected_databases(clients.only(census))
+    if recorded.databases_setting in (*new.values, *new.unset):
+        selected = await selected_databases(clients.only(stats))
     cases = []
-    for name, stock in census.items():
-        at_next_start = replace(recorded, node=name, usage=stock.usage, stopped=name not in cluster.record.running)
-        now = replace(at_next_start, settings=present.get(name) or recorded.settings, selected=selected.get(name, ()))
-        cases += [now, at_next_start]
+    for name, node_stats in stats.items():
+        at_next_start = replace(recorded, node=name, usage=node_stats.usage, stopped=name not in cluster.record.running)
+        live = replace(at_next_start, settings=current.get(name) or recorded.settings, selected=selected.get(name, ()))
+        cases += [live, at_next_start]
     return cases or [recorded]
 
 
-def _needed_servers(cluster: ManagedDeployment, census: KeyspaceStats, at_stake: Collection[str]) -> list[str]:
+def _servers_to_start(cluster: ManagedDeployment, stats: KeyspaceStats, risky: Collection[str]) -> list[str]:
     """Return the stopped servers that must be started to inspect their keys."""
     record = cluster.record
-    all_keys_known = not gaps(pair for stock in leaders(census).values() for pair in stock.slots)
-    if not at_stake or (all_keys_known and not _removes_databases(cluster, at_stake)):
+    all_keys_known = not gaps(pair for node_stats in primary_stats(stats).values() for pair in node_stats.slots)
+    if not risky or (all_keys_known and not _removes_databases(cluster, risky)):
         return []
     return [name for name in cluster.addresses if name not in record.running | record.empty]
 
 
-async def _plan_without(at_stake: set[str], ctx: ManagedContext, new: NewSettings) -> Plan:
+async def _plan_without(risky: set[str], ctx: ManagedContext, new: NewSettings) -> Plan:
     """Return the plan with the new settings, except for the `risky` ones."""
     cluster = ctx.deployment
     # With the old values of the other settings, the servers may fail to start or respond.
-    harmless = {key: value for key, value in new.given.items() if key not in at_stake}
-    settings = with_changes(cluster.spec.settings, harmless, set(new.unset) - at_stake)
-    _refuse(find_costs([replace(_recorded_case(cluster), settings=settings)], harmless), new)
+    safe = {key: value for key, value in new.values.items() if key not in risky}
+    settings = merge_settings(cluster.spec.settings, safe, set(new.unset) - risky)
+    _refuse_fatal_risks(find_risks([replace(_recorded_case(cluster), settings=settings)], safe), new)
     return await ctx.plan_with(settings=settings, modules=tuple(new.modules))
 
 
 def _refuse_or_warn(cases: list[ConfigChange], new: NewSettings, reporter: Reporter) -> None:
-    costs = find_costs(cases, [*new.given, *new.unset])
-    _refuse(costs, new)
-    for _, cost in costs:
-        reporter.warn(cost.with_advice(new.wording))
+    risks = find_risks(cases, [*new.values, *new.unset])
+    _refuse_fatal_risks(risks, new)
+    for _, risk in risks:
+        reporter.warn(risk.as_warning(new.wording))
 
 
-def _refuse(costs: Collection[tuple[RiskKind, Risk]], new: NewSettings) -> None:
-    for stake, cost in costs:
-        if cost.fatal:
-            raise _refusal(stake, cost, new)
+def _refuse_fatal_risks(risks: Collection[tuple[RiskKind, Risk]], new: NewSettings) -> None:
+    for kind, risk in risks:
+        if risk.fatal:
+            raise _risk_error(kind, risk, new)
 
 
-def _refusal(stake: RiskKind, cost: Risk, new: NewSettings) -> BootstrapError:
-    hint = cost.hint(new.wording)
-    if stake is RiskKind.ACCESS:
-        return UsageError(cost.text, code="bad-setting", hint=hint)
-    return Conflict(cost.text, code="data-loss", hint=hint)
+def _risk_error(kind: RiskKind, risk: Risk, new: NewSettings) -> BootstrapError:
+    hint = risk.hint(new.wording)
+    if kind is RiskKind.ACCESS:
+        return UsageError(risk.message, code="bad-setting", hint=hint)
+    return Conflict(risk.message, code="data-loss", hint=hint)

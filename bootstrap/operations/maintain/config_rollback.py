@@ -9,12 +9,12 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 from valkey_bootstrap.operations.maintain.restart import RollingRestart
-from valkey_bootstrap.operations.nodes.persistence import switch_on_appending
-from valkey_bootstrap.operations.nodes.unsaved_settings import outdated_nodes
+from valkey_bootstrap.operations.nodes.persistence import enable_aof
+from valkey_bootstrap.operations.nodes.unsaved_settings import find_outdated_nodes
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.rules.commands import config_set
-from valkey_bootstrap.reconcile.tuning import read_settings, run_ids
+from valkey_bootstrap.reconcile.tuning import fetch_run_ids, read_settings
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,24 +29,24 @@ class OldSettings:
     """
 
     ctx: ManagedContext
-    runs: Mapping[str, str]
+    run_ids: Mapping[str, str]
     live: Mapping[str, Mapping[str, str]]
-    fixed: Collection[str]
+    immutable: Collection[str]
 
-    async def put_back(self) -> None:
+    async def roll_back(self) -> None:
         """Roll back whatever part of the change was applied. Evicted keys are not restored."""
         ctx = self.ctx
         cluster = await ctx.deployment.refreshed()
         running = ctx.clients.only(cluster.record.running)
         # Write the AOF first: as soon as the record enables it, servers start from it.
-        appending = [name for name, values in self.live.items() if values.get("appendonly") == "yes"]
-        await switch_on_appending(cluster, running.only(appending), ctx.reporter)
+        aof_nodes = [name for name, values in self.live.items() if values.get("appendonly") == "yes"]
+        await enable_aof(cluster, running.only(aof_nodes), ctx.reporter)
         await self._set_old_values(running)
         if cluster.spec.settings == ctx.plan.spec.settings:
             return
         await cluster.runtime.amend(ctx.plan)
         await write_configuration(ctx.plan, cluster, running)
-        await self._restart_again(running)
+        await self._restart_with_old_settings(running)
 
     async def _set_old_values(self, running: Clients) -> None:
         async def set_old_values(name: str) -> None:
@@ -58,14 +58,14 @@ class OldSettings:
         if errors:
             raise next(iter(errors.values()))
 
-    async def _restart_again(self, running: Clients) -> None:
+    async def _restart_with_old_settings(self, running: Clients) -> None:
         """Start the servers that did not come up with the new settings, and restart those that did."""
         ctx = self.ctx
-        stopped = self.runs.keys() - set(running.names)
+        stopped = self.run_ids.keys() - set(running.names)
         if stopped:
             await start_if_stopped(ctx.for_step(quiet=True), stopped)
-        runs = await run_ids(running)
-        restarted = running.only([name for name, run in runs.items() if run != self.runs.get(name)])
-        outdated = await outdated_nodes(ctx.deployment, restarted, ctx.plan.spec.settings, self.fixed)
+        current_ids = await fetch_run_ids(running)
+        restarted = running.only([name for name, run_id in current_ids.items() if run_id != self.run_ids.get(name)])
+        outdated = await find_outdated_nodes(ctx.deployment, restarted, ctx.plan.spec.settings, self.immutable)
         if stopped or outdated:
             await RollingRestart(ctx).run(outdated)

@@ -14,42 +14,46 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import converge
-from valkey_bootstrap.operations.drivers.temporary_start import temporarily_started, trial_server
-from valkey_bootstrap.operations.maintain.config_checks import NewSettings, weigh
+from valkey_bootstrap.operations.drivers.temporary_start import choose_trial_server, temporarily_started
+from valkey_bootstrap.operations.maintain.config_checks import NewSettings, check_config_risks
 from valkey_bootstrap.operations.maintain.config_rollback import OldSettings
 from valkey_bootstrap.operations.maintain.restart import RollingRestart, lone_primaries, refuse_unhealthy, restart_steps
 from valkey_bootstrap.operations.maintain.user_listing import User, list_users
-from valkey_bootstrap.operations.nodes.persistence import SNAPSHOT, switch_on_appending, write_anew
-from valkey_bootstrap.operations.nodes.unsaved_settings import outdated_nodes, set_by_hand, warn_of_losses
-from valkey_bootstrap.operations.observe.status import require_answers
+from valkey_bootstrap.operations.nodes.persistence import RDB, enable_aof, persist_to_disk
+from valkey_bootstrap.operations.nodes.unsaved_settings import (
+    find_manual_settings,
+    find_outdated_nodes,
+    warn_of_unsaved_changes,
+)
+from valkey_bootstrap.operations.observe.status import require_responses
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_recorded
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.configuration import (
+    aof_enabled,
     relies_on_snapshots,
-    saves_every_write,
 )
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS, warned_settings
 from valkey_bootstrap.planning.secret_values import SecretValues, is_concealed
 from valkey_bootstrap.planning.settings import (
     FILE_SETTINGS,
-    refuse_unwritable,
-    set_command,
+    canonical_name,
+    format_set_command,
+    merge_settings,
+    require_utf8_values,
     unquoted_value,
-    usual_name,
-    with_changes,
 )
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_servers
 from valkey_bootstrap.reconcile.tuning import read_settings
-from valkey_bootstrap.redaction import HIDDEN, harmless, is_secret_name, without_secrets
+from valkey_bootstrap.redaction import REDACTED, escape_control_chars, is_secret_name, mask_secrets
 from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
 
 _PASSWORD_SETTINGS = ("requirepass", "masterauth", "primaryauth")
@@ -73,39 +77,43 @@ class Settings:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""
-        found = {"settings": self.configured, "by_hand": self.by_hand, "users": [user.as_dict() for user in self.users]}
-        return {"format_version": FORMAT_VERSION, "name": self.name, **found}
+        fields = {
+            "settings": self.configured,
+            "by_hand": self.by_hand,
+            "users": [user.as_dict() for user in self.users],
+        }
+        return {"format_version": FORMAT_VERSION, "name": self.name, **fields}
 
 
 @dataclass(frozen=True, slots=True)
-class _Request:
+class _ConfigRequest:
     """A request to set `values`, and to reset the settings in `unset` to their defaults.
 
     `tool_defaults` are the values that this tool uses in place of the server defaults.
     """
 
-    given: Mapping[str, str]
+    values: Mapping[str, str]
     unset: tuple[str, ...]
-    own_defaults: Mapping[str, str]
+    tool_defaults: Mapping[str, str]
 
     @property
     def keys(self) -> set[str]:
-        return {*self.given, *self.unset}
+        return {*self.values, *self.unset}
 
     @property
     def known_values(self) -> dict[str, str]:
         """The new values that are known in advance: the requested ones, and this tool's defaults."""
-        defaults = {key: self.own_defaults[key] for key in self.unset if key in self.own_defaults}
-        return {**defaults, **self.given}
+        defaults = {key: self.tool_defaults[key] for key in self.unset if key in self.tool_defaults}
+        return {**defaults, **self.values}
 
     @property
     def unknown_defaults(self) -> set[str]:
         """The settings that revert to the server default, which this tool does not know."""
-        return set(self.unset) - self.own_defaults.keys()
+        return set(self.unset) - self.tool_defaults.keys()
 
 
 @dataclass(frozen=True, slots=True)
-class _Survey:
+class _ConfigSurvey:
     """How the running servers can apply a request, determined before anything is changed.
 
     Args:
@@ -118,13 +126,13 @@ class _Survey:
 
     running: Clients
     views: Mapping[str, NodeView]
-    first: str
-    fixed: set[str]
+    canary: str
+    immutable: set[str]
     live: Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)
-class _Trial:
+class _TrialResult:
     """The work that remains after one node has accepted the settings.
 
     Args:
@@ -138,38 +146,38 @@ class _Trial:
     outdated: Sequence[str] = ()
 
 
-def _own(deployment: Deployment) -> ManagedDeployment:
+def _require_managed(deployment: Deployment) -> ManagedDeployment:
     hint = "change their configuration files; until they restart, `valkey-bootstrap call CONFIG SET` is enough"
-    return managed(deployment, "keep their settings", hint=hint)
+    return require_managed(deployment, "keep their settings", hint=hint)
 
 
 async def list_settings(deployment: Deployment) -> Settings:
     # This needs the lock, because the servers rewrite their configuration files to show their settings.
-    async with begin_operation(_own(deployment), Intent("set"), Reporter(deployment.name)) as ctx:
-        return await _listed(ctx.deployment, ctx.state)
+    async with begin_operation(_require_managed(deployment), Intent("set"), Reporter(deployment.name)) as ctx:
+        return await _collect_settings(ctx.deployment, ctx.state)
 
 
-async def _listed(cluster: ManagedDeployment, state: ClusterState) -> Settings:
+async def _collect_settings(cluster: ManagedDeployment, state: ClusterState) -> Settings:
     async with cluster.clients() as clients:
         running = clients.only(cluster.record.running)
-        by_hand = await set_by_hand(cluster, state, running)
+        overrides = await find_manual_settings(cluster, state, running)
         users = await list_users(cluster, running)
     configured = {
-        key: _shown(key, value) for key, value in {**cluster.default_settings, **cluster.spec.settings}.items()
+        key: _redact_value(key, value) for key, value in {**cluster.default_settings, **cluster.spec.settings}.items()
     }
-    return Settings(cluster.name, dict(sorted(configured.items())), by_hand, users)
+    return Settings(cluster.name, dict(sorted(configured.items())), overrides, users)
 
 
-def _shown(key: str, value: str) -> str:
+def _redact_value(key: str, value: str) -> str:
     """Return a recorded value with its secrets hidden. Released versions recorded secrets in plain text."""
     if is_secret_name(key) and value and not is_concealed(value):
-        return HIDDEN
-    return without_secrets(value)
+        return REDACTED
+    return mask_secrets(value)
 
 
 async def configure(
     deployment: Deployment,
-    given: Mapping[str, str],
+    values: Mapping[str, str],
     unset: Collection[str],
     reporter: Reporter,
     *,
@@ -177,20 +185,20 @@ async def configure(
     preview: Preview | None = None,
 ) -> Settings:
     """Apply `values` on all nodes, reset the settings in `unset`, and record the result."""
-    own = _own(deployment)
-    request = _checked_request(own, given, unset)
-    intent = intent_to_set(request.given, request.unset)
-    async with begin_operation(own, intent, reporter, timeout=timeout, dry_run=preview is not None) as ctx:
+    managed_cluster = _require_managed(deployment)
+    request = _build_request(managed_cluster, values, unset)
+    intent = intent_to_set(request.values, request.unset)
+    async with begin_operation(managed_cluster, intent, reporter, timeout=timeout, dry_run=preview is not None) as ctx:
         cluster = ctx.deployment
         if not ctx.dry_run:
-            request = await _with_marks(cluster, request)
+            request = await _conceal_secrets(cluster, request)
         # Keep an interrupted topology change in the record.
         plan = replace(await ctx.load_plan(), underway=cluster.record.underway)
         before = ctx.with_plan(plan)
-        settings = with_changes(cluster.spec.settings, request.given, unset)
+        settings = merge_settings(cluster.spec.settings, request.values, unset)
         after = ctx.with_plan(replace(await ctx.plan_with(settings=settings), underway=plan.underway))
         _refuse_appendonly_while_stopped(cluster, settings)
-        await weigh(ctx, _new_settings(cluster, request))
+        await check_config_risks(ctx, _new_settings(cluster, request))
         _warn_of_risks(cluster, request, reporter)
         await warn_if_served(cluster, reporter)
         if preview is not None:
@@ -201,73 +209,73 @@ async def configure(
         else:
             await _change_stopped(before, after)
         await _record_unfinished(ctx, _other_unfinished(ctx, request.keys))
-        return await _listed(await cluster.refreshed(), await ctx.final_state())
+        return await _collect_settings(await cluster.refreshed(), await ctx.final_state())
 
 
-async def _planned_steps(before: ManagedContext, after: ManagedContext, request: _Request) -> list[PreviewStep]:
+async def _planned_steps(before: ManagedContext, after: ManagedContext, request: _ConfigRequest) -> list[PreviewStep]:
     """Return the changes and the restarts for a dry run, which cannot try the settings on a node."""
     if not after.deployment.running_servers:
         after.reporter.warn("no server runs, so none has checked the settings")
         return list(_setting_steps(request, {}, request.keys))
     survey = await _survey_servers(after.deployment, after.clients, request)
     await _refuse_bad_values(survey)
-    present = await read_settings(survey.first, after.clients, request.keys) or {}
-    steps = list(_setting_steps(request, present, survey.fixed))
-    outdated, candidates = await _checked_restarts(before, after, request, survey)
+    current = await read_settings(survey.canary, after.clients, request.keys) or {}
+    steps = list(_setting_steps(request, current, survey.immutable))
+    outdated, candidates = await _plan_restarts(before, after, request, survey)
     if candidates:
-        steps += restart_steps(after.plan, outdated or candidates, await after.clients.poll_patiently())
+        steps += restart_steps(after.plan, outdated or candidates, await after.clients.poll_with_retries())
     return steps
 
 
 def _setting_steps(
-    request: _Request, present: Mapping[str, str], at_next_start: Collection[str]
+    request: _ConfigRequest, current: Mapping[str, str], at_next_start: Collection[str]
 ) -> Iterator[PreviewStep]:
-    def shown(key: str, value: str) -> str:
-        return harmless(_shown(key, value)) or '""'
+    def display(key: str, value: str) -> str:
+        return escape_control_chars(_redact_value(key, value)) or '""'
 
-    for key in (*request.given, *request.unset):
+    for key in (*request.values, *request.unset):
         text = "gets its default"
-        if key in request.given:
-            text = f"becomes {shown(key, request.given[key])}"
+        if key in request.values:
+            text = f"becomes {display(key, request.values[key])}"
         if key in at_next_start:
             text += " when the servers start"
-        if key in present:
-            text += f"; it is {shown(key, present[key])} now"
+        if key in current:
+            text += f"; it is {display(key, current[key])} now"
         yield PreviewStep(key, text)
 
 
-async def _refuse_bad_values(survey: _Survey) -> None:
+async def _refuse_bad_values(survey: _ConfigSurvey) -> None:
     """Have a server validate the syntax of the live values without applying them.
 
     `CONFIG SET` parses its values in order, and applies none if one is invalid. A deliberately invalid value is
     therefore appended.
     """
     for key, value in survey.live.items():
-        spoiler = "timeout" if key == "hz" else "hz"
-        (reply,) = await survey.running.run(survey.first, (*config_set({key: value}), spoiler, "no number"))
-        if isinstance(reply, ServerError) and f"'{spoiler}'" not in reply.text:
-            raise _refusal(survey, reply)
+        invalid_key = "timeout" if key == "hz" else "hz"
+        (reply,) = await survey.running.run(survey.canary, (*config_set({key: value}), invalid_key, "no number"))
+        if isinstance(reply, ServerError) and f"'{invalid_key}'" not in reply.text:
+            raise _bad_setting_error(survey, reply)
 
 
-def _checked_request(cluster: ManagedDeployment, given: Mapping[str, str], unset: Collection[str]) -> _Request:
-    refuse_unwritable(given)
-    request = _Request(
-        {key: unquoted_value(key, value) for key, value in given.items()}, tuple(unset), cluster.default_settings
+def _build_request(cluster: ManagedDeployment, values: Mapping[str, str], unset: Collection[str]) -> _ConfigRequest:
+    require_utf8_values(values)
+    request = _ConfigRequest(
+        {key: unquoted_value(key, value) for key, value in values.items()}, tuple(unset), cluster.default_settings
     )
-    _refuse_keys(cluster.name, request)
+    _refuse_reserved_keys(cluster.name, request)
     return request
 
 
-async def _with_marks(cluster: ManagedDeployment, request: _Request) -> _Request:
+async def _conceal_secrets(cluster: ManagedDeployment, request: _ConfigRequest) -> _ConfigRequest:
     """Store the secrets among the requested values, and return the request with placeholders for them."""
-    values = SecretValues.of((await cluster.runtime.stored_secrets(cluster.name)).files)
-    given = values.conceal_settings(request.given)
-    await cluster.runtime.store_secrets(cluster.name, values.files)
-    return replace(request, given=given)
+    secrets = SecretValues.from_files((await cluster.runtime.stored_secrets(cluster.name)).files)
+    values = secrets.conceal_settings(request.values)
+    await cluster.runtime.store_secrets(cluster.name, secrets.files)
+    return replace(request, values=values)
 
 
-def _refuse_keys(cluster: str, request: _Request) -> None:
-    for key in (*request.given, *request.unset):
+def _refuse_reserved_keys(cluster: str, request: _ConfigRequest) -> None:
+    for key in (*request.values, *request.unset):
         if key in _PASSWORD_SETTINGS:
             hint = f"write it into a file, and run `valkey-bootstrap set {cluster} --password-file FILE`"
             raise UsageError("a password needs a flag of its own, which keeps it secret", code="bad-setting", hint=hint)
@@ -279,17 +287,17 @@ def _refuse_keys(cluster: str, request: _Request) -> None:
             raise UsageError(f"{key} cannot be changed: {reason.partition(';')[0]}", code="bad-setting")
 
 
-def _why_unchangeable(key: str, request: _Request) -> str | None:
-    if key in request.given and key in request.unset:
+def _why_unchangeable(key: str, request: _ConfigRequest) -> str | None:
+    if key in request.values and key in request.unset:
         return "it is set and taken back in one command"
     if key in FILE_SETTINGS:
         return "servers would start without their keys"
     return RESERVED_SETTINGS.get(key)
 
 
-def intent_to_set(given: Collection[str], unset: Collection[str] = ()) -> Intent:
+def intent_to_set(assigned: Collection[str], unset: Collection[str] = ()) -> Intent:
     """Return the intent of a command that sets some settings and unsets others."""
-    keys = {*given, *unset}
+    keys = {*assigned, *unset}
     if keys.isdisjoint(MEMORY_SETTINGS):
         return Intent("set KEY=VALUE")
     if unset or not keys.issubset(MEMORY_SETTINGS):
@@ -299,23 +307,23 @@ def intent_to_set(given: Collection[str], unset: Collection[str] = ()) -> Intent
 
 def _refuse_appendonly_while_stopped(cluster: ManagedDeployment, settings: Mapping[str, str]) -> None:
     stopped = cluster.addresses.keys() - cluster.record.running
-    if stopped and saves_every_write(settings) != saves_every_write(cluster.spec.settings):
+    if stopped and aof_enabled(settings) != aof_enabled(cluster.spec.settings):
         message = "appendonly only changes while all servers run: they have to write their keys to other files"
         raise Conflict(message, code="not-running", hint=f"start them first: {cluster.command('start')}")
 
 
-def _new_settings(cluster: ManagedDeployment, request: _Request) -> NewSettings:
-    def as_command(meant: Mapping[str, str]) -> str:
-        unset = [key for key in request.unset if usual_name(key) not in meant]
-        return set_command(cluster.name, with_changes(request.given, meant), unset)
+def _new_settings(cluster: ManagedDeployment, request: _ConfigRequest) -> NewSettings:
+    def as_command(suggested: Mapping[str, str]) -> str:
+        unset = [key for key in request.unset if canonical_name(key) not in suggested]
+        return format_set_command(cluster.name, merge_settings(request.values, suggested), unset)
 
-    return NewSettings(request.given, request.unset, cluster.spec.modules, as_command)
+    return NewSettings(request.values, request.unset, cluster.spec.modules, as_command)
 
 
-def _warn_of_risks(cluster: ManagedDeployment, request: _Request, reporter: Reporter) -> None:
+def _warn_of_risks(cluster: ManagedDeployment, request: _ConfigRequest, reporter: Reporter) -> None:
     risks = warned_settings(cluster.discovery.mode)
-    for key in request.given.keys() & risks.keys():
-        reporter.warn(f"{key} {request.given[key]} {risks[key]}")
+    for key in request.values.keys() & risks.keys():
+        reporter.warn(f"{key} {request.values[key]} {risks[key]}")
 
 
 async def warn_if_served(cluster: ManagedDeployment, reporter: Reporter) -> None:
@@ -328,10 +336,10 @@ async def warn_if_served(cluster: ManagedDeployment, reporter: Reporter) -> None
         )
 
 
-async def _change_running(before: ManagedContext, after: ManagedContext, request: _Request) -> None:
+async def _change_running(before: ManagedContext, after: ManagedContext, request: _ConfigRequest) -> None:
     """Change the settings of a cluster that has running servers."""
     survey = await _survey_servers(after.deployment, after.clients, request)
-    old = await _old_settings(before, request, survey)
+    old = await _read_old_settings(before, request, survey)
     earlier = await _record_request(after, request, survey)
     try:
         # 1. Try the settings on one node.
@@ -342,53 +350,55 @@ async def _change_running(before: ManagedContext, after: ManagedContext, request
         # 3. Apply them to the other nodes.
         await _change_other_nodes(after, survey, trial)
     except BootstrapError as error:
-        await _undo(old, earlier, request, error)
+        await _roll_back(old, earlier, request, error)
         raise
 
 
-async def _undo(old: OldSettings, earlier: Sequence[UnfinishedSet], request: _Request, error: BootstrapError) -> None:
+async def _roll_back(
+    old: OldSettings, earlier: Sequence[UnfinishedSet], request: _ConfigRequest, error: BootstrapError
+) -> None:
     """Roll back every node. If that fails too, the change stays recorded as unfinished."""
     ctx = old.ctx
     try:
-        await old.put_back()
+        await old.roll_back()
         await _record_unfinished(ctx, earlier)
-    except BootstrapError as second:
-        finish = set_command(ctx.deployment.name, request.given, request.unset)
-        ctx.reporter.warn(f"not all nodes got their old settings back: {second.message}; to go on: `{finish}`")
+    except BootstrapError as rollback_error:
+        resume = format_set_command(ctx.deployment.name, request.values, request.unset)
+        ctx.reporter.warn(f"not all nodes got their old settings back: {rollback_error.message}; to go on: `{resume}`")
     else:
         # A rejected request has changed nothing.
         if not isinstance(error, UsageError | Conflict):
             error.hint = "; ".join(filter(None, ("all nodes have their old settings", error.hint)))
 
 
-async def _old_settings(before: ManagedContext, request: _Request, survey: _Survey) -> OldSettings:
+async def _read_old_settings(before: ManagedContext, request: _ConfigRequest, survey: _ConfigSurvey) -> OldSettings:
     running = survey.running
     live, _ = await run_per_node(
-        running.names, partial(read_settings, clients=running, keys=request.keys - survey.fixed)
+        running.names, partial(read_settings, clients=running, keys=request.keys - survey.immutable)
     )
-    runs = {name: view.run_id for name, view in survey.views.items()}
-    return OldSettings(before, runs, {name: values or {} for name, values in live.items()}, survey.fixed)
+    run_ids = {name: view.run_id for name, view in survey.views.items()}
+    return OldSettings(before, run_ids, {name: values or {} for name, values in live.items()}, survey.immutable)
 
 
-async def _write_snapshots(before: ManagedContext, after: ManagedContext, survey: _Survey) -> None:
+async def _write_snapshots(before: ManagedContext, after: ManagedContext, survey: _ConfigSurvey) -> None:
     """Write RDB snapshots if only the new settings make servers start from them. Existing ones may be stale."""
     if relies_on_snapshots(after.plan.spec.settings) and not relies_on_snapshots(before.plan.spec.settings):
-        await write_anew(SNAPSHOT, after.deployment, survey.running, after.reporter)
+        await persist_to_disk(RDB, after.deployment, survey.running, after.reporter)
 
 
-async def _survey_servers(cluster: ManagedDeployment, clients: Clients, request: _Request) -> _Survey:
+async def _survey_servers(cluster: ManagedDeployment, clients: Clients, request: _ConfigRequest) -> _ConfigSurvey:
     """Query how the running servers can apply the settings, and reject a request that they cannot apply."""
     running = clients.only(cluster.record.running)
-    nodes = responding_servers(await require_answers(cluster, running))
-    first = min(nodes, key=lambda name: nodes[name].role == "primary")
-    fixed = await _fixed_keys(first, running, [*request.known_values, *request.unknown_defaults])
-    if "appendonly" in request.known_values and (fixed or request.unknown_defaults):
+    nodes = responding_servers(await require_responses(cluster, running))
+    canary = min(nodes, key=lambda name: nodes[name].role == "primary")
+    immutable = await _find_immutable_keys(canary, running, [*request.known_values, *request.unknown_defaults])
+    if "appendonly" in request.known_values and (immutable or request.unknown_defaults):
         raise UsageError(
             "appendonly needs a command of its own: servers must not restart meanwhile", code="bad-setting"
         )
-    live = {key: value for key, value in request.known_values.items() if key not in fixed}
-    values = SecretValues.of((await cluster.runtime.stored_secrets(cluster.name)).files)
-    return _Survey(running, nodes, first, fixed, values.reveal_settings(live))
+    live = {key: value for key, value in request.known_values.items() if key not in immutable}
+    secrets = SecretValues.from_files((await cluster.runtime.stored_secrets(cluster.name)).files)
+    return _ConfigSurvey(running, nodes, canary, immutable, secrets.reveal_settings(live))
 
 
 class _Restarts(NamedTuple):
@@ -399,94 +409,96 @@ class _Restarts(NamedTuple):
 
 
 async def _restarts_needed(
-    cluster: ManagedDeployment, settings: Mapping[str, str], request: _Request, survey: _Survey
+    cluster: ManagedDeployment, settings: Mapping[str, str], request: _ConfigRequest, survey: _ConfigSurvey
 ) -> _Restarts:
-    outdated_in = partial(outdated_nodes, cluster, survey.running, settings)
-    outdated = await outdated_in(survey.fixed)
-    if survey.fixed:
+    outdated_in = partial(find_outdated_nodes, cluster, survey.running, settings)
+    outdated = await outdated_in(survey.immutable)
+    if survey.immutable:
         stopped = [name for name in cluster.addresses if name not in survey.views]
         outdated += stopped
     if outdated:
         return _Restarts(outdated, outdated)
     if await outdated_in(request.unknown_defaults):
         # No command reports a setting's default, so restart one server without the setting and query it.
-        return _Restarts([], [survey.first])
+        return _Restarts([], [survey.canary])
     return _Restarts([], [])
 
 
-async def _try_on_one_node(before: ManagedContext, after: ManagedContext, request: _Request, survey: _Survey) -> _Trial:
+async def _try_on_one_node(
+    before: ManagedContext, after: ManagedContext, request: _ConfigRequest, survey: _ConfigSurvey
+) -> _TrialResult:
     """Apply the settings to one node: with a restart if necessary, otherwise with `CONFIG SET`."""
-    outdated, candidates = await _checked_restarts(before, after, request, survey)
+    outdated, candidates = await _plan_restarts(before, after, request, survey)
     if not candidates:
         await _try_live(after.deployment, survey)
-        return _Trial(survey.live)
+        return _TrialResult(survey.live)
 
-    restarted = await RollingRestart(after).try_first(candidates, before)
-    defaults = await read_settings(restarted[0], after.clients, request.unknown_defaults - survey.fixed) or {}
-    return _Trial({**survey.live, **defaults}, restarted, [name for name in outdated if name not in restarted])
+    restarted = await RollingRestart(after).restart_canary(candidates, before)
+    defaults = await read_settings(restarted[0], after.clients, request.unknown_defaults - survey.immutable) or {}
+    return _TrialResult({**survey.live, **defaults}, restarted, [name for name in outdated if name not in restarted])
 
 
-async def _try_live(cluster: ManagedDeployment, survey: _Survey) -> None:
+async def _try_live(cluster: ManagedDeployment, survey: _ConfigSurvey) -> None:
     """Apply the live values to the canary. Raises `UsageError` if it rejects them, or then refuses connections."""
     if not survey.live:
         return
-    reply = (await survey.running.run(survey.first, config_set(survey.live)))[0]
+    reply = (await survey.running.run(survey.canary, config_set(survey.live)))[0]
     if isinstance(reply, ServerError):
-        raise _refusal(survey, reply)
+        raise _bad_setting_error(survey, reply)
     await _refuse_lockout(cluster, survey)
 
 
-def _refusal(survey: _Survey, reply: ServerError) -> UsageError:
+def _bad_setting_error(survey: _ConfigSurvey, reply: ServerError) -> UsageError:
     key, _, reason = re.sub(r".*argument '(.*?)'\) - ", r"\1\n", reply.text).rpartition("\n")
-    what = f"{key}={_shown(key, survey.live[key])}" if key in survey.live else "the settings"
-    return UsageError(f"{survey.first} refuses {what}: {reason}; nothing was changed", code="bad-setting")
+    subject = f"{key}={_redact_value(key, survey.live[key])}" if key in survey.live else "the settings"
+    return UsageError(f"{survey.canary} refuses {subject}: {reason}; nothing was changed", code="bad-setting")
 
 
-async def _refuse_lockout(cluster: ManagedDeployment, survey: _Survey) -> None:
+async def _refuse_lockout(cluster: ManagedDeployment, survey: _ConfigSurvey) -> None:
     """Raise `UsageError` unless the canary accepts a new connection. The open one can still undo the settings."""
     async with cluster.clients() as fresh:
-        [view] = (await fresh.only([survey.first]).poll_patiently()).values()
+        [view] = (await fresh.only([survey.canary]).poll_with_retries()).values()
     if isinstance(view, PollFailure):
-        message = f"{listing(list(survey.live))} would lock this tool out: {survey.first} {view.reason}"
+        message = f"{listing(list(survey.live))} would lock this tool out: {survey.canary} {view.reason}"
         raise UsageError(f"{message}; nothing was changed", code="bad-setting")
 
 
-async def _checked_restarts(
-    before: ManagedContext, after: ManagedContext, request: _Request, survey: _Survey
+async def _plan_restarts(
+    before: ManagedContext, after: ManagedContext, request: _ConfigRequest, survey: _ConfigSurvey
 ) -> _Restarts:
     """Return the required restarts. Raises `Conflict` unless they are safe with both the old and new settings."""
-    if not (survey.fixed or request.unknown_defaults):
+    if not (survey.immutable or request.unknown_defaults):
         return _Restarts([], [])
     async with after.locked():
         restarts = await _restarts_needed(after.deployment, after.plan.spec.settings, request, survey)
     names = restarts.candidates
     if names:
-        views = await after.clients.poll_patiently()
-        refuse_unhealthy(after.deployment, views, names, patient=True)
+        views = await after.clients.poll_with_retries()
+        refuse_unhealthy(after.deployment, views, names, allow_transient=True)
         lone_primaries(after.plan, names, views)
         await RollingRestart(before).check(names, views)
-        await warn_of_losses(after, survey.running.only(names), request.keys)
+        await warn_of_unsaved_changes(after, survey.running.only(names), request.keys)
     return restarts
 
 
-async def _record_request(ctx: ManagedContext, request: _Request, survey: _Survey) -> list[UnfinishedSet]:
+async def _record_request(ctx: ManagedContext, request: _ConfigRequest, survey: _ConfigSurvey) -> list[UnfinishedSet]:
     """Record the request as unfinished. Return the earlier requests that stay unfinished if its trial fails."""
     # An earlier command that was killed during its own trial made no persistent change.
-    begun = [each for each in ctx.stored.unfinished_sets if is_recorded(each, ctx.deployment)]
-    runs = {name: view.run_id for name, view in survey.views.items()}
-    unfinished = UnfinishedSet(request.given, request.unset, runs)
+    recorded = [earlier for earlier in ctx.stored.unfinished_sets if is_recorded(earlier, ctx.deployment)]
+    run_ids = {name: view.run_id for name, view in survey.views.items()}
+    unfinished = UnfinishedSet(request.values, request.unset, run_ids)
     await _record_unfinished(ctx, [*_other_unfinished(ctx, request.keys), unfinished])
-    return begun
+    return recorded
 
 
-async def _record_settings(after: ManagedContext, trial: _Trial, survey: _Survey) -> None:
+async def _record_settings(after: ManagedContext, trial: _TrialResult, survey: _ConfigSurvey) -> None:
     # Write the AOF first: as soon as the record enables it, servers start from it.
     if trial.live.get("appendonly", "").lower() == "yes":
-        await switch_on_appending(after.deployment, survey.running, after.reporter)
+        await enable_aof(after.deployment, survey.running, after.reporter)
     await after.deployment.runtime.amend(after.plan)
 
 
-async def _change_other_nodes(after: ManagedContext, survey: _Survey, trial: _Trial) -> None:
+async def _change_other_nodes(after: ManagedContext, survey: _ConfigSurvey, trial: _TrialResult) -> None:
     """Apply the live values and the new configuration file to all running nodes, and restart the outdated ones."""
     running = survey.running
     if trial.live:
@@ -497,20 +509,20 @@ async def _change_other_nodes(after: ManagedContext, survey: _Survey, trial: _Tr
     await write_configuration(after.plan, after.deployment, running)
     if trial.outdated:
         await RollingRestart(after).run(trial.outdated)
-    elif survey.fixed and not trial.restarted:
+    elif survey.immutable and not trial.restarted:
         # A killed command may have restarted the last server without waiting for it to rejoin.
         await converge(after)
 
 
-async def _fixed_keys(name: str, clients: Clients, keys: Collection[str]) -> set[str]:
+async def _find_immutable_keys(name: str, clients: Clients, keys: Collection[str]) -> set[str]:
     """Return the settings that a server only accepts at startup: `CONFIG SET` rejects even their current values."""
-    present = await read_settings(name, clients, keys) or {}
+    current = await read_settings(name, clients, keys) or {}
     for key in keys:
-        if key not in present:
+        if key not in current:
             hint = await _suggest_setting(name, clients, key)
             raise UsageError(f"{name} has no setting {key}", code="bad-setting", hint=hint)
-    replies = await clients.run(name, *(("CONFIG", "SET", *pair) for pair in present.items()))
-    return {key for key, reply in zip(present, replies, strict=True) if "can't set" in str(reply)}
+    replies = await clients.run(name, *(("CONFIG", "SET", *pair) for pair in current.items()))
+    return {key for key, reply in zip(current, replies, strict=True) if "can't set" in str(reply)}
 
 
 async def _suggest_setting(name: str, clients: Clients, misspelt: str) -> str:
@@ -524,11 +536,11 @@ async def _suggest_setting(name: str, clients: Clients, misspelt: str) -> str:
 async def _change_stopped(before: ManagedContext, after: ManagedContext) -> None:
     """Start one server with the new settings, stop it again, and record the settings."""
     plan = after.plan
-    name = await trial_server(after)
+    name = await choose_trial_server(after)
     with after.reporter.phase("trial", f"Trying {name}", f"Tried {name}"):
         try:
             async with temporarily_started(after, [name]):
-                await after.check_keys()
+                await after.check_data_loss()
         except BootstrapError as error:
             error.hint = "nothing was changed"
             # Restore the old file, because Docker's own commands start a container with whatever file it has.
@@ -539,16 +551,16 @@ async def _change_stopped(before: ManagedContext, after: ManagedContext) -> None
 
 def _other_unfinished(ctx: ManagedContext, keys: Collection[str]) -> list[UnfinishedSet]:
     """Return the unfinished requests of interrupted commands, minus the settings that this command overrides."""
-    taken = set(map(usual_name, keys))
-    left = []
+    overridden = set(map(canonical_name, keys))
+    remaining = []
     for earlier in ctx.stored.unfinished_sets:
-        given = {key: value for key, value in earlier.given.items() if usual_name(key) not in taken}
-        unset = tuple(key for key in earlier.unset if usual_name(key) not in taken)
-        if given or unset:
-            left.append(UnfinishedSet(given, unset, earlier.runs))
-    return left
+        values = {key: value for key, value in earlier.given.items() if canonical_name(key) not in overridden}
+        unset = tuple(key for key in earlier.unset if canonical_name(key) not in overridden)
+        if values or unset:
+            remaining.append(UnfinishedSet(values, unset, earlier.runs))
+    return remaining
 
 
 async def _record_unfinished(ctx: ManagedContext, unfinished: Sequence[UnfinishedSet]) -> None:
     if tuple(unfinished) != ctx.stored.unfinished_sets:
-        await ctx.record(replace(ctx.stored, unfinished_sets=tuple(unfinished)))
+        await ctx.store_state(replace(ctx.stored, unfinished_sets=tuple(unfinished)))

@@ -18,24 +18,24 @@ from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.nodes.availability_warnings import (
-    replicas_left,
-    warn_of_no_takeover,
+    min_remaining_replicas,
+    warn_of_disabled_failover,
     warn_of_refused_writes,
 )
 from valkey_bootstrap.operations.observe.polling import poll_until
-from valkey_bootstrap.operations.state.fault_kinds import KINDS, FaultKind, FaultTargets
+from valkey_bootstrap.operations.state.fault_kinds import FAULT_KINDS, FaultKind, FaultTargets
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
-from valkey_bootstrap.reconcile.rules.manual_failover import owner_of
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
+from valkey_bootstrap.reconcile.rules.manual_failover import find_slot_owner
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, responding_nodes, responding_servers
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState
 
-COPY_SECONDS = 1.0
+CATCH_UP_SECONDS = 1.0
 """How long replicas get to catch up with the writes that their primary had when the fault was requested."""
 
 
@@ -85,101 +85,103 @@ class FaultRequest:
     timeout: float
 
 
-async def cause(deployment: Deployment, request: FaultRequest, reporter: Reporter) -> Fault:
+async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: Reporter) -> Fault:
     """Inject a fault and, if requested, wait for it to take effect."""
-    own = managed(deployment, f"{request.kind} them")
-    async with begin_operation(own, Intent(request.kind), reporter, timeout=request.timeout) as ctx:
+    managed_cluster = require_managed(deployment, f"{request.kind} them")
+    async with begin_operation(managed_cluster, Intent(request.kind), reporter, timeout=request.timeout) as ctx:
         cluster = ctx.deployment
         # Skip nodes that earlier faults made unresponsive, or every poll would wait for them.
         clients = ctx.all_clients.only(cluster.record.running - ctx.state.lost_nodes)
-        kind = KINDS[request.kind](cluster, clients)
+        kind = FAULT_KINDS[request.kind](cluster, clients)
 
         driver = driver_for(cluster)
-        _refuse_unclear_nodes(cluster, request)
+        _refuse_ambiguous_target(cluster, request)
         kind.check()
-        victims = await _find_victims(cluster, request, clients)
-        lost_primaries = victims.primaries if kind.loses_nodes else []
+        targets = await _find_targets(cluster, request, clients)
+        lost_primaries = targets.primaries if kind.loses_nodes else []
         if request.wait and lost_primaries:
-            driver.require_successor(ctx, victims)
+            driver.require_successor(ctx, targets)
         if kind.loses_nodes:
-            await _warn_of_settings(victims, lost_primaries, clients, reporter)
+            await _warn_of_settings(targets, lost_primaries, clients, reporter)
             await driver.persist_roles(ctx)
 
-        names = listing(victims.names)
+        names = listing(targets.names)
         successors: Mapping[str, str] = {}
         with reporter.phase("fault", f"Breaking {names}", f"{names}: {kind.effect}") as phase:
             await run_concurrently(
-                partial(_secure_last_writes, name, victims, clients, phase) for name in lost_primaries
+                partial(_wait_for_catch_up, name, targets, clients, phase) for name in lost_primaries
             )
-            await _record_and_cause(ctx, request, kind, victims)
+            await _record_and_inject(ctx, request, kind, targets)
             if request.wait and kind.loses_nodes:
-                successors = await driver.await_failover(ctx.for_step(), kind, victims, partial(phase.progress, 0))
-        return Fault(request.kind, tuple(victims.names), successors, reporter.elapsed)
+                successors = await driver.await_failover(ctx.for_step(), kind, targets, partial(phase.progress, 0))
+        return Fault(request.kind, tuple(targets.names), successors, reporter.elapsed)
 
 
 # Selecting the target nodes.
 
 
-def _refuse_unclear_nodes(cluster: ManagedDeployment, request: FaultRequest) -> None:
+def _refuse_ambiguous_target(cluster: ManagedDeployment, request: FaultRequest) -> None:
     """Raise `UsageError` unless the request has either nodes or a key. `hold-slot` needs a key to pick the slot."""
     has_key = request.key is not None
     has_nodes = bool(request.nodes)
     if request.kind == "hold-slot":
-        clear = has_key and not has_nodes
+        is_valid = has_key and not has_nodes
         hint = "give --key KEY"
     else:
-        clear = (has_key or has_nodes) and not (has_key and has_nodes)
+        is_valid = (has_key or has_nodes) and not (has_key and has_nodes)
         hint = f"give --key KEY, or nodes: {listing(cluster.names, 12)}"
-    if not clear:
+    if not is_valid:
         raise UsageError(f"`{request.kind}` does not know which node is meant", hint=hint)
 
 
-async def _find_victims(cluster: ManagedDeployment, request: FaultRequest, clients: Clients) -> FaultTargets:
-    answering = responding_nodes(await clients.poll_patiently())
+async def _find_targets(cluster: ManagedDeployment, request: FaultRequest, clients: Clients) -> FaultTargets:
+    responding = responding_nodes(await clients.poll_with_retries())
     if request.key is not None:
         slot = key_slot(request.key)
-        return FaultTargets([owner_of(slot, answering)], slot, answering)
+        return FaultTargets([find_slot_owner(slot, responding)], slot, responding)
     names = [(await find_node(cluster, ref)).name for ref in request.nodes]
-    silent = [name for name in names if name not in answering]
-    if silent:
+    unresponsive = [name for name in names if name not in responding]
+    if unresponsive:
         hint = f"bring it back first: {cluster.command('heal')}"
-        raise Conflict(f"{listing(silent)} does not answer already", code="not-healthy", hint=hint)
-    return FaultTargets(names, None, answering)
+        raise Conflict(f"{listing(unresponsive)} does not answer already", code="not-healthy", hint=hint)
+    return FaultTargets(names, None, responding)
 
 
 # Before the fault.
 
 
 async def _warn_of_settings(
-    victims: FaultTargets, primaries: Sequence[str], clients: Clients, reporter: Reporter
+    targets: FaultTargets, primaries: Sequence[str], clients: Clients, reporter: Reporter
 ) -> None:
     """Warn about settings that prevent the cluster from working without the target nodes."""
-    servers = responding_servers(victims.all_views)
+    servers = responding_servers(targets.all_views)
     layout = current_layout(servers)
-    answering = clients.only(servers)
-    await warn_of_refused_writes(replicas_left(layout, victims.names), "during this fault", answering, reporter)
+    responding = clients.only(servers)
+    await warn_of_refused_writes(
+        min_remaining_replicas(layout, targets.names), "during this fault", responding, reporter
+    )
     successors = {name for shard in layout.shards if shard.primary in primaries for name in shard.replicas}
-    await warn_of_no_takeover(clients.only(successors.difference(victims.names)), reporter)
+    await warn_of_disabled_failover(clients.only(successors.difference(targets.names)), reporter)
 
 
-async def _secure_last_writes(name: str, victims: FaultTargets, clients: Clients, phase: PhaseReporter) -> None:
+async def _wait_for_catch_up(name: str, targets: FaultTargets, clients: Clients, phase: PhaseReporter) -> None:
     """Wait up to `CATCH_UP_SECONDS` for a primary's replicas to get its last writes. Warn if none confirms them.
 
     Only replicas that just responded are polled, because an unresponsive node would use up the time.
     """
-    primary = victims.all_views[name]
-    replicas = {other: view for other, view in victims.all_views.items() if view.primary == primary.id}
+    primary = targets.all_views[name]
+    replicas = {other: view for other, view in targets.all_views.items() if view.primary == primary.id}
 
-    def behind(views: Views) -> list[str]:
+    def find_lagging(views: Views) -> list[str]:
         latest = replicas | responding_servers(views)
         return [other for other, view in latest.items() if view.offset < primary.offset]
 
     def missing_writes(views: Views) -> str:
-        late = behind(views)
-        return f"{listing(late)} has not received all writes" if late else ""
+        lagging = find_lagging(views)
+        return f"{listing(lagging)} has not received all writes" if lagging else ""
 
-    last = await poll_until(clients.only(replicas), missing_writes, COPY_SECONDS, partial(phase.progress, 0))
-    confirmed = replicas.keys() - behind(last.views)
+    last_poll = await poll_until(clients.only(replicas), missing_writes, CATCH_UP_SECONDS, partial(phase.progress, 0))
+    confirmed = replicas.keys() - find_lagging(last_poll.views)
     # This also counts unresponsive replicas.
     has_replica = bool(replicas) or any(peer.primary == primary.id for peer in primary.peers.values())
     if has_replica and not confirmed:
@@ -189,28 +191,30 @@ async def _secure_last_writes(name: str, victims: FaultTargets, clients: Clients
 # The fault itself.
 
 
-async def _record_and_cause(ctx: ManagedContext, request: FaultRequest, kind: FaultKind, victims: FaultTargets) -> None:
+async def _record_and_inject(
+    ctx: ManagedContext, request: FaultRequest, kind: FaultKind, targets: FaultTargets
+) -> None:
     """Record the fault before injecting it, so that `heal` finds it no matter how this command exits."""
     without_fault = ctx.stored
-    undo = await kind.settings_to_restore(victims)
-    fault = InjectedFault(request.kind, tuple(victims.names), time.time(), undo)
-    await ctx.record(_with_fault(without_fault, fault, victims))
+    undo = await kind.settings_to_restore(targets)
+    fault = InjectedFault(request.kind, tuple(targets.names), time.time(), undo)
+    await ctx.store_state(_with_fault(without_fault, fault, targets))
     try:
-        await kind.cause(victims)
+        await kind.inject(targets)
     except UsageError:
         # The fault is impossible here, and nothing was changed.
-        await ctx.record(without_fault)
+        await ctx.store_state(without_fault)
         raise
 
 
-def _with_fault(stored: StoredState, fault: InjectedFault, victims: FaultTargets) -> StoredState:
+def _with_fault(stored: StoredState, fault: InjectedFault, targets: FaultTargets) -> StoredState:
     """Return the state with one more fault, and with what `heal` has to restore."""
     before = stored.before_faults
     if not stored.faults:
-        shards = current_layout(responding_servers(victims.all_views)).shards
+        shards = current_layout(responding_servers(targets.all_views)).shards
         before = BeforeFaults({shard.primary: shard.replicas for shard in shards})
     if fault.kind == "hold-slot":
-        assert victims.slot is not None, "it is refused without a key"
+        assert targets.slot is not None, "it is refused without a key"
         # If the slot is already held, keep its original owner as the one to restore.
-        before = replace(before, owners={victims.slot: victims.names[0], **before.owners})
+        before = replace(before, owners={targets.slot: targets.names[0], **before.owners})
     return replace(stored, faults=(*stored.faults, fault), before_faults=before)

@@ -14,8 +14,8 @@ from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
-from valkey_bootstrap.reconcile.probe import refused_writes
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
+from valkey_bootstrap.reconcile.probe import probe_writes
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults
@@ -23,28 +23,28 @@ from valkey_bootstrap.runtimes.stored_state import BeforeFaults
 
 async def heal(deployment: Deployment, observer: Observer | None, *, timeout: float) -> Status:
     """Clear all faults, start stopped servers, and fail back to the primaries from before the first fault."""
-    own = managed(deployment, "heal them")
-    reporter = Reporter(own.name, observer)
-    await _return_held_slots(own, observer, timeout)
-    async with begin_operation(own, Intent("heal"), reporter, timeout=timeout) as ctx:
+    managed_cluster = require_managed(deployment, "heal them")
+    reporter = Reporter(managed_cluster.name, observer)
+    await _return_held_slots(managed_cluster, observer, timeout)
+    async with begin_operation(managed_cluster, Intent("heal"), reporter, timeout=timeout) as ctx:
         cluster = ctx.deployment
         await ctx.load_plan()
         with reporter.phase("heal", "Healing", "Healed") as phase:
-            tell = partial(phase.progress, 0)
+            on_progress = partial(phase.progress, 0)
             # With its normal settings, a primary delays a requested sync by up to a second.
             working = ctx.clients.only(cluster.record.running - ctx.state.lost_nodes)
             async with driver_for(cluster).fast_gossip(ctx, working):
-                await ctx.finish_other_work()
+                await ctx.undo_blocking_faults()
                 await start_if_stopped(ctx.for_step(quiet=True))
                 # Returning nodes have stale data, so they must first learn the current primaries.
-                views = await converge(ctx, tell=tell)
-            present = current_layout(responding_servers(views))
-            earlier = layout_before(ctx.stored.before_faults.shards, present)
-            if earlier != present:
-                views = await converge(ctx, earlier, tell)
+                views = await converge(ctx, on_progress=on_progress)
+            current = current_layout(responding_servers(views))
+            earlier = layout_before_faults(ctx.stored.before_faults.shards, current)
+            if earlier != current:
+                views = await converge(ctx, earlier, on_progress)
         if ctx.stored.before_faults != BeforeFaults():
-            await ctx.record(replace(ctx.stored, before_faults=BeforeFaults()))
-        refusals = await refused_writes(ctx.all_clients, views, cluster.watcher)
+            await ctx.store_state(replace(ctx.stored, before_faults=BeforeFaults()))
+        refusals = await probe_writes(ctx.all_clients, views, cluster.watcher)
         return make_status(cluster, await ctx.final_state(), views, refusals)
 
 
@@ -66,17 +66,17 @@ async def _return_held_slots(cluster: ManagedDeployment, observer: Observer | No
     for slot, owner in owners.items():
         shard = layout.shard_of(owner)
         if shard is not None:
-            back = Reshard(to=(shard.primary,), slots=((slot, slot),))
-            await reshape(cluster, back, Reporter(cluster.name, observer), timeout=timeout)
+            move_back = Reshard(to=(shard.primary,), slots=((slot, slot),))
+            await reshape(cluster, move_back, Reporter(cluster.name, observer), timeout=timeout)
 
 
-def layout_before(shards: Mapping[str, Sequence[str]], present: Layout) -> Layout:
+def layout_before_faults(shards: Mapping[str, Sequence[str]], current: Layout) -> Layout:
     """Return the current slots with the earlier roles. If membership has changed since, keep the current roles."""
     earlier_nodes = {*shards, *(name for replicas in shards.values() for name in replicas)}
-    shard_of = {primary: present.shard_of(primary) for primary in shards}
-    one_in_each_shard = len(shards) == len(present.shards) and set(shard_of.values()) == set(present.shards)
-    if earlier_nodes != set(present.nodes) or not one_in_each_shard:
-        return present
+    shard_of = {primary: current.shard_of(primary) for primary in shards}
+    one_in_each_shard = len(shards) == len(current.shards) and set(shard_of.values()) == set(current.shards)
+    if earlier_nodes != set(current.nodes) or not one_in_each_shard:
+        return current
     return make_layout(
         Shard(primary, shard.slots, tuple(shards[primary])) for primary, shard in shard_of.items() if shard
     )

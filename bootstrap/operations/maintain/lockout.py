@@ -5,48 +5,58 @@ from __future__ import annotations
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
-from valkey_bootstrap.reconcile.readiness import PROOF_KEY
+from valkey_bootstrap.reconcile.readiness import READINESS_KEY
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS, AclRules
 from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS
 from valkey_bootstrap.reconcile.users import AclValidation
 
-_OF_REPLICAS = ("PING", "REPLCONF", "PSYNC ? -1")
-_TO_LOOK = ("INFO", "CLUSTER INFO", "CLUSTER NODES", "CLUSTER SLOTS", "FUNCTION LIST", "CONFIG GET port", "ACL LIST")
-_TO_CHANGE = (
+_REPLICATION_COMMANDS = ("PING", "REPLCONF", "PSYNC ? -1")
+_INSPECT_COMMANDS = (
+    "INFO",
+    "CLUSTER INFO",
+    "CLUSTER NODES",
+    "CLUSTER SLOTS",
+    "FUNCTION LIST",
+    "CONFIG GET port",
+    "ACL LIST",
+)
+_MODIFY_COMMANDS = (
     "CONFIG SET hz 10", "ACL SETUSER name", "ACL DELUSER name", "ACL DRYRUN name PING", "MULTI", "EXEC",
     "CLUSTER MEET host 1", "CLUSTER REPLICATE id", "CLUSTER FAILOVER", "CLUSTER FORGET id", "CLUSTER SETSLOT 0 STABLE",
-    f"SET {PROOF_KEY} 1", f"MIGRATE host 1 {PROOF_KEY} 0 1", f"RESTORE-ASKING {PROOF_KEY} 0 value",
+    f"SET {READINESS_KEY} 1", f"MIGRATE host 1 {READINESS_KEY} 0 1", f"RESTORE-ASKING {READINESS_KEY} 0 value",
 )  # fmt: skip
 
 
-def needed_commands(cluster: ManagedDeployment) -> list[Command]:
+def required_commands(cluster: ManagedDeployment) -> list[Command]:
     """Return examples of the commands that the cluster's own user runs. They are only checked, with `ACL DRYRUN`."""
-    commands: list[Command] = [tuple(text.split()) for text in (*_OF_REPLICAS, *_TO_LOOK, *_TO_CHANGE)]
+    commands: list[Command] = [
+        tuple(line.split()) for line in (*_REPLICATION_COMMANDS, *_INSPECT_COMMANDS, *_MODIFY_COMMANDS)
+    ]
     if cluster.sentinels:
         commands += MANAGED_SENTINEL_COMMANDS
     return commands
 
 
-def refuse_lockout(cluster: ManagedDeployment, user: str, trial: AclValidation, cause: str) -> None:
+def refuse_acl_lockout(cluster: ManagedDeployment, user: str, validation: AclValidation, cause: str) -> None:
     """Raise `UsageError` unless `user` can be the cluster's own user, given a validation of `required_commands`."""
-    reason, hint = _login_fault(cluster, user, trial.users[user])
-    if not reason and user in trial.forbidden:
-        commands = list(dict.fromkeys(command[0] for command in trial.forbidden[user]))
+    reason, hint = _find_auth_problem(cluster, user, validation.users[user])
+    if not reason and user in validation.forbidden:
+        commands = list(dict.fromkeys(command[0] for command in validation.forbidden[user]))
         reason = f"may not run {listing(commands)}"
-        hint = f"give it `{' '.join(ALL_PERMISSIONS)}`; {_other_user(cluster)}"
+        hint = f"give it `{' '.join(ALL_PERMISSIONS)}`; {_other_user_hint(cluster)}"
     if reason:
-        victims = "this tool, the replicas or the Sentinels" if cluster.sentinels else "this tool and the replicas"
-        message = f"{cause} would lock out {victims}: their user {user} {reason}; nothing was changed"
+        affected = "this tool, the replicas or the Sentinels" if cluster.sentinels else "this tool and the replicas"
+        message = f"{cause} would lock out {affected}: their user {user} {reason}; nothing was changed"
         raise UsageError(message, code="locks-out", hint=hint)
 
 
-def _login_fault(cluster: ManagedDeployment, user: str, rules: AclRules) -> tuple[str, str]:
+def _find_auth_problem(cluster: ManagedDeployment, user: str, rules: AclRules) -> tuple[str, str]:
     """Return why the cluster's credentials do not match these rules, and a hint. Both are "" if they match."""
     password = cluster.access.credentials.password
     change_password = f"`valkey-bootstrap set {cluster.name} --password-file FILE`"
     if not rules.enabled:
-        return "is switched off", f"leave {user} as it is; {_other_user(cluster)}"
+        return "is switched off", f"leave {user} as it is; {_other_user_hint(cluster)}"
     if cluster.spec.user is None and rules.needs_password:
         return "needs a password, but the cluster has none", f"first give it this password: {change_password}"
     if cluster.spec.user is not None and not rules.has_password(password or ""):
@@ -57,7 +67,7 @@ def _login_fault(cluster: ManagedDeployment, user: str, rules: AclRules) -> tupl
     return "", ""
 
 
-def _other_user(cluster: ManagedDeployment) -> str:
+def _other_user_hint(cluster: ManagedDeployment) -> str:
     advice = "or let them use another user: add --user NAME to `set --acl-file`"
     if cluster.spec.user is None:
         return f"{advice}, after `valkey-bootstrap set {cluster.name} --password-file FILE`"

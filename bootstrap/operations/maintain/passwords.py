@@ -18,16 +18,16 @@ from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.maintain.configure import warn_if_served
 from valkey_bootstrap.operations.nodes.unsaved_users import compare_users
-from valkey_bootstrap.operations.observe.status import require_answers
-from valkey_bootstrap.operations.security.acl_file import file_with
+from valkey_bootstrap.operations.observe.status import require_responses
+from valkey_bootstrap.operations.security.acl_file import render_acl_file
 from valkey_bootstrap.operations.security.protection import (
     OLD_PASSWORD_FILE,
     PASSWORD_BYTES,
     PASSWORD_FILE,
     Login,
-    newest_of_two_passwords,
-    with_stored_login,
-    with_user,
+    rotated_password,
+    with_default_user,
+    with_stored_credentials,
     write_configuration,
 )
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
@@ -37,10 +37,10 @@ from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.users import digest
+from valkey_bootstrap.reconcile.rules.users import hash_password
 
 _SENTINEL_AUTH = Intent("set --sentinel-auth")
 
@@ -49,91 +49,95 @@ async def change_password(
     deployment: Deployment, password: str | None, reporter: Reporter, *, preview: Preview | None = None
 ) -> ManagedDeployment:
     """Make all nodes accept a new password alongside the old one, and use it themselves. None generates one."""
-    own = managed(deployment, "change their password")
-    with_user(own.spec, Login(password))
-    async with begin_operation(own, _intent(password), reporter, dry_run=preview is not None) as ctx:
+    managed_cluster = require_managed(deployment, "change their password")
+    with_default_user(managed_cluster.spec, Login(password))
+    async with begin_operation(
+        managed_cluster, _password_intent(password), reporter, dry_run=preview is not None
+    ) as ctx:
         plan = await ctx.load_plan()
         await warn_if_served(ctx.deployment, reporter)
         if ctx.deployment.spec.user is None:
             return await _set_first_password(ctx, password, preview)
-        await require_answers(ctx.deployment, ctx.clients)
-        present = (await ctx.load_secrets()).files[PASSWORD_FILE].decode()
-        new = _new_password(ctx, present, password)
+        await require_responses(ctx.deployment, ctx.clients)
+        current = (await ctx.load_secrets()).files[PASSWORD_FILE].decode()
+        new = _choose_password(ctx, current, password)
         if preview is not None:
             text = (
-                "keeps its password" if new == present else "gets a new password; the old one works until --retire-old"
+                "keeps its password" if new == current else "gets a new password; the old one works until --retire-old"
             )
             preview.steps.append(PreviewStep(ctx.deployment.spec.user, text))
             return ctx.deployment
-        await _add_password(ctx, present, new)
-        cluster = await with_stored_login(ctx.deployment)
+        await _add_password(ctx, current, new)
+        cluster = await with_stored_credentials(ctx.deployment)
         await _update_sentinels(ctx.with_plan(plan), cluster)
         return cluster
 
 
-def _intent(password: str | None) -> Intent:
+def _password_intent(password: str | None) -> Intent:
     if password is None:
         return Intent("set --generate-password")
-    return Intent("set --password-file", digest(password))
+    return Intent("set --password-file", hash_password(password))
 
 
-async def _add_password(ctx: ManagedContext, present: str, new: str) -> None:
+async def _add_password(ctx: ManagedContext, current: str, new: str) -> None:
     cluster = ctx.deployment
     clients = ctx.clients
     total = plural(len(clients.names), "node")
     with ctx.reporter.phase("password", "Adding the password", f"Added the password on {total}"):
-        await _change_user(cluster, clients, f"#{digest(new)}")
-        if new != present:
-            await ctx.record(replace(ctx.stored, two_passwords=True))
-            await cluster.runtime.store_secrets(cluster.name, {OLD_PASSWORD_FILE: present.encode()})
+        await _change_user(cluster, clients, f"#{hash_password(new)}")
+        if new != current:
+            await ctx.store_state(replace(ctx.stored, two_passwords=True))
+            await cluster.runtime.store_secrets(cluster.name, {OLD_PASSWORD_FILE: current.encode()})
             await cluster.runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
-        await _run_everywhere(clients, [("CONFIG", "SET", "masterauth", new)])
+        await _run_on_all_nodes(clients, [("CONFIG", "SET", "masterauth", new)])
         await write_configuration(ctx.plan, cluster, clients)
 
 
-def _new_password(ctx: ManagedContext, present: str, given: str | None) -> str:
+def _choose_password(ctx: ManagedContext, current: str, requested: str | None) -> str:
     if ctx.stored.two_passwords:
         # This call repeats the one that added the second password.
-        if given is None:
+        if requested is None:
             retire = f"`valkey-bootstrap set {ctx.deployment.name} --retire-old`"
             ctx.reporter.warn(f"no further password is generated while the old one works; first run {retire}")
-        return present
-    return given or token_urlsafe(PASSWORD_BYTES)
+        return current
+    return requested or token_urlsafe(PASSWORD_BYTES)
 
 
 async def retire_old_password(
     deployment: Deployment, reporter: Reporter, *, preview: Preview | None = None
 ) -> ManagedDeployment:
     """Remove the password that `change_password` replaced. Authenticated connections stay authenticated."""
-    own = managed(deployment, "change their password")
-    async with begin_operation(own, Intent("set --retire-old"), reporter, dry_run=preview is not None) as ctx:
+    managed_cluster = require_managed(deployment, "change their password")
+    async with begin_operation(
+        managed_cluster, Intent("set --retire-old"), reporter, dry_run=preview is not None
+    ) as ctx:
         runtime = ctx.deployment.runtime
         name = ctx.deployment.name
         plan = await ctx.load_plan()
         stored = await runtime.stored_secrets(name)
-        new = newest_of_two_passwords(stored)
+        new = rotated_password(stored)
         if new is None:
             reporter.warn(f'"{name}" has no old password')
             return ctx.deployment
-        old = digest(stored.files[OLD_PASSWORD_FILE].decode())
+        old = hash_password(stored.files[OLD_PASSWORD_FILE].decode())
         has_acl_file = ACL_FILE in stored.files
-        cluster = await with_stored_login(ctx.deployment)
+        cluster = await with_stored_credentials(ctx.deployment)
         async with cluster.clients() as clients:
-            await require_answers(cluster, clients)
+            await require_responses(cluster, clients)
             if preview is not None:
                 text = "loses its old password; clients that are logged in stay so"
                 preview.steps.append(PreviewStep(cluster.spec.user or DEFAULT_USER, text))
                 return cluster
             total = plural(len(clients.names), "node")
             with reporter.phase("password", "Retiring the old password", f"Retired the old password on {total}"):
-                await _run_everywhere(clients, [("CONFIG", "SET", "masterauth", new)])
+                await _run_on_all_nodes(clients, [("CONFIG", "SET", "masterauth", new)])
                 # A server refuses to remove a password that it does not have.
                 await _change_user(cluster, clients, f"#{old}", f"!{old}")
                 if cluster.spec.user == DEFAULT_USER and not has_acl_file:
-                    await _run_everywhere(clients, [("CONFIG", "SET", "requirepass", new)])
+                    await _run_on_all_nodes(clients, [("CONFIG", "SET", "requirepass", new)])
                 await runtime.store_secrets(name, {OLD_PASSWORD_FILE: b""})
                 await write_configuration(plan, cluster, clients)
-                await ctx.record(replace(ctx.stored, two_passwords=False))
+                await ctx.store_state(replace(ctx.stored, two_passwords=False))
         await _update_sentinels(ctx.with_plan(plan), cluster)
         return cluster
 
@@ -143,12 +147,12 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
     cluster = ctx.deployment
     runtime = cluster.runtime
     stored = await runtime.stored_secrets(cluster.name)
-    begun = stored.files.get(PASSWORD_FILE, b"").decode()
-    new = password or begun or token_urlsafe(PASSWORD_BYTES)
+    pending = stored.files.get(PASSWORD_FILE, b"").decode()
+    new = password or pending or token_urlsafe(PASSWORD_BYTES)
     async with cluster.clients() as clients:
         # After a kill, some servers require the stored password. The others accept any password for a named user.
-        await run_per_node(clients.names, lambda name: clients.run(name, ("AUTH", DEFAULT_USER, begun or new)))
-        await require_answers(cluster, clients)
+        await run_per_node(clients.names, lambda name: clients.run(name, ("AUTH", DEFAULT_USER, pending or new)))
+        await require_responses(cluster, clients)
         if preview is not None:
             preview.steps.append(PreviewStep(DEFAULT_USER, "gets a password, which new connections need at once"))
             return cluster
@@ -156,12 +160,12 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
         with ctx.reporter.phase("password", "Setting the password", f"Set the password on {total}"):
             await runtime.store_secrets(cluster.name, {PASSWORD_FILE: new.encode()})
             # This pending state ends as soon as the record has a user.
-            await ctx.record(replace(ctx.stored, first_password=True))
-            await _run_everywhere(clients, [("CONFIG", "SET", "masterauth", new, "requirepass", new)])
+            await ctx.store_state(replace(ctx.stored, first_password=True))
+            await _run_on_all_nodes(clients, [("CONFIG", "SET", "masterauth", new, "requirepass", new)])
             await _save_users(cluster, clients)
             plan = await ctx.plan_with(user=DEFAULT_USER)
             await runtime.amend(plan)
-            cluster = await with_stored_login(await cluster.refreshed())
+            cluster = await with_stored_credentials(await cluster.refreshed())
             await write_configuration(plan, cluster, clients)
     await _update_sentinels(ctx.with_plan(plan), cluster)
     ctx.reporter.warn("new connections need the password from now on")
@@ -174,8 +178,8 @@ async def protect_sentinels(
     deployment: Deployment, reporter: Reporter, *, preview: Preview | None = None
 ) -> ManagedDeployment:
     """Make the Sentinels require the servers' password. Every call restarts the running ones, so it can be rerun."""
-    own = managed(deployment, "change their password")
-    async with begin_operation(own, _SENTINEL_AUTH, reporter, dry_run=preview is not None) as ctx:
+    managed_cluster = require_managed(deployment, "change their password")
+    async with begin_operation(managed_cluster, _SENTINEL_AUTH, reporter, dry_run=preview is not None) as ctx:
         _require_sentinels_and_password(ctx.deployment)
         plan = await ctx.load_plan()
         if preview is not None:
@@ -184,7 +188,7 @@ async def protect_sentinels(
             return ctx.deployment
         plan = replace(plan, spec=replace(plan.spec, sentinel_auth=True))
         await ctx.deployment.runtime.amend(plan)
-        cluster = await with_stored_login(await ctx.deployment.refreshed())
+        cluster = await with_stored_credentials(await ctx.deployment.refreshed())
         await _update_sentinels(ctx.with_plan(plan), cluster)
         reporter.warn("clients need the password for the Sentinels from now on")
         stopped = [name for name in cluster.sentinels if name not in cluster.record.running]
@@ -209,7 +213,7 @@ def _require_sentinels_and_password(cluster: ManagedDeployment) -> None:
 
 async def _change_user(cluster: ManagedDeployment, clients: Clients, *rules: str) -> None:
     """Change the cluster's own user on all nodes, and in their ACL files."""
-    await _run_everywhere(clients, [("ACL", "SETUSER", cluster.spec.user or DEFAULT_USER, *rules)])
+    await _run_on_all_nodes(clients, [("ACL", "SETUSER", cluster.spec.user or DEFAULT_USER, *rules)])
     await _save_users(cluster, clients)
 
 
@@ -219,15 +223,20 @@ async def _save_users(cluster: ManagedDeployment, clients: Clients) -> None:
     async def save(name: str) -> None:
         if await cluster.runtime.read(cluster.name, name, ACL_FILE):
             users = await compare_users(cluster, name, clients)
-            await cluster.runtime.put(cluster.name, name, {ACL_FILE: file_with(users.to_store)})
+            await cluster.runtime.put(cluster.name, name, {ACL_FILE: render_acl_file(users.to_store)})
 
     await run_concurrently(partial(save, name) for name in clients.names)
 
 
-async def _run_everywhere(clients: Clients, commands: Sequence[Command]) -> None:
+async def _run_on_all_nodes(clients: Clients, commands: Sequence[Command]) -> None:
     """Run commands that change a password on all nodes."""
     replies = await clients.run_checked(dict.fromkeys(clients.names, commands), optional=commands)
-    refused = {name: str(reply) for name, found in replies.items() for reply in found if isinstance(reply, ServerError)}
+    refused = {
+        name: str(reply)
+        for name, node_replies in replies.items()
+        for reply in node_replies
+        if isinstance(reply, ServerError)
+    }
     if refused:
         hint = "the cluster's own user needs the permissions +acl and +config"
         raise NodeFailed(f"{listing(list(refused))} refused the password", code="refused", nodes=refused, hint=hint)

@@ -14,27 +14,27 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for, start_if_stopped, stop_if_running
 from valkey_bootstrap.operations.lookup.find import find_node
-from valkey_bootstrap.operations.maintain.upgrade_rollback import drop_newer_files, end_without_saving
-from valkey_bootstrap.operations.nodes.availability_warnings import replicas_left, warn_of_refused_writes
-from valkey_bootstrap.operations.nodes.binary_compat import check_program
-from valkey_bootstrap.operations.nodes.safeguards import save_again
-from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_losses
-from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
+from valkey_bootstrap.operations.maintain.upgrade_rollback import drop_newer_files, kill_without_saving
+from valkey_bootstrap.operations.nodes.availability_warnings import min_remaining_replicas, warn_of_refused_writes
+from valkey_bootstrap.operations.nodes.binary_compat import check_binary
+from valkey_bootstrap.operations.nodes.safeguards import rewrite_deleted_aof
+from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_changes
+from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
-from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy
+from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy_error
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.planning.configuration import NODES_FILE, saves_nothing
+from valkey_bootstrap.planning.configuration import NODES_FILE, persistence_disabled
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
-from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, promoted
+from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, responding_nodes, responding_servers
 
-_PASSING: tuple[HealthIssueKind, ...] = (
+_TRANSIENT_ISSUES: tuple[HealthIssueKind, ...] = (
     "belief",
     "replication",
     "hidden",
@@ -57,16 +57,16 @@ async def restart(
 ) -> Status:
     """Restart all servers of a cluster, or only those in `refs`, which may be unresponsive."""
     async with begin_operation(
-        managed(deployment), Intent("restart"), reporter, timeout=timeout, dry_run=preview is not None
+        require_managed(deployment), Intent("restart"), reporter, timeout=timeout, dry_run=preview is not None
     ) as ctx:
         clients = ctx.all_clients
         cluster = ctx.deployment
-        views = await clients.poll_patiently()
+        views = await clients.poll_with_retries()
         names = await _nodes_to_restart(cluster, refs, views)
         await ctx.load_plan()
         rolling = RollingRestart(ctx)
         await rolling.check(names, views)
-        await warn_of_losses(ctx, clients.only(responding_servers(views).keys() & names))
+        await warn_of_unsaved_changes(ctx, clients.only(responding_servers(views).keys() & names))
         if preview is not None:
             preview.steps += restart_steps(ctx.plan, names, views)
             return make_status(cluster, ctx.state, views)
@@ -82,24 +82,24 @@ async def _nodes_to_restart(cluster: ManagedDeployment, refs: Sequence[str | int
 
 
 def refuse_unhealthy(
-    cluster: ManagedDeployment, views: Views, names: Collection[str], *, patient: bool = False
+    cluster: ManagedDeployment, views: Views, names: Collection[str], *, allow_transient: bool = False
 ) -> None:
     """Raise `Conflict` unless restarting the named nodes leaves a healthy cluster.
 
     With `allow_transient`, transient health issues are tolerated: `RollingRestart.run` waits for them to clear.
     """
-    agreement = cluster.topology.agree(views)
+    report = cluster.topology.check_converged(views)
     if not cluster.discovery.has_slots:
         # At any moment, a Sentinel may be waiting for a pong, or a replica may be writing its files.
-        patient = patient or agreement.only("hidden", "files")
-    silent = views.keys() - responding_nodes(views).keys()
+        allow_transient = allow_transient or report.only("hidden", "files")
+    unresponsive = views.keys() - responding_nodes(views).keys()
     # A server that is running a script does not stop until the script finishes.
     busy = any(_is_busy(views[name]) for name in names)
-    if silent and silent <= set(names) and (patient or not busy):
+    if unresponsive and unresponsive <= set(names) and (allow_transient or not busy):
         return
-    tolerated = _PASSING if patient else ()
-    if not agreement.only(*tolerated):
-        raise not_healthy(cluster, agreement, len(views))
+    tolerated = _TRANSIENT_ISSUES if allow_transient else ()
+    if not report.only(*tolerated):
+        raise not_healthy_error(cluster, report, len(views))
 
 
 def _is_busy(view: View) -> bool:
@@ -114,8 +114,8 @@ def _until_running(names: Sequence[str]) -> str:
 class RestartOrder(NamedTuple):
     """The nodes that restart first and concurrently, and the nodes that then restart one at a time."""
 
-    at_once: list[str]
-    following: list[str]
+    concurrent: list[str]
+    rolling: list[str]
 
 
 def restart_order(names: Collection[str], views: Views) -> RestartOrder:
@@ -128,9 +128,9 @@ def restart_order(names: Collection[str], views: Views) -> RestartOrder:
     ids = {view.id for view in nodes.values()}
     stuck = {name for name, view in nodes.items() if view.link == "down" and view.primary in ids}
     working = {name: view.role for name, view in nodes.items() if name not in stuck}
-    following = sorted((name for name in names if name in working), key=lambda name: working[name] == "primary")
-    at_once = [name for name in names if name not in working]
-    return RestartOrder(at_once, following)
+    rolling = sorted((name for name in names if name in working), key=lambda name: working[name] == "primary")
+    concurrent = [name for name in names if name not in working]
+    return RestartOrder(concurrent, rolling)
 
 
 def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str]:
@@ -140,44 +140,43 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
         Conflict: persistence is off, so a restart would delete the only copy of their keys.
     """
     nodes = responding_servers(views)
-    silent = [node for node in plan.nodes if node.name not in nodes]
-    shards = current_layout(nodes, lost_nodes(silent, views)).shards
-    alone = [shard.primary for shard in shards if shard.slots and not shard.replicas and shard.primary in names]
-    holding = [name for name in alone if name not in nodes or nodes[name].keys or nodes[name].functions]
-    if holding and saves_nothing(plan.spec.settings):
+    unresponsive = [node for node in plan.nodes if node.name not in nodes]
+    shards = current_layout(nodes, lost_nodes(unresponsive, views)).shards
+    lone = [shard.primary for shard in shards if shard.slots and not shard.replicas and shard.primary in names]
+    with_data = [name for name in lone if name not in nodes or nodes[name].keys or nodes[name].functions]
+    if with_data and persistence_disabled(plan.spec.settings):
         hint = f"give up the keys: `valkey-bootstrap stop {plan.name}`, then `valkey-bootstrap start {plan.name}`"
         if plan.spec.discovery.has_slots:
-            hint = (
-                f"add a replica first: `valkey-bootstrap add-node -c {plan.name} --replica-of {holding[0]}`; or {hint}"
-            )
+            add_replica = f"valkey-bootstrap add-node -c {plan.name} --replica-of {with_data[0]}"
+            hint = f"add a replica first: `{add_replica}`; or {hint}"
         raise Conflict(
-            f"a restart would delete the keys of {listing(holding)}: there is no replica, and nothing on disk",
+            f"a restart would delete the keys of {listing(with_data)}: there is no replica, and nothing on disk",
             code="data-loss",
             hint=hint,
         )
-    return alone
+    return lone
 
 
 def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[PreviewStep, ...]:
     """Return a preview step for each of these nodes, in restart order."""
-    at_once, following = restart_order(names, views)
-    alone = lone_primaries(plan, names, views)
+    concurrent, rolling = restart_order(names, views)
+    lone = lone_primaries(plan, names, views)
 
     def describe(name: str) -> str:
-        if name in alone and not plan.spec.discovery.has_slots:
+        if name in lone and not plan.spec.discovery.has_slots:
             return "restarts in place: it has no replica, so clients wait until it has loaded its data"
-        if name in alone:
+        if name in lone:
             return "restarts in place: it has no replica, so its slots are away for 2 s and the time to load its data"
-        if name in at_once or not responding_nodes(views)[name].slots:
+        if name in concurrent or not responding_nodes(views)[name].slots:
             return "restarts"
         return f"hands over to {best_replica(name, views) or 'its replica'}, and restarts"
 
-    return tuple(PreviewStep(name, describe(name)) for name in (*at_once, *following))
+    return tuple(PreviewStep(name, describe(name)) for name in (*concurrent, *rolling))
 
 
 async def _warn_of_refused_writes(names: Collection[str], views: Views, clients: Clients, reporter: Reporter) -> None:
     nodes = responding_servers(views)
-    replicas = replicas_left(current_layout(nodes), names, in_turn=True)
+    replicas = min_remaining_replicas(current_layout(nodes), names, rolling=True)
     await warn_of_refused_writes(replicas, "while a server restarts", clients.only(nodes), reporter)
 
 
@@ -189,99 +188,97 @@ class RollingRestart:
     """
 
     ctx: ManagedContext
-    upgrades: bool = False
+    is_upgrade: bool = False
 
     @property
-    def _what_it_serves(self) -> str:
+    def _data_noun(self) -> str:
         return "slots" if self.ctx.deployment.discovery.has_slots else "keys"
 
     async def check(self, names: Collection[str], views: Views) -> None:
         """Report what would be lost or missing, such as keys, a password or a certificate, before any server stops."""
         runtime = self.ctx.deployment.runtime
         record = self.ctx.deployment.record
-        if not self.upgrades:
-            await check_program(self.ctx.plan, names, record, runtime, self.ctx.all_clients, self.ctx.reporter)
-        await save_again(self.ctx)
-        alone = lone_primaries(self.ctx.plan, record.running.intersection(names), views)
-        if len(alone) == 1:
+        if not self.is_upgrade:
+            await check_binary(self.ctx.plan, names, record, runtime, self.ctx.all_clients, self.ctx.reporter)
+        await rewrite_deleted_aof(self.ctx)
+        lone = lone_primaries(self.ctx.plan, record.running.intersection(names), views)
+        if len(lone) == 1:
             self.ctx.reporter.warn(
-                f"{listing(alone)} has no replica: its {self._what_it_serves} are not available during the restart"
+                f"{listing(lone)} has no replica: its {self._data_noun} are not available during the restart"
             )
-        elif alone:
-            self.ctx.reporter.warn(
-                f"{listing(alone)} have no replica: their slots are not available during the restart"
-            )
+        elif lone:
+            self.ctx.reporter.warn(f"{listing(lone)} have no replica: their slots are not available during the restart")
         await _warn_of_refused_writes(names, views, self.ctx.all_clients, self.ctx.reporter)
         await self.ctx.load_secrets()
 
     async def run(self, names: Collection[str]) -> Views:
         """Restart servers and return the latest views. A primary first switches over to its best replica."""
-        at_once, following = restart_order(names, await self.ctx.all_clients.poll_patiently())
+        concurrent, rolling = restart_order(names, await self.ctx.all_clients.poll_with_retries())
         total = plural(len(names), "server")
         with self.ctx.reporter.phase("restart", f"Restarting {total}", f"Restarted {total}", total=len(names)) as phase:
-            views = await self._restart(at_once, partial(phase.progress, 0))
-            for number, name in enumerate(following, len(at_once)):
-                views = await self._in_turn(name, partial(phase.progress, number))
+            views = await self._restart(concurrent, partial(phase.progress, 0))
+            for done, name in enumerate(rolling, len(concurrent)):
+                views = await self._restart_gracefully(name, partial(phase.progress, done))
         return views
 
-    async def try_first(self, names: Collection[str], before: ManagedContext) -> list[str]:
+    async def restart_canary(self, names: Collection[str], before: ManagedContext) -> list[str]:
         """Restart the first of these servers and return its name. On failure, roll it back to `before`.
 
         If several servers are currently not working, they all go first.
         """
-        at_once, following = restart_order(names, await self.ctx.all_clients.poll_patiently())
-        first = at_once or following[:1]
+        concurrent, rolling = restart_order(names, await self.ctx.all_clients.poll_with_retries())
+        first = concurrent or rolling[:1]
         with self.ctx.reporter.phase("trial", f"Trying {listing(first)}", f"Tried {listing(first)}") as phase:
-            tell = partial(phase.progress, 0)
-            if not at_once:
-                await converge(before, tell=tell)
+            on_progress = partial(phase.progress, 0)
+            if not concurrent:
+                await converge(before, on_progress=on_progress)
             # An older server may not understand the file that a newer one writes.
-            known = {
+            nodes_files = {
                 name: await self.ctx.deployment.runtime.read(self.ctx.plan.name, name, NODES_FILE) for name in first
             }
             try:
-                if at_once:
-                    await self._restart(at_once, tell)
+                if concurrent:
+                    await self._restart(concurrent, on_progress)
                 else:
-                    await self._in_turn(first[0], tell)
+                    await self._restart_gracefully(first[0], on_progress)
             except BootstrapError as error:
-                put_back = partial(replace(self, ctx=before).put_back, known, tell)
-                await finish_anyway(put_back, self.ctx.reporter, _until_running(first))
+                roll_back = partial(replace(self, ctx=before).roll_back, nodes_files, on_progress)
+                await run_uninterrupted(roll_back, self.ctx.reporter, _until_running(first))
                 error.hint = f"{listing(first)} runs as before, and no other node was touched"
                 raise
         return first
 
-    async def put_back(self, known: Mapping[str, bytes], tell: ProgressCallback) -> None:
+    async def roll_back(self, nodes_files: Mapping[str, bytes], on_progress: ProgressCallback) -> None:
         """Start nodes with their previous `nodes.conf`, and record that no change is in progress."""
-        names = list(known)
-        if self.upgrades:
-            await end_without_saving(names, self.ctx.plan.server, self.ctx.deployment, self.ctx.all_clients)
+        names = list(nodes_files)
+        if self.is_upgrade:
+            await kill_without_saving(names, self.ctx.plan.server, self.ctx.deployment, self.ctx.all_clients)
         await stop_if_running(self.ctx, names)
-        for name, content in known.items():
+        for name, content in nodes_files.items():
             if content:
                 await self.ctx.deployment.runtime.put(self.ctx.plan.name, name, {NODES_FILE: content})
-        if self.upgrades:
+        if self.is_upgrade:
             await drop_newer_files(names, self.ctx.plan.server, self.ctx.deployment, self.ctx.all_clients)
-        await self._restart(names, tell)
+        await self._restart(names, on_progress)
         await self.ctx.deployment.runtime.amend(self.ctx.plan)
 
-    async def _in_turn(self, name: str, tell: ProgressCallback) -> Views:
-        before = await self.ctx.all_clients.poll_patiently()
-        views = await self._hand_over(name, before, tell)
+    async def _restart_gracefully(self, name: str, on_progress: ProgressCallback) -> Views:
+        before = await self.ctx.all_clients.poll_with_retries()
+        views = await self._switch_over(name, before, on_progress)
         # Clients may have written the first keys in the meantime.
-        alone = lone_primaries(self.ctx.plan, [name], views)
-        began = anyio.current_time()
-        views = await self._restart([name], tell)
-        if alone:
+        lone = lone_primaries(self.ctx.plan, [name], views)
+        started_at = anyio.current_time()
+        views = await self._restart([name], on_progress)
+        if lone:
             self.ctx.reporter.warn(
-                f"the {self._what_it_serves} of {name} were not available for {anyio.current_time() - began:.1f} s"
+                f"the {self._data_noun} of {name} were not available for {anyio.current_time() - started_at:.1f} s"
             )
         nodes = responding_servers(before)
         if driver_for(self.ctx.deployment).fails_back and name in nodes and nodes[name].slots:
-            return await converge(self.ctx, current_layout(nodes), tell)
+            return await converge(self.ctx, current_layout(nodes), on_progress)
         return views
 
-    async def _hand_over(self, name: str, views: Views, tell: ProgressCallback) -> Views:
+    async def _switch_over(self, name: str, views: Views, on_progress: ProgressCallback) -> Views:
         """Promote this node's best replica, if the node owns slots and has one. Return the latest views."""
         nodes = responding_servers(views)
         if name not in nodes or not nodes[name].slots:
@@ -290,20 +287,20 @@ class RollingRestart:
         if replica is None:
             return views
         # Do not wait for the old primary to resync: it is about to stop, and may be too old to load a full sync.
-        handed_over = promoted(current_layout(nodes), replica)
-        return await converge(self.ctx, handed_over, tell, may_remain=("replication", "hidden"))
+        new_layout = layout_after_failover(current_layout(nodes), replica)
+        return await converge(self.ctx, new_layout, on_progress, tolerated=("replication", "hidden"))
 
-    async def _restart(self, names: Sequence[str], tell: ProgressCallback) -> Views:
+    async def _restart(self, names: Sequence[str], on_progress: ProgressCallback) -> Views:
         """Restart servers concurrently, and wait for the cluster to converge."""
         if names:
-            tell(listing(names, 3))
-            await self.ctx.check_keys()
+            on_progress(listing(names, 3))
+            await self.ctx.check_data_loss()
             # An interruption must not leave a server stopped.
-            await finish_anyway(partial(self._stop_and_start, names), self.ctx.reporter, _until_running(names))
-        return await converge(self.ctx, tell=tell)
+            await run_uninterrupted(partial(self._stop_and_start, names), self.ctx.reporter, _until_running(names))
+        return await converge(self.ctx, on_progress=on_progress)
 
     async def _stop_and_start(self, names: Sequence[str]) -> None:
-        await self.ctx.end_faults_of(names)
+        await self.ctx.undo_node_faults(names)
         try:
             await stop_if_running(self.ctx, names)
         finally:

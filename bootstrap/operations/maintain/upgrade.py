@@ -19,20 +19,20 @@ from valkey_bootstrap.operations.maintain.restart import (
     restart_steps,
 )
 from valkey_bootstrap.operations.nodes.binary_compat import VersionCheck
-from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_losses
+from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_changes
 from valkey_bootstrap.operations.observe.status import Status, make_status
-from valkey_bootstrap.operations.plan_inputs import plan_with, prepared
+from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.state.table import Condition, Intent
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, UnfinishedChange
-from valkey_bootstrap.planning.server_versions import reads_format, reads_keys_of
+from valkey_bootstrap.planning.server_versions import can_read_rdb, can_transfer_keys
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.runtimes.base import Record
 
@@ -71,7 +71,7 @@ class UpgradeTarget:
 
 
 @dataclass(frozen=True, slots=True)
-class _Survey:
+class _UpgradeSurvey:
     """The facts that an upgrade collects before it changes anything.
 
     Args:
@@ -83,21 +83,21 @@ class _Survey:
     plan: Plan
     views: Views
     outdated: Sequence[str]
-    succession: VersionCheck
+    version_check: VersionCheck
 
     @property
     def running(self) -> dict[str, ServerInfo]:
         """Node name -> the server that it currently runs. Unresponsive nodes are omitted."""
-        return {name: ServerInfo(view.flavor, view.version, "") for name, view in self.succession.running.items()}
+        return {name: ServerInfo(view.flavor, view.version, "") for name, view in self.version_check.running.items()}
 
 
 async def upgrade(
     deployment: Deployment, target: UpgradeTarget, reporter: Reporter, *, timeout: float, dry_run: bool = False
 ) -> Upgrade:
     """Restart the nodes that do not run the target server. The record keeps the old server until all are upgraded."""
-    own = managed(deployment, "upgrade them")
+    managed_cluster = require_managed(deployment, "upgrade them")
     intent = Intent("upgrade")
-    async with begin_operation(own, intent, reporter, timeout=timeout, dry_run=dry_run) as ctx:
+    async with begin_operation(managed_cluster, intent, reporter, timeout=timeout, dry_run=dry_run) as ctx:
         cluster = ctx.deployment
         upgraded = _with_new_server(cluster, target)
         if not dry_run:
@@ -107,18 +107,18 @@ async def upgrade(
         _refuse_unsafe(ctx, survey, lacks_server=old is None or _needs_other_server(cluster.record, survey))
         steps = restart_steps(survey.plan, survey.outdated, survey.views)
         if survey.outdated:
-            survey.succession.warn_if_irreversible(reporter)
+            survey.version_check.warn_if_irreversible(reporter)
         server = str(survey.plan.server)
         await _check_restarts(ctx.with_plan(survey.plan, upgraded), survey)
         if dry_run:
             return Upgrade(cluster.name, server, steps)
 
-        plan = await prepared(survey.plan, upgraded.runtime)
+        plan = await prepare_resources(survey.plan, upgraded.runtime)
         after = ctx.with_plan(plan, upgraded)
-        old_plan = await prepared(await _plan_as_recorded(old or upgraded, cluster.record), cluster.runtime)
-        mixed = after.with_plan(_beside_older(after.plan, old_plan))
+        old_plan = await prepare_resources(await _plan_as_recorded(old or upgraded, cluster.record), cluster.runtime)
+        mixed = after.with_plan(_mixed_version_plan(after.plan, old_plan))
 
-        await _record_underway(cluster, old_plan, target, survey.plan.server)
+        await _record_unfinished_upgrade(cluster, old_plan, target, survey.plan.server)
         before = ctx.with_plan(old_plan, old) if old else None
         remaining = await _try_on_one_node(before, mixed, survey)
         views = await _upgrade_other_nodes(mixed, after, remaining)
@@ -148,61 +148,63 @@ def _new_server_path(cluster: ManagedDeployment, target: UpgradeTarget) -> str:
     if cluster.record.network is not None:
         if target.image and not target.server:
             return target.image
-        raise _wrong_target(cluster, runs="in containers", flag="--image IMAGE")
+        raise _wrong_target_error(cluster, runs="in containers", flag="--image IMAGE")
     if target.server and not target.image:
         return target.server
-    raise _wrong_target(cluster, runs="as local processes", flag="--server PATH")
+    raise _wrong_target_error(cluster, runs="as local processes", flag="--server PATH")
 
 
-def _wrong_target(cluster: ManagedDeployment, *, runs: str, flag: str) -> UsageError:
+def _wrong_target_error(cluster: ManagedDeployment, *, runs: str, flag: str) -> UsageError:
     hint = f"name its new server: `valkey-bootstrap upgrade {cluster.name} {flag}`"
     return UsageError(f'"{cluster.name}" runs {runs}, with {cluster.record.server_path}', hint=hint)
 
 
-async def _survey_servers(upgraded: ManagedDeployment, target: UpgradeTarget, clients: Clients) -> _Survey:
+async def _survey_servers(upgraded: ManagedDeployment, target: UpgradeTarget, clients: Clients) -> _UpgradeSurvey:
     """Plan the cluster with the new server, and find the nodes that do not run it."""
     record = upgraded.record
-    plan = await plan_with(upgraded)
-    views = await clients.poll_patiently()
+    plan = await plan_existing(upgraded)
+    views = await clients.poll_with_retries()
     new = plan.server
     plan = replace(plan, spec=replace(plan.spec, image=target.image, server=target.server and new.path))
     nodes = responding_servers(views)
 
-    def runs_it(name: str) -> bool:
+    def is_upgraded(name: str) -> bool:
         # A manually started server may differ from the recorded one.
         return name in nodes and nodes[name].server == str(new) and new.is_same(record.program_of(name))
 
-    outdated = [name for name in views if not runs_it(name)]
-    return _Survey(plan, views, outdated, await VersionCheck.ask(new, outdated, record, upgraded.runtime, clients))
+    outdated = [name for name in views if not is_upgraded(name)]
+    return _UpgradeSurvey(
+        plan, views, outdated, await VersionCheck.collect(new, outdated, record, upgraded.runtime, clients)
+    )
 
 
-def _needs_other_server(record: Record, survey: _Survey) -> bool:
+def _needs_other_server(record: Record, survey: _UpgradeSurvey) -> bool:
     """Return whether any node last ran a server other than the recorded one."""
     recorded = record.program
     if not all(map(recorded.is_same, record.programs.values())):
         return True
-    return not all(reads_format(recorded, written) for written in survey.succession.stored.values())
+    return not all(can_read_rdb(recorded, rdb_format) for rdb_format in survey.version_check.stored.values())
 
 
-def _refuse_unsafe(ctx: ManagedContext, survey: _Survey, *, lacks_server: bool) -> None:
+def _refuse_unsafe(ctx: ManagedContext, survey: _UpgradeSurvey, *, lacks_server: bool) -> None:
     """Raise `Conflict` if the cluster is unhealthy, or if the new server cannot replace the old one.
 
     `lacks_server` is whether the upgrade is the only way to start stopped nodes.
     """
     cluster = ctx.deployment
-    may_be_silent = survey.outdated if lacks_server or ctx.state.has(Condition.UPGRADING) else ()
-    refuse_unhealthy(cluster, survey.views, may_be_silent, patient=True)
+    may_be_down = survey.outdated if lacks_server or ctx.state.has(Condition.UPGRADING) else ()
+    refuse_unhealthy(cluster, survey.views, may_be_down, allow_transient=True)
     new = survey.plan.server
-    unreadable = survey.succession.unreadable()
+    unreadable = survey.version_check.find_unreadable()
     if unreadable:
         name, readers = next(iter(unreadable.items()))
         old = survey.running.get(name) or cluster.record.program_of(name)
         hint = f"choose {readers}" if old.flavor == new.flavor else f"stay with {old.flavor}"
         message = f"{new} cannot read the data of {name}"
-        if not reads_keys_of(old, new):
+        if not can_transfer_keys(old, new):
             message = f"{new} cannot read the data of {old}"
         raise Conflict(message, code="older-server", hint=hint)
-    survey.succession.refuse_shared_bus()
+    survey.version_check.require_compatible_bus()
     missing = _file_names(cluster.record.server_modules) - _file_names(new.modules)
     if missing:
         message = f"{new.path} lacks modules that the data may need: {listing(sorted(missing))}"
@@ -213,10 +215,10 @@ def _file_names(paths: Collection[str]) -> set[str]:
     return {PurePath(path).name for path in paths}
 
 
-async def _check_restarts(after: ManagedContext, survey: _Survey) -> None:
+async def _check_restarts(after: ManagedContext, survey: _UpgradeSurvey) -> None:
     """Report what would be lost or missing when the outdated nodes restart."""
-    await RollingRestart(after, upgrades=True).check(survey.outdated, survey.views)
-    await warn_of_losses(after, after.clients.only(survey.running.keys() & survey.outdated))
+    await RollingRestart(after, is_upgrade=True).check(survey.outdated, survey.views)
+    await warn_of_unsaved_changes(after, after.clients.only(survey.running.keys() & survey.outdated))
 
 
 async def _with_old_server(cluster: ManagedDeployment) -> ManagedDeployment | None:
@@ -224,12 +226,12 @@ async def _with_old_server(cluster: ManagedDeployment) -> ManagedDeployment | No
     recorded = cluster.record.program
     old = replace(cluster, runtime=cluster.runtime.with_server(recorded.path))
     try:
-        found = (await plan_inputs.survey(cluster.spec, old.runtime, cluster.record)).server
+        installed = (await plan_inputs.survey(cluster.spec, old.runtime, cluster.record)).server
     except RuntimeUnavailable as error:
         if error.code != "no-server":
             raise
         return None
-    return old if found.is_same(recorded) else None
+    return old if installed.is_same(recorded) else None
 
 
 async def _plan_as_recorded(cluster: ManagedDeployment, record: Record) -> Plan:
@@ -237,10 +239,10 @@ async def _plan_as_recorded(cluster: ManagedDeployment, record: Record) -> Plan:
     site = await plan_inputs.survey(cluster.spec, cluster.runtime, record)
     if not site.server.is_same(record.program):
         site = replace(site, server=record.program)
-    return build_plan(cluster.spec, site, kept=record.kept)
+    return build_plan(cluster.spec, site, retained=record.kept)
 
 
-def _beside_older(new: Plan, old: Plan) -> Plan:
+def _mixed_version_plan(new: Plan, old: Plan) -> Plan:
     """Return the plan for the period in which old and new servers run together.
 
     Before Valkey 8.1, a server can announce a client address only as its hostname. While such a server is running, all
@@ -257,14 +259,18 @@ def _keep_host_name(new: PlannedNode, old: PlannedNode) -> PlannedNode:
     return replace(new, settings=tuple(settings.items()))
 
 
-async def _record_underway(cluster: ManagedDeployment, old_plan: Plan, target: UpgradeTarget, new: ServerInfo) -> None:
+async def _record_unfinished_upgrade(
+    cluster: ManagedDeployment, old_plan: Plan, target: UpgradeTarget, new: ServerInfo
+) -> None:
     """Record the command that finishes this upgrade. `finish_upgrade` reads it."""
     flag = "--image" if target.image else "--server"
     command = shlex.join(["upgrade", flag, new.path])
     await cluster.runtime.amend(replace(old_plan, underway=UnfinishedChange(command, ())))
 
 
-async def _try_on_one_node(before: ManagedContext | None, mixed: ManagedContext, survey: _Survey) -> Sequence[str]:
+async def _try_on_one_node(
+    before: ManagedContext | None, mixed: ManagedContext, survey: _UpgradeSurvey
+) -> Sequence[str]:
     """Try the new server on one node, unless a node runs it already. Return the nodes that still have to restart."""
     none_upgraded = survey.running.keys() <= set(survey.outdated)
     if not (survey.running and none_upgraded):
@@ -274,7 +280,7 @@ async def _try_on_one_node(before: ManagedContext | None, mixed: ManagedContext,
         gone = f"the {recorded} that the nodes run is no longer at {recorded.path}"
         mixed.reporter.warn(f"a node that fails with the new server cannot be put back: {gone}")
         return survey.outdated
-    tried = await RollingRestart(mixed, upgrades=True).try_first(survey.outdated, before)
+    tried = await RollingRestart(mixed, is_upgrade=True).restart_canary(survey.outdated, before)
     return [name for name in survey.outdated if name not in tried]
 
 
@@ -282,7 +288,7 @@ async def _upgrade_other_nodes(mixed: ManagedContext, after: ManagedContext, nam
     """Restart these nodes with the new server, and return the views of the last poll."""
     try:
         if names:
-            views = await RollingRestart(mixed, upgrades=True).run(names)
+            views = await RollingRestart(mixed, is_upgrade=True).run(names)
         else:
             views = await converge(mixed)
         if mixed.plan != after.plan:

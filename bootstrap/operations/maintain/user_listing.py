@@ -6,7 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from valkey_bootstrap.operations.nodes.unsaved_users import NodeUsers, compare_all, kind_of_change, saved_users
+from valkey_bootstrap.operations.nodes.unsaved_users import (
+    NodeUsers,
+    classify_change,
+    compare_users_per_node,
+    saved_users,
+)
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.users import AclRules
@@ -46,23 +51,23 @@ class User:
 
 async def list_users(cluster: ManagedDeployment, running: Clients) -> tuple[User, ...]:
     """Return the stored users and the users of running nodes. Manually changed users show their new rules."""
-    compared = await compare_all(cluster, running)
+    by_node = await compare_users_per_node(cluster, running)
     rules: dict[str, AclRules] = {}
-    for users in compared.values():
+    for users in by_node.values():
         rules = {**users.saved, **rules}
-    for users in compared.values():
-        rules |= {name: users.present[name] for name in users.changed if name in users.present}
-    if not compared:
+    for users in by_node.values():
+        rules |= {name: users.live[name] for name in users.changed if name in users.live}
+    if not by_node:
         rules = await saved_users(cluster, min(cluster.record.with_files, default=cluster.nodes[0].name))
-    return tuple(_user(name, rules[name], compared) for name in sorted(rules))
+    return tuple(_build_user(name, rules[name], by_node) for name in sorted(rules))
 
 
-def _user(name: str, rules: AclRules, compared: Mapping[str, NodeUsers]) -> User:
+def _build_user(name: str, rules: AclRules, by_node: Mapping[str, NodeUsers]) -> User:
     return User(
         name=name,
         enabled=rules.enabled,
         passwords=rules.password_count if rules.needs_password else None,
         permissions=" ".join(rules.permissions),
-        by_hand={node: kind_of_change(users, name) for node, users in compared.items() if name in users.changed},
-        differs=len({users.present.get(name) for users in compared.values()}) > 1,
+        by_hand={node: classify_change(users, name) for node, users in by_node.items() if name in users.changed},
+        differs=len({users.live.get(name) for users in by_node.values()}) > 1,
     )

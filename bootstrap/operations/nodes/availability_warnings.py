@@ -16,15 +16,15 @@ _MIN_REPLICAS = "min-replicas-to-write"
 _NO_FAILOVER = "cluster-replica-no-failover"
 
 
-def replicas_left(layout: Layout, away: Collection[str], *, in_turn: bool = False) -> int | None:
+def min_remaining_replicas(layout: Layout, down: Collection[str], *, rolling: bool = False) -> int | None:
     """Return the lowest replica count of any affected shard while nodes are `down`, together or one at a time.
 
     Only shards that own slots and still have a primary count. Return None if there is no such shard.
     """
     counts = []
     for shard in layout.shards:
-        missing = len(set(shard.nodes) & set(away))
-        if in_turn:
+        missing = len(set(shard.nodes) & set(down))
+        if rolling:
             missing = min(missing, 1)
         if shard.slots and 0 < missing < len(shard.nodes):
             counts.append(len(shard.replicas) - missing)
@@ -35,21 +35,21 @@ async def warn_of_refused_writes(replicas: int | None, when: str, clients: Clien
     """Warn if a primary with this few replicas refuses writes. `when` describes the period, for the message."""
     if replicas is None:
         return
-    values = await _values_of(_MIN_REPLICAS, clients)
+    values = await _query_setting(_MIN_REPLICAS, clients)
     needed = max(map(int, values.values()), default=0)
     if needed > replicas:
-        has = plural(replicas, "replica")
-        reporter.warn(f"clients cannot write {when}: {_MIN_REPLICAS} is {needed}, and a primary has {has} then")
+        count = plural(replicas, "replica")
+        reporter.warn(f"clients cannot write {when}: {_MIN_REPLICAS} is {needed}, and a primary has {count} then")
 
 
-async def warn_of_no_takeover(replicas: Clients, reporter: Reporter) -> None:
+async def warn_of_disabled_failover(replicas: Clients, reporter: Reporter) -> None:
     """Warn if any of these replicas is configured not to fail over when its primary is lost."""
-    barred = [name for name, value in (await _values_of(_NO_FAILOVER, replicas)).items() if value == "yes"]
-    if barred:
-        reporter.warn(f"{listing(barred)} will not take over: {_NO_FAILOVER} is yes")
+    disabled = [name for name, value in (await _query_setting(_NO_FAILOVER, replicas)).items() if value == "yes"]
+    if disabled:
+        reporter.warn(f"{listing(disabled)} will not take over: {_NO_FAILOVER} is yes")
 
 
-async def _values_of(setting: str, clients: Clients) -> Mapping[str, str]:
+async def _query_setting(setting: str, clients: Clients) -> Mapping[str, str]:
     """Return each node's current value of a setting. Nodes that do not report it are omitted."""
-    found, _ = await run_per_node(clients.names, partial(read_settings, clients=clients, keys=[setting]))
-    return {name: values[setting] for name, values in found.items() if values}
+    by_node, _ = await run_per_node(clients.names, partial(read_settings, clients=clients, keys=[setting]))
+    return {name: values[setting] for name, values in by_node.items() if values}

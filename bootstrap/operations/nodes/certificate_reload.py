@@ -8,9 +8,9 @@ from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.security.protection import (
     certificate_files,
-    credentials_of,
+    credentials_from_secrets,
 )
-from valkey_bootstrap.planning.configuration import CA_FILE, CERTIFICATE_FILE, KEY_FILE, saves_nothing
+from valkey_bootstrap.planning.configuration import CA_FILE, CERTIFICATE_FILE, KEY_FILE, persistence_disabled
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
@@ -19,7 +19,7 @@ from valkey_bootstrap.runtimes.base import Secrets
 _TLS_FILES = ("tls-ca-cert-file", CA_FILE, "tls-cert-file", CERTIFICATE_FILE, "tls-key-file", KEY_FILE)
 
 
-async def renew(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
+async def reload_certificates(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
     """Make running servers load the certificates in `secrets` that differ from the stored ones.
 
     Servers that cannot reload their certificate are stopped, unless that would lose their data.
@@ -32,7 +32,7 @@ async def renew(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
     if not renewed:
         return
     # The servers still present their old certificates, possibly from a different CA.
-    trusted = f"{access.credentials.ca}\n{credentials_of(stored).ca}"
+    trusted = f"{access.credentials.ca}\n{credentials_from_secrets(stored).ca}"
     connect = access.with_login(replace(access.credentials, ca=trusted)).connect
     with ctx.reporter.phase("renew", "Renewing certificates", f"Renewed {plural(len(renewed), 'certificate')}"):
         async with open_clients(connect, ctx.deployment.addresses) as clients:
@@ -42,10 +42,10 @@ async def renew(ctx: ManagedContext, secrets: Secrets, stored: Secrets) -> None:
                 if name in clients.names:
                     if await _reload_certificate(name, clients):
                         continue
-                    _refuse_loss(name, plan)
+                    _require_persistence(name, plan)
                 # The node is stopped here, and uses the new certificate when it is started again.
-                left = ctx.deadline.remaining
-                await runtime.control(plan.name, name, "stop", timeout=max(0, left))
+                remaining = ctx.deadline.remaining
+                await runtime.control(plan.name, name, "stop", timeout=max(0, remaining))
     await ctx.switch_to(await ctx.deployment.refreshed())
 
 
@@ -61,8 +61,8 @@ async def _reload_certificate(name: str, clients: Clients) -> bool:
     return True
 
 
-def _refuse_loss(node: str, plan: Plan) -> None:
-    if saves_nothing(plan.spec.settings):
+def _require_persistence(node: str, plan: Plan) -> None:
+    if persistence_disabled(plan.spec.settings):
         raise Conflict(
             f"{node} gets its new certificate only at a restart, which would delete its keys: they are only in memory",
             code="data-loss",

@@ -10,18 +10,18 @@ from pathlib import PurePosixPath
 from typing import NamedTuple, TypeVar
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.data.rdb_format import format_of
-from valkey_bootstrap.data.rdb_header import HEAD_BYTES, read_head
-from valkey_bootstrap.planning.configuration import append_only_index, saves_every_write, snapshot_file
-from valkey_bootstrap.planning.quoting import split_words
+from valkey_bootstrap.data.rdb_format import parse_rdb_version
+from valkey_bootstrap.data.rdb_header import HEADER_READ_BYTES, parse_rdb_header
+from valkey_bootstrap.planning.configuration import aof_enabled, aof_manifest_path, rdb_filename
+from valkey_bootstrap.planning.quoting import split_args
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles
 from valkey_bootstrap.runtimes.base import Record, Runtime
-from valkey_bootstrap.runtimes.records import spec_of
+from valkey_bootstrap.runtimes.records import spec_from_record
 
 T = TypeVar("T")
 
 
-class _Manifest(NamedTuple):
+class _AofManifest(NamedTuple):
     """The paths in an AOF manifest."""
 
     base: str  # "" if there is none
@@ -30,33 +30,33 @@ class _Manifest(NamedTuple):
 
 async def inspect_data(runtime: Runtime, record: Record, names: Iterable[str]) -> dict[str, DataFiles]:
     """Describe the data files of these nodes. Only the first bytes of each file are read."""
-    settings = spec_of(record).settings
-    if saves_every_write(settings):
-        return await _for_each_node(names, partial(_inspect_aof, runtime, record.name, append_only_index(settings)))
-    return await _for_each_node(names, partial(_inspect_rdb, runtime, record.name, snapshot_file(settings)))
+    settings = spec_from_record(record).settings
+    if aof_enabled(settings):
+        return await _for_each_node(names, partial(_inspect_aof, runtime, record.name, aof_manifest_path(settings)))
+    return await _for_each_node(names, partial(_inspect_rdb, runtime, record.name, rdb_filename(settings)))
 
 
-async def without_aof(runtime: Runtime, record: Record, names: Iterable[str]) -> frozenset[str]:
+async def find_nodes_without_aof(runtime: Runtime, record: Record, names: Iterable[str]) -> frozenset[str]:
     """Return the nodes that should have an AOF, and have no manifest.
 
     This is for running servers, which may replace their other files at any moment.
     """
-    settings = spec_of(record).settings
-    if not saves_every_write(settings):
+    settings = spec_from_record(record).settings
+    if not aof_enabled(settings):
         return frozenset()
-    manifests = await read_files(runtime, record.name, names, append_only_index(settings))
+    manifests = await read_files(runtime, record.name, names, aof_manifest_path(settings))
     return frozenset(name for name, content in manifests.items() if not content)
 
 
 async def _inspect_rdb(runtime: Runtime, cluster: str, path: str, node: str) -> DataFiles:
-    beginning = await runtime.read_beginning(cluster, node, path, HEAD_BYTES)
-    if not beginning:
+    prefix = await runtime.read_beginning(cluster, node, path, HEADER_READ_BYTES)
+    if not prefix:
         return DataFiles()
-    files = DataFiles((path,), rdb_version=format_of(beginning))
-    head = read_head(beginning)
-    if head is None:
+    files = DataFiles((path,), rdb_version=parse_rdb_version(prefix))
+    header = parse_rdb_header(prefix)
+    if header is None:
         return files
-    return replace(files, has_data=head.has_data, head=head, written_at=head.saved_at)
+    return replace(files, has_data=header.has_data, header=header, written_at=header.saved_at)
 
 
 async def _inspect_aof(runtime: Runtime, cluster: str, manifest_path: str, node: str) -> DataFiles:
@@ -69,36 +69,36 @@ async def _inspect_aof(runtime: Runtime, cluster: str, manifest_path: str, node:
     if not listed:
         return replace(files, corruption=f"{manifest_path} lists no file")
 
-    beginning = await runtime.read_beginning(cluster, node, base, HEAD_BYTES) if base else b""
-    if base.endswith(".rdb") and not beginning:
+    prefix = await runtime.read_beginning(cluster, node, base, HEADER_READ_BYTES) if base else b""
+    if base.endswith(".rdb") and not prefix:
         # A server treats an empty base file as an empty dataset, and starts.
         return replace(files, corruption=f"{base} is empty or gone")
     written_at = await runtime.changed_at(cluster, node, listed[-1])
-    files = replace(files, rdb_version=format_of(beginning), written_at=written_at)
+    files = replace(files, rdb_version=parse_rdb_version(prefix), written_at=written_at)
     if incremental and not written_at:
         return replace(files, corruption=f"{listed[-1]} is gone")
 
-    head = read_head(beginning)
-    has_data = head.has_data if head else bool(beginning)
+    header = parse_rdb_header(prefix)
+    has_data = header.has_data if header else bool(prefix)
     for path in incremental:
         has_data = has_data or bool(await runtime.read_beginning(cluster, node, path, 1))
     return replace(files, has_data=has_data)
 
 
-def _parse_manifest(path: str, content: bytes) -> _Manifest:
+def _parse_manifest(path: str, content: bytes) -> _AofManifest:
     """Parse lines such as ``file appendonly.aof.1.base.rdb seq 1 type b``. The server reports invalid ones."""
     base = ""
     incremental = []
     for line in content.splitlines():
         with suppress(ValueError, KeyError):
-            words = split_words(line)
-            fields = dict(zip(words[::2], words[1::2], strict=True))
-            listed = str(PurePosixPath(path).with_name(fields[b"file"].decode(errors="surrogateescape")))
+            tokens = split_args(line)
+            fields = dict(zip(tokens[::2], tokens[1::2], strict=True))
+            file_path = str(PurePosixPath(path).with_name(fields[b"file"].decode(errors="surrogateescape")))
             if fields[b"type"] == b"b":
-                base = listed
+                base = file_path
             elif fields[b"type"] == b"i":
-                incremental.append(listed)
-    return _Manifest(base, incremental)
+                incremental.append(file_path)
+    return _AofManifest(base, incremental)
 
 
 async def read_files(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:

@@ -11,8 +11,8 @@ from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.data_files import inspect_data
-from valkey_bootstrap.operations.observe.liveness import causes_of_death
-from valkey_bootstrap.planning.configuration import DATA_FOLDER, empty_data_files, saves_nothing
+from valkey_bootstrap.operations.observe.liveness import read_exit_causes
+from valkey_bootstrap.planning.configuration import DATA_DIR, empty_data_files, persistence_disabled
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, files_to_keep
 
@@ -41,7 +41,7 @@ async def with_data_files(
     return await with_files_of(shard, members)
 
 
-async def keep_endangered_files(
+async def back_up_divergent_files(
     ctx: ManagedContext, shard: ShardState, primary: str, starting: Collection[str]
 ) -> None:
     """Back up the data files that may contain writes the chosen primary lacks, and warn about them."""
@@ -57,7 +57,7 @@ async def keep_endangered_files(
             )
     files = shard.files_of(primary)
     loads_snapshot = primary in starting and primary not in ctx.running and files.has_data
-    if saves_nothing(shard.settings) and loads_snapshot and files.written_at:
+    if persistence_disabled(shard.settings) and loads_snapshot and files.written_at:
         saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(files.written_at))
         ctx.reporter.warn(f"{primary} does not save when it stops, and starts with the keys of its snapshot of {saved}")
 
@@ -68,13 +68,13 @@ async def _copy_files(cluster: ManagedDeployment, node: str, files: DataFiles) -
     for path in files.paths:
         content = await cluster.runtime.read(cluster.name, node, path)
         await cluster.runtime.put(cluster.name, node, {prefix + path: content})
-    kept = prefix + PurePosixPath(files.paths[0]).parts[0]
+    backup = prefix + PurePosixPath(files.paths[0]).parts[0]
     if cluster.record.folder:
-        return str(PurePosixPath(cluster.record.folder, node, kept))
-    return f"{DATA_FOLDER}/{kept} in its container"
+        return str(PurePosixPath(cluster.record.folder, node, backup))
+    return f"{DATA_DIR}/{backup} in its container"
 
 
-async def start_readable(
+async def start_skipping_corrupt(
     ctx: ManagedContext, names: Sequence[str], start: Callable[[Sequence[str]], Awaitable[None]]
 ) -> dict[str, NodeFailed]:
     """Start servers. Return those that cannot read their data files, each with the error that contains its log."""
@@ -85,7 +85,7 @@ async def start_readable(
         except NodeFailed as error:
             if not error.code.startswith("server-"):
                 raise
-            causes = await causes_of_death(ctx.deployment.runtime, ctx.deployment.name, error.nodes)
+            causes = await read_exit_causes(ctx.deployment.runtime, ctx.deployment.name, error.nodes)
             unreadable = [name for name, cause in causes.items() if cause.name == UNREADABLE_DATA]
             if not unreadable:
                 raise
@@ -95,7 +95,7 @@ async def start_readable(
             return corrupt
 
 
-async def give_empty_files(ctx: ManagedContext, names: Iterable[str]) -> None:
+async def write_empty_data_files(ctx: ManagedContext, names: Iterable[str]) -> None:
     """Write empty data files, so that the servers start without keys. A corrupt AOF is kept next to the new one."""
     for name in names:
         await ctx.deployment.runtime.put(ctx.deployment.name, name, empty_data_files(ctx.plan.spec.settings))

@@ -12,7 +12,7 @@ from valkey_bootstrap.errors import NotConverged, PortTaken
 from valkey_bootstrap.operations.context import Deadline, ManagedContext
 from valkey_bootstrap.operations.observe.liveness import check_alive, log_excerpt
 from valkey_bootstrap.planning.plan import PlannedNode
-from valkey_bootstrap.planning.ports import lasting_holders
+from valkey_bootstrap.planning.ports import without_time_wait
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
@@ -53,7 +53,7 @@ async def launch(
     deadline = ctx.deadline
     waiting = [node.name for node in nodes]
     started: set[str] = set()
-    all_answered = anyio.Event()
+    all_responded = anyio.Event()
 
     def report_progress(reason: str = "") -> None:
         if progress is not None:
@@ -65,10 +65,10 @@ async def launch(
                 await spawn(node)
                 break
             except PortTaken as error:
-                if lasting_holders(error.ports):
+                if without_time_wait(error.ports):
                     raise
                 # This may take a minute, which is the whole default timeout.
-                deadline.begin_again()
+                deadline.restart()
                 scope.deadline = deadline.at
                 report_progress(f"{error.message}, for a minute at most")
                 await anyio.sleep(_PORT_RETRY_SECONDS)
@@ -76,37 +76,37 @@ async def launch(
         ctx.running.add(node.name)
         ctx.reporter.emit("node.started", node=node.name, address=str(node.addresses.control), role=node.role)
 
-    async def await_answer(node: PlannedNode) -> None:
-        while not await _answers(ctx.all_clients, node.name):
+    async def await_response(node: PlannedNode) -> None:
+        while not await _is_ready(ctx.all_clients, node.name):
             await anyio.sleep(_PING_SECONDS)
         waiting.remove(node.name)
         if not waiting:
-            all_answered.set()
+            all_responded.set()
         ctx.reporter.emit("node.answered", node=node.name, address=str(node.addresses.control))
         report_progress()
 
     async def bring_up(node: PlannedNode) -> None:
         await start_server(node)
-        await await_answer(node)
+        await await_response(node)
         if on_started is not None:
             await on_started(node)
         await runtime.note_program(plan.name, node.name)
 
-    async def watch_for_deaths() -> None:
+    async def monitor_liveness() -> None:
         while waiting:
             with anyio.move_on_after(_LIVENESS_SECONDS):
-                await all_answered.wait()
+                await all_responded.wait()
             await check_alive(plan, started & set(waiting), runtime, fresh=ctx.fresh)
 
     with anyio.move_on_after(deadline.remaining) as scope:
-        await run_concurrently([*(partial(bring_up, node) for node in nodes), watch_for_deaths])
+        await run_concurrently([*(partial(bring_up, node) for node in nodes), monitor_liveness])
     if scope.cancelled_caught:
-        raise await _no_answer(runtime, plan.name, waiting, deadline)
+        raise await _start_timeout_error(runtime, plan.name, waiting, deadline)
     # Another server may have bound a port first and replied in place of the planned server, which has then exited.
     await check_alive(plan, {node.name for node in nodes}, runtime, fresh=ctx.fresh)
 
 
-async def _answers(clients: Clients, name: str) -> bool:
+async def _is_ready(clients: Clients, name: str) -> bool:
     """Return whether a started server has loaded its data and accepts commands."""
     try:
         [reply] = await clients.run(name, ("PING",))
@@ -120,11 +120,13 @@ async def _answers(clients: Clients, name: str) -> bool:
     return not (isinstance(reply, ServerError) and reply.text.startswith("LOADING"))
 
 
-async def _no_answer(runtime: Runtime, cluster: str, late: Sequence[str], deadline: Deadline) -> NotConverged:
+async def _start_timeout_error(
+    runtime: Runtime, cluster: str, unresponsive: Sequence[str], deadline: Deadline
+) -> NotConverged:
     """Return the error for servers that did not respond before the deadline, with the tails of their logs."""
-    logs = {name: await log_excerpt(runtime, cluster, name) for name in late}
+    logs = {name: await log_excerpt(runtime, cluster, name) for name in unresponsive}
     return NotConverged(
-        f"{plural(len(late), 'server')} did not answer within {deadline.seconds:g} s",
+        f"{plural(len(unresponsive), 'server')} did not answer within {deadline.seconds:g} s",
         code="no-answer",
         nodes={name: log or "does not answer" for name, log in logs.items()},
         hint="allow more time with --timeout",

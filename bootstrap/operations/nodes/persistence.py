@@ -11,7 +11,7 @@ import anyio
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.nodes.wait_progress import noting_if_slow
+from valkey_bootstrap.operations.nodes.wait_progress import notify_if_slow
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
@@ -26,75 +26,77 @@ _POLL_SECONDS = 0.05
 _LOG_LINES = 20
 """How many trailing log lines are searched for the reason why a server could not save."""
 
-_FULL_DISK = ("No space left on device", "Disk quota exceeded")
+_DISK_FULL_ERRORS = ("No space left on device", "Disk quota exceeded")
 """The OS error messages for a full disk. Servers quote them in replies and logs."""
 
-_AT_WORK = ("in progress", "Another child process")
+_IN_PROGRESS_ERRORS = ("in progress", "Another child process")
 """Fragments of the error replies that mean a background save is already in progress."""
 
 
-class Persistence(NamedTuple):
+class PersistenceMethod(NamedTuple):
     """A persistence method: the command that rewrites its files, and the INFO field that reports the result."""
 
     command: str
-    status: str
+    status_field: str
 
 
-SNAPSHOT = Persistence("BGSAVE", "rdb_last_bgsave_status")
-APPEND_ONLY = Persistence("BGREWRITEAOF", "aof_last_bgrewrite_status")
+RDB = PersistenceMethod("BGSAVE", "rdb_last_bgsave_status")
+AOF = PersistenceMethod("BGREWRITEAOF", "aof_last_bgrewrite_status")
 
 
-async def write_anew(files: Persistence, cluster: ManagedDeployment, clients: Clients, reporter: Reporter) -> None:
+async def persist_to_disk(
+    method: PersistenceMethod, cluster: ManagedDeployment, clients: Clients, reporter: Reporter
+) -> None:
     """Make servers write their current data to disk, and wait for it. Raises `NodeFailed` if one cannot."""
 
     async def write(name: str) -> None:
         # A save that is already in progress captures an older state.
         while True:
             await _await_idle(name, clients)
-            replies = await clients.run_checked({name: [(files.command,)]}, tolerate=_AT_WORK)
+            replies = await clients.run_checked({name: [(method.command,)]}, tolerate=_IN_PROGRESS_ERRORS)
             if not isinstance(replies[name][0], ServerError):
                 break
             await anyio.sleep(_POLL_SECONDS)
-        await _await_written(files, name, cluster, clients)
+        await _await_written(method, name, cluster, clients)
 
     await _on_each_server(write, clients, reporter)
 
 
-async def switch_on_appending(cluster: ManagedDeployment, clients: Clients, reporter: Reporter) -> None:
+async def enable_aof(cluster: ManagedDeployment, clients: Clients, reporter: Reporter) -> None:
     """Enable the AOF, and wait until it contains all keys. A server with AOF enabled ignores its RDB snapshot."""
     await clients.run_checked({name: [("CONFIG", "SET", "appendonly", "yes")] for name in clients.names})
-    await _on_each_server(partial(_await_written, APPEND_ONLY, cluster=cluster, clients=clients), clients, reporter)
+    await _on_each_server(partial(_await_written, AOF, cluster=cluster, clients=clients), clients, reporter)
 
 
 async def _on_each_server(write: Callable[[str], Awaitable[None]], clients: Clients, reporter: Reporter) -> None:
-    left = list(clients.names)
+    pending = list(clients.names)
 
     async def write_one(name: str) -> None:
         await write(name)
-        left.remove(name)
+        pending.remove(name)
 
-    message = f"waiting up to {WRITE_SECONDS:g} s until the keys of {listing(left, 3)} are on disk"
+    message = f"waiting up to {WRITE_SECONDS:g} s until the keys of {listing(pending, 3)} are on disk"
     with anyio.move_on_after(WRITE_SECONDS):
-        async with noting_if_slow(reporter, message):
+        async with notify_if_slow(reporter, message):
             await run_concurrently(partial(write_one, name) for name in clients.names)
-    if left:
+    if pending:
         raise Conflict(
-            f"the keys of {listing(left)} were not on disk within {WRITE_SECONDS:g} s",
+            f"the keys of {listing(pending)} were not on disk within {WRITE_SECONDS:g} s",
             code="data-loss",
-            hint=f"see why: `valkey-bootstrap logs {left[0]}`",
+            hint=f"see why: `valkey-bootstrap logs {pending[0]}`",
         )
 
 
-async def _await_written(files: Persistence, name: str, cluster: ManagedDeployment, clients: Clients) -> None:
+async def _await_written(method: PersistenceMethod, name: str, cluster: ManagedDeployment, clients: Clients) -> None:
     persistence = await _await_idle(name, clients)
-    if persistence[files.status] != "ok":
-        raise await cannot_save(cluster, name)
+    if persistence[method.status_field] != "ok":
+        raise await cannot_save_error(cluster, name)
 
 
 async def _await_idle(name: str, clients: Clients) -> Mapping[str, str]:
     """Wait until a server is not writing data files. Return the fields of `INFO persistence`."""
     while True:
-        replies = await clients.run_checked({name: [("INFO", "persistence")]}, patient=True)
+        replies = await clients.run_checked({name: [("INFO", "persistence")]}, ignore_timeouts=True)
         if name in replies:
             persistence = parse_info(str(replies[name][0]))
             if not is_saving(persistence):
@@ -104,21 +106,21 @@ async def _await_idle(name: str, clients: Clients) -> Mapping[str, str]:
 
 def is_saving(persistence: Mapping[str, str]) -> bool:
     """Return whether a server is writing data files, or is about to. A scheduled retry after a failure is ignored."""
-    about_to = persistence.get("aof_rewrite_scheduled") == "1" and persistence.get(APPEND_ONLY.status) == "ok"
-    return about_to or "1" in (persistence.get("rdb_bgsave_in_progress"), persistence.get("aof_rewrite_in_progress"))
+    scheduled = persistence.get("aof_rewrite_scheduled") == "1" and persistence.get(AOF.status_field) == "ok"
+    return scheduled or "1" in (persistence.get("rdb_bgsave_in_progress"), persistence.get("aof_rewrite_in_progress"))
 
 
-def shows_full_disk(text: str) -> bool:
-    return any(words in text for words in _FULL_DISK)
+def is_disk_full_error(message: str) -> bool:
+    return any(fragment in message for fragment in _DISK_FULL_ERRORS)
 
 
-async def cannot_save(cluster: ManagedDeployment, name: str, reply: str = "") -> NodeFailed:
+async def cannot_save_error(cluster: ManagedDeployment, name: str, reply: str = "") -> NodeFailed:
     """Return the error for a server that has failed to write to its disk. The reason is in its `reply` or its log."""
     log = await cluster.runtime.logs(cluster.name, name, tail=_LOG_LINES)
     free_space = "free some space; `docker system df` shows what uses it"
     if cluster.record.folder:
         free_space = f"free some space on the disk of {cluster.record.folder}"
-    if shows_full_disk(reply + log):
+    if is_disk_full_error(reply + log):
         reason = "the disk is full"
         hint = free_space
     else:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 
 from valkey_bootstrap.errors import PortTaken, RuntimeUnavailable
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.ports import taken_error
+from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.sentinel_file import peer_address
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.runtimes.base import Runtime
@@ -19,7 +19,7 @@ from valkey_bootstrap.runtimes.base import Runtime
 async def find_taken_ports(plan: Plan, runtime: Runtime, stopped: Collection[str]) -> dict[int, str]:
     """Return the ports at which other nodes would reach another process instead of these nodes, with their holders."""
     nodes = {node.port: node.name for node in plan.nodes if node.name in stopped and _uses_host_port(plan, node)}
-    return await _find_other_holders(runtime, plan.name, nodes, if_unknown=True)
+    return await _find_other_holders(runtime, plan.name, nodes, include_unknown=True)
 
 
 async def find_taken_host_ports(deployment: Deployment, *, bus: bool = False) -> dict[int, str]:
@@ -35,13 +35,13 @@ async def find_taken_host_ports(deployment: Deployment, *, bus: bool = False) ->
         if bus and node.container is None and node.addresses.bus_port:
             nodes[node.addresses.bus_port] = node.name
     try:
-        return await _find_other_holders(deployment.runtime, deployment.name, nodes, if_unknown=False)
+        return await _find_other_holders(deployment.runtime, deployment.name, nodes, include_unknown=False)
     except RuntimeUnavailable:
         return {}  # Commands that need the engine report it.
 
 
 async def _find_other_holders(
-    runtime: Runtime, name: str, nodes: Mapping[int, str], *, if_unknown: bool
+    runtime: Runtime, name: str, nodes: Mapping[int, str], *, include_unknown: bool
 ) -> dict[int, str]:
     """Return the holders of the ports whose nodes are not running. `nodes` maps each port to its node.
 
@@ -54,7 +54,7 @@ async def _find_other_holders(
         return {}
     # A node may run in another PID namespace, or a killed command may have started it a moment ago.
     running = await runtime.are_running(name, [nodes[port] for port in holders])
-    stopped = {node for node, runs in running.items() if runs is False or (runs is None and if_unknown)}
+    stopped = {node for node, alive in running.items() if alive is False or (alive is None and include_unknown)}
     return {port: holder for port, holder in holders.items() if nodes[port] in stopped}
 
 
@@ -65,4 +65,4 @@ def _uses_host_port(plan: Plan, node: PlannedNode) -> bool:
 
 def taken_ports_error(taken: Mapping[int, str], connecting: str) -> PortTaken:
     """Return the error for taken ports. `connecting` is ``the Sentinels``, ``a replica`` or ``a client``."""
-    return PortTaken(f"{taken_error(taken).message}; {connecting} would connect there", ports=taken)
+    return PortTaken(f"{port_taken_error(taken).message}; {connecting} would connect there", ports=taken)

@@ -11,8 +11,8 @@ from functools import partial
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.nodes.data_files import inspect_data, without_aof
-from valkey_bootstrap.operations.nodes.persistence import APPEND_ONLY, write_anew
+from valkey_bootstrap.operations.nodes.data_files import find_nodes_without_aof, inspect_data
+from valkey_bootstrap.operations.nodes.persistence import AOF, persist_to_disk
 from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
@@ -43,11 +43,11 @@ async def _refuse_deleted_files(record: Record, clients: Clients) -> None:
     The record shows such a server as stopped, since processes are found by their directory. It is identified by
     querying its log path, which is unique. This cannot happen in containers.
     """
-    gone = [node.name for node in record.nodes if record.folder and node.name in record.empty - record.running]
-    answers, _ = await run_per_node(
-        clients.only(gone).names, lambda name: clients.run(name, ("CONFIG", "GET", "logfile"))
+    missing = [node.name for node in record.nodes if record.folder and node.name in record.empty - record.running]
+    replies, _ = await run_per_node(
+        clients.only(missing).names, lambda name: clients.run(name, ("CONFIG", "GET", "logfile"))
     )
-    lost = [name for name, [answer] in answers.items() if f"/{record.name}/{name}/" in str(answer)]
+    lost = [name for name, [reply] in replies.items() if f"/{record.name}/{name}/" in str(reply)]
     if lost:
         raise Conflict(
             f"the files of {listing(lost)} were deleted, so any change could lose the data",
@@ -56,18 +56,18 @@ async def _refuse_deleted_files(record: Record, clients: Clients) -> None:
         )
 
 
-async def save_again(ctx: ManagedContext) -> None:
+async def rewrite_deleted_aof(ctx: ManagedContext) -> None:
     """Rewrite the AOF of running servers whose data files were deleted. Call this before stopping a server."""
     cluster = ctx.deployment
     record = cluster.record
     await _refuse_deleted_files(record, ctx.clients)
     if ctx.dry_run:
         return
-    deleted = await without_aof(cluster.runtime, record, cluster.running_servers)
+    deleted = await find_nodes_without_aof(cluster.runtime, record, cluster.running_servers)
     if not deleted:
         return
     try:
-        await write_anew(APPEND_ONLY, cluster, ctx.clients.only(deleted), ctx.reporter)
+        await persist_to_disk(AOF, cluster, ctx.clients.only(deleted), ctx.reporter)
     except NodeFailed as error:
         raise Conflict(
             f"the data files of {listing(sorted(deleted))} were deleted, and the servers cannot write them again",
@@ -84,10 +84,10 @@ async def _keep_unchanged_snapshot(cluster: ManagedDeployment, clients: Clients,
     never_synced = info.get("master_link_down_since_seconds") == "-1"
     if not never_synced or info.get("rdb_changes_since_last_save") != "0":
         return
-    head = (await inspect_data(cluster.runtime, cluster.record, [name]))[name].head
+    header = (await inspect_data(cluster.runtime, cluster.record, [name]))[name].header
     if (
-        head is not None
-        and head.repl_id == info.get("master_replid")
-        and str(head.offset) == info.get("master_repl_offset")
+        header is not None
+        and header.repl_id == info.get("master_replid")
+        and str(header.offset) == info.get("master_repl_offset")
     ):
         await clients.run(name, ("CONFIG", "SET", "shutdown-on-sigterm", "nosave"))

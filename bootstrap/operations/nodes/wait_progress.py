@@ -12,29 +12,29 @@ from valkey_bootstrap.concurrency import background_task, run_shielded
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
 
 
-def noting_if_slow(reporter: Reporter, message: str) -> AbstractAsyncContextManager[None]:
+def notify_if_slow(reporter: Reporter, message: str) -> AbstractAsyncContextManager[None]:
     """Report a message if the block takes longer than `HEARTBEAT_SECONDS`."""
 
-    async def note() -> None:
+    async def notify() -> None:
         await anyio.sleep(HEARTBEAT_SECONDS)
         reporter.emit("note.made", message=message, important=True)
 
-    return background_task(note)
+    return background_task(notify)
 
 
-async def finish_anyway(call: Callable[[], Coroutine[Any, Any, object]], reporter: Reporter, until: str) -> None:
+async def run_uninterrupted(call: Callable[[], Coroutine[Any, Any, object]], reporter: Reporter, until: str) -> None:
     """Run a call shielded from cancellation. On an interruption, report the awaited event, described by `until`."""
     finished = False
 
-    async def note_interruption() -> None:
+    async def report_interruption() -> None:
         try:
             await anyio.sleep_forever()
         finally:
             if not finished:
                 message = f"waiting until {until}; interrupt again to stop waiting"
-                reporter.mention("note.made", message=message, important=True)
+                reporter.emit_safely("note.made", message=message, important=True)
 
-    async with background_task(note_interruption):
+    async with background_task(report_interruption):
         try:
             await run_shielded(call)
         finally:

@@ -9,8 +9,8 @@ import anyio
 
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.context import D, OperationContext
-from valkey_bootstrap.reconcile.clients import TRIES
-from valkey_bootstrap.reconcile.probe import refused_writes
+from valkey_bootstrap.reconcile.clients import MAX_ATTEMPTS
+from valkey_bootstrap.reconcile.probe import probe_writes
 from valkey_bootstrap.reconcile.rules.views import Views
 
 _COUNT_REPLICAS_SECONDS = 1
@@ -19,21 +19,21 @@ _COUNT_REPLICAS_SECONDS = 1
 
 async def check_writes(ctx: OperationContext[D], views: Views) -> None:
     """Raise `NodeFailed` if primaries refuse writes. Nothing is written, so this also suits a cluster in use."""
-    watcher = ""
+    exempt_user = ""
     if ctx.deployment.runtime is None:
-        watcher = ctx.deployment.access.credentials.username or ""
-    tries = 1
+        exempt_user = ctx.deployment.access.credentials.username or ""
+    attempt = 1
     while True:
-        refused = await refused_writes(ctx.clients, views, watcher)
+        refused = await probe_writes(ctx.clients, views, exempt_user)
         if not refused:
             return
-        if tries == TRIES:
-            raise _writes_refused(ctx, refused)
+        if attempt == MAX_ATTEMPTS:
+            raise _writes_refused_error(ctx, refused)
         await anyio.sleep(_COUNT_REPLICAS_SECONDS)
-        tries += 1
+        attempt += 1
 
 
-def _writes_refused(ctx: OperationContext[D], refused: Mapping[str, str]) -> NodeFailed:
+def _writes_refused_error(ctx: OperationContext[D], refused: Mapping[str, str]) -> NodeFailed:
     node, reason = next(iter(refused.items()))
     doctor = ["valkey-bootstrap", "doctor", ctx.reporter.cluster]
     if ctx.deployment.runtime is None:
@@ -41,6 +41,6 @@ def _writes_refused(ctx: OperationContext[D], refused: Mapping[str, str]) -> Nod
     return NodeFailed(
         f"all servers run, but {node} refuses writes: {reason}",
         code="proof-failed",
-        nodes={name: f"refuses writes: {text}" for name, text in refused.items()},
+        nodes={name: f"refuses writes: {reply}" for name, reply in refused.items()},
         hint=f"see how to repair it: `{shlex.join(doctor)}`",
     )

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import anyio
 
 from valkey_bootstrap.concurrency import background_task
-from valkey_bootstrap.doctor.rules.exit_causes import ExitCause, cause_in_log, last_words
+from valkey_bootstrap.doctor.rules.exit_causes import ExitCause, find_exit_cause, last_log_lines
 from valkey_bootstrap.errors import NodeFailed, PortTaken
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.runtimes.base import LOG_LINES, Runtime
 
-WATCH_SECONDS = 1.0
+LIVENESS_INTERVAL = 1.0
 """The interval between liveness checks while a cluster forms."""
 
 EXCERPT_LINES = 12
@@ -24,12 +24,12 @@ EXCERPT_LINES = 12
 
 
 @asynccontextmanager
-async def watching(plan: Plan, runtime: Runtime) -> AsyncIterator[None]:
+async def monitor_liveness(plan: Plan, runtime: Runtime) -> AsyncIterator[None]:
     """Abort the block with `NodeFailed` as soon as a server dies, so the caller need not wait for the deadline."""
 
     async def watch() -> None:
         while True:
-            await anyio.sleep(WATCH_SECONDS)
+            await anyio.sleep(LIVENESS_INTERVAL)
             await check_alive(plan, {node.name for node in plan.nodes}, runtime)
 
     try:
@@ -56,28 +56,28 @@ async def check_alive(plan: Plan, names: set[str], runtime: Runtime, *, fresh: b
         )
     dead = [node for record in records for node in record.nodes if node.name in names - record.running]
     if dead:
-        raise await _death_error(plan, dead, runtime, fresh=fresh)
+        raise await _exit_error(plan, dead, runtime, fresh=fresh)
 
 
-async def _death_error(
+async def _exit_error(
     plan: Plan, dead: Sequence[PlannedNode], runtime: Runtime, *, fresh: bool
 ) -> NodeFailed | PortTaken:
     """Return the error for servers that have exited. The cause is taken from the log of the first one."""
     first, *others = dead
     logs = {node.name: await log_excerpt(runtime, plan.name, node.name) for node in dead}
-    causes = await causes_of_death(runtime, plan.name, [first.name])
+    causes = await read_exit_causes(runtime, plan.name, [first.name])
     cause, explanation = causes[first.name]
     if cause == "port-taken":
         message = f"another process has taken port {first.port} of {first.name}"
         if first.in_cluster_mode:
             message += ", or its bus port"
         return PortTaken(message, ports={first.port: "another process"})
-    about_others = ""
+    suffix = ""
     if others:
-        about_others = f"; {plural(len(others), 'more server')} stopped, too"
+        suffix = f"; {plural(len(others), 'more server')} stopped, too"
     if not any(logs.values()):
         return NodeFailed(
-            f"{first.name} disappeared without a log{about_others}",
+            f"{first.name} disappeared without a log{suffix}",
             code="server-gone",
             nodes=dict.fromkeys(logs, "disappeared"),
             hint="if it was removed by hand, run the same command again",
@@ -85,13 +85,13 @@ async def _death_error(
     message = f"{first.name} stopped unexpectedly"
     if cause != "died":
         message += f": {explanation}"
-    hint = _death_hint(cause, plan, fresh=fresh)
+    hint = _exit_hint(cause, plan, fresh=fresh)
     if first.sentinel and cause == "bad-setting":
         hint = "correct the setting that --sentinel-set gives"
-    return NodeFailed(message + about_others, code=f"server-{cause}", nodes=logs, hint=hint)
+    return NodeFailed(message + suffix, code=f"server-{cause}", nodes=logs, hint=hint)
 
 
-def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
+def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
     if cause == "no-address":
         if fresh:
             return "give --bind an address of this machine"
@@ -99,12 +99,12 @@ def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
         return lost_address_hint(str(plan.spec.bind))
     if plan.network is not None:
         use_tls = f"use an image with TLS: --image {DEFAULT_IMAGE}"
-        module_place = "in the image"
+        location = "in the image"
         server_flag = "--image"
         free_space = "free some disk space; `docker system df` shows what uses it"
     else:
         use_tls = "install a server with TLS, such as Debian's, and give its path with --server"
-        module_place = "on this machine"
+        location = "on this machine"
         server_flag = "--server"
         free_space = "free some disk space; or choose another folder with --state-root"
     use_writer = f"put the server that wrote them back as {plan.server.path}"
@@ -112,7 +112,7 @@ def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
         use_writer = f"name the server that wrote them: `valkey-bootstrap upgrade {plan.name} {server_flag} ...`"
     hints = {
         "no-tls": use_tls,
-        "module": f"give --module the path of an executable file {module_place} that was built for this server",
+        "module": f"give --module the path of an executable file {location} that was built for this server",
         "bad-setting": f"correct the setting that --set or --config gives, or choose another server with {server_flag}",
         "disk-full": free_space,
         "nodes-conf-unsaved": free_space,
@@ -123,9 +123,9 @@ def _death_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
     return hints.get(cause, "")
 
 
-async def causes_of_death(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, ExitCause]:
-    return {name: cause_in_log(await runtime.logs(cluster, name, tail=LOG_LINES)) for name in names}
+async def read_exit_causes(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, ExitCause]:
+    return {name: find_exit_cause(await runtime.logs(cluster, name, tail=LOG_LINES)) for name in names}
 
 
 async def log_excerpt(runtime: Runtime, cluster: str, node: str) -> str:
-    return "\n".join(last_words(await runtime.logs(cluster, node, tail=LOG_LINES), EXCERPT_LINES))
+    return "\n".join(last_log_lines(await runtime.logs(cluster, node, tail=LOG_LINES), EXCERPT_LINES))

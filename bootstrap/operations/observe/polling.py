@@ -10,7 +10,7 @@ import anyio
 from valkey_bootstrap.errors import NotConverged
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients, several_failed
+from valkey_bootstrap.reconcile.clients import Clients, nodes_failed_error
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import poll_seconds
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
@@ -19,11 +19,11 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, respondin
 ProgressCallback = Callable[[str], None]
 """Receives a description of what is still being waited for."""
 
-_PLAIN_POLL_SECONDS = 0.02
+_NON_CLUSTER_POLL_SECONDS = 0.02
 """The poll interval for nodes without cluster mode, whose replies are short."""
 
 
-def tell_nothing(_missing: str) -> None:
+def ignore_progress(_missing: str) -> None:
     """A no-op `ProgressCallback`, for waits outside a progress phase."""
 
 
@@ -36,7 +36,7 @@ async def poll_until(
     clients: Clients,
     find_missing: Callable[[Views], str],
     seconds: float,
-    tell: ProgressCallback = tell_nothing,
+    on_progress: ProgressCallback = ignore_progress,
     *,
     first: Views | None = None,
     between: Callable[[Views], Awaitable[None]] | None = None,
@@ -47,7 +47,7 @@ async def poll_until(
         first: the views just returned by `Clients.poll_with_retries`. If passed, later polls use that method too.
         between: called after each poll in which something was missing.
     """
-    poll = clients.poll if first is None else clients.poll_patiently
+    poll = clients.poll if first is None else clients.poll_with_retries
     last = LastPoll({}, "the nodes do not answer")
     with anyio.move_on_after(seconds):
         views = first or await poll()
@@ -55,17 +55,17 @@ async def poll_until(
             last = LastPoll(views, find_missing(views))
             if not last.missing:
                 break
-            tell(last.missing)
+            on_progress(last.missing)
             if between is not None:
                 await between(views)
-            await anyio.sleep(_pause_after(views))
+            await anyio.sleep(_poll_delay(views))
             views = await poll()
     return last
 
 
-def _pause_after(views: Views) -> float:
+def _poll_delay(views: Views) -> float:
     if any(not view.cluster_mode for view in responding_nodes(views).values()):
-        return _PLAIN_POLL_SECONDS
+        return _NON_CLUSTER_POLL_SECONDS
     return poll_seconds(len(views))
 
 
@@ -75,19 +75,19 @@ def still_loading(views: Views) -> str:
     return f"{listing(loading, 3)} still loads its data" if loading else ""
 
 
-def raise_if_refused(deployment: Deployment, silent: Mapping[str, PollFailure]) -> None:
+def raise_if_refused(deployment: Deployment, failures: Mapping[str, PollFailure]) -> None:
     """Raise an error if nodes reject the password or a polling command, since waiting cannot fix that."""
-    refused = {name: view.reason for name, view in silent.items() if view.code == "login"}
+    refused = {name: failure.reason for name, failure in failures.items() if failure.code == "login"}
     if refused:
-        error = several_failed(refused, "login-failed")
+        error = nodes_failed_error(refused, "login-failed")
         error.hint = f"see what is wrong: {deployment.command('doctor')}"
         raise error
-    for name, view in silent.items():
-        if view.code == "forbidden":
+    for name, failure in failures.items():
+        if failure.code == "forbidden":
             hint = f"give the user {deployment.credentials.user or DEFAULT_USER} `{' '.join(ALL_PERMISSIONS)}`"
-        elif view.reply.startswith("ERR unknown command"):
+        elif failure.reply.startswith("ERR unknown command"):
             hint = "remove its `rename-command`"
         else:
             continue
-        message = f'"{deployment.name}" cannot become ready: {name} {view.reason}'
-        raise NotConverged(message, nodes={name: view.reason}, hint=hint)
+        message = f'"{deployment.name}" cannot become ready: {name} {failure.reason}'
+        raise NotConverged(message, nodes={name: failure.reason}, hint=hint)

@@ -20,16 +20,16 @@ from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
 from valkey_bootstrap.planning.slots import SlotRange, common
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields, takes_login_fields
+from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields, accepts_legacy_credentials
 from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, interrupted
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, find_interrupted_command
 from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, summarize
-from valkey_bootstrap.reconcile.rules.ping_interval import left_by_command
-from valkey_bootstrap.reconcile.rules.placeholder_primary import never_met
+from valkey_bootstrap.reconcile.rules.ping_interval import confirmed_leftovers
+from valkey_bootstrap.reconcile.rules.placeholder_primary import is_unformed
 from valkey_bootstrap.reconcile.rules.views import (
     STOPPED,
     NodeView,
@@ -99,7 +99,7 @@ class NodeStatus:
         }
 
 
-@takes_login_fields
+@accepts_legacy_credentials
 @dataclass(frozen=True, slots=True)
 class Status(LegacyCredentialFields):
     """The current state of a cluster.
@@ -157,7 +157,7 @@ class Status(LegacyCredentialFields):
     @property
     def stopped(self) -> tuple[str, ...]:
         """The nodes whose servers are not running."""
-        return tuple(doubt.node for doubt in self.agreement.of("silent") if doubt.stopped)
+        return tuple(issue.node for issue in self.agreement.of("silent") if issue.stopped)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form: that of a plan, with ``id`` and ``health`` for each node and for the cluster."""
@@ -180,7 +180,7 @@ class Status(LegacyCredentialFields):
             "unfinished": self.unfinished or None,
             "faults": list(self.faults),
             "doubts": [
-                {"node": doubt.node or None, "kind": doubt.kind, "text": doubt.text} for doubt in self.agreement.doubts
+                {"node": issue.node or None, "kind": issue.kind, "text": issue.text} for issue in self.agreement.doubts
             ],
             "warnings": list(self.warnings),
             "nodes": [node.as_dict() for node in self.nodes],
@@ -199,34 +199,34 @@ async def read_status(deployment: Deployment) -> Status:
             health = await check_health(clients, deployment.watcher)
         views = health.views
         state = await observed_state(deployment, clients, views)
-    status = make_status(deployment, state, await with_stopped(deployment, views), health.refusals, before)
+    status = make_status(deployment, state, await mark_stopped(deployment, views), health.refusals, before)
     open_nodes = await find_open_nodes(deployment, views)
     return replace(status, unprotected=open_warning(deployment, open_nodes))
 
 
-async def with_stopped(deployment: Deployment, views: Views) -> Views:
+async def mark_stopped(deployment: Deployment, views: Views) -> Views:
     """Return the views with `STOPPED` for each node whose server is not running.
 
     Otherwise the reason would be the connection error, which depends on the network: connections to a missing container
     time out, while those to a closed local port are refused.
     """
-    silent = [name for name, view in views.items() if isinstance(view, PollFailure) and not view.stopped]
-    if deployment.runtime is None or not silent:
+    unresponsive = [name for name, view in views.items() if isinstance(view, PollFailure) and not view.stopped]
+    if deployment.runtime is None or not unresponsive:
         return views
-    running: set[str] = set(silent)
+    running: set[str] = set(unresponsive)
     with suppress(RuntimeUnavailable):
         records = await deployment.runtime.inventory(deployment.name)
         running = {name for record in records for name in record.running}
-    return {**views, **{name: STOPPED for name in silent if name not in running}}
+    return {**views, **{name: STOPPED for name in unresponsive if name not in running}}
 
 
 async def observed_state(deployment: Deployment, clients: Clients, views: Views) -> ClusterState:
     """Return the state of a cluster, including interrupted work that is only visible on its nodes."""
     state = await read_state(deployment)
     # The command that loads the rest of the data forms the cluster first.
-    if state.finishing or state.stored.loading is not None:
+    if state.resume_command or state.stored.loading is not None:
         return state
-    return replace(state, finishing=await interrupted_formation(deployment, clients, views))
+    return replace(state, resume_command=await interrupted_formation(deployment, clients, views))
 
 
 async def interrupted_formation(deployment: Deployment, clients: Clients, views: Views) -> str:
@@ -234,51 +234,51 @@ async def interrupted_formation(deployment: Deployment, clients: Clients, views:
 
     The signs are nodes that have never met, or that still have temporary settings. `views` come from the last poll.
     """
-    found = await interrupted(deployment, clients)
+    interruption = await find_interrupted_command(deployment, clients)
     if not deployment.discovery.has_slots:
         # Outside cluster mode, there is no MEET and there are no temporary settings.
-        return found.command if found.recorded else ""
-    if found.recorded or (deployment.runtime is not None and never_met(views)):
-        return found.command
-    asked = found.settings.keys() & responding_servers(views).keys()
-    present, _ = await run_per_node(asked, lambda name: read_settings(name, clients, DEFAULTS))
-    if any(left_by_command(values or {}, found.settings[name]) for name, values in present.items()):
-        return found.command
+        return interruption.command if interruption.recorded else ""
+    if interruption.recorded or (deployment.runtime is not None and is_unformed(views)):
+        return interruption.command
+    names = interruption.settings.keys() & responding_servers(views).keys()
+    current, _ = await run_per_node(names, lambda name: read_settings(name, clients, DEFAULTS))
+    if any(confirmed_leftovers(values or {}, interruption.settings[name]) for name, values in current.items()):
+        return interruption.command
     return ""
 
 
-async def require_answers(deployment: Deployment, clients: Clients) -> Views:
+async def require_responses(deployment: Deployment, clients: Clients) -> Views:
     """Poll the nodes and return their views. Raises `Conflict` if any of them does not respond."""
-    views = await clients.poll_patiently()
+    views = await clients.poll_with_retries()
     if views.keys() != responding_nodes(views).keys():
-        raise not_healthy(deployment, deployment.topology.agree(views), len(views))
+        raise not_healthy_error(deployment, deployment.topology.check_converged(views), len(views))
     return views
 
 
-def not_healthy(deployment: Deployment, agreement: HealthReport, total: int) -> Conflict:
+def not_healthy_error(deployment: Deployment, report: HealthReport, total: int) -> Conflict:
     """Return the error for an attempt to change a cluster whose nodes disagree. `total` is its node count."""
     doctor = deployment.command("doctor")
     hint = f"{doctor} says what is wrong, and how to repair it"
-    silent = agreement.of("silent")
-    if silent and all(doubt.loading for doubt in silent):
+    unresponsive = report.of("silent")
+    if unresponsive and all(issue.loading for issue in unresponsive):
         hint = f"wait until all data is loaded: {deployment.command('wait')}"
-    elif any(doubt.port_taken for doubt in silent):
+    elif any(issue.port_taken for issue in unresponsive):
         hint = f"free the port, then run {deployment.command('start')}; {doctor} says what else is wrong"
-    elif silent and isinstance(deployment, ManagedDeployment):
-        hanging = " ".join([deployment.name, *(f"--node {doubt.node}" for doubt in silent)])
+    elif unresponsive and isinstance(deployment, ManagedDeployment):
+        restart_args = " ".join([deployment.name, *(f"--node {issue.node}" for issue in unresponsive)])
         hint = (
             f"start what is stopped: `{deployment.finishing}`; restart what hangs: `valkey-bootstrap restart "
-            f"{hanging}`; {doctor} says what else is wrong"
+            f"{restart_args}`; {doctor} says what else is wrong"
         )
     return Conflict(
-        f'the nodes of "{deployment.name}" do not agree: {deployment.topology.summarize(agreement, total)}',
+        f'the nodes of "{deployment.name}" do not agree: {deployment.topology.summarize(report, total)}',
         code="not-healthy",
         hint=hint,
-        nodes=agreement.by_node(),
+        nodes=report.by_node(),
     )
 
 
-def not_in_time(doctor: str, text: str, loop: ReconcileLoop, goal: Goal) -> NotConverged:
+def goal_timeout_error(doctor: str, message: str, loop: ReconcileLoop, goal: Goal) -> NotConverged:
     """Return the error for a goal that was not reached in time.
 
     Args:
@@ -287,11 +287,11 @@ def not_in_time(doctor: str, text: str, loop: ReconcileLoop, goal: Goal) -> NotC
     """
     from valkey_bootstrap.reconcile.rules.next_steps import next_steps
 
-    agreement = loop.agreement(goal)
-    missing = next_steps(goal, loop.last).waiting_for or summarize(agreement, len(goal.members))
+    report = loop.check_converged(goal)
+    missing = next_steps(goal, loop.last_views).waiting_for or summarize(report, len(goal.members))
     return NotConverged(
-        f"{text}: {missing or 'it took a little longer'}",
-        nodes=agreement.by_node(),
+        f"{message}: {missing or 'it took a little longer'}",
+        nodes=report.by_node(),
         hint=f"see what is wrong: {doctor}",
     )
 
@@ -307,19 +307,19 @@ def make_status(
 
     See `HealthChecker.evaluate_health` for the last three arguments.
     """
-    topology = deployment.topology
-    judged = topology.judge(views, refusals or {}, before)
+    checker = deployment.topology
+    full_report = checker.evaluate_health(views, refusals or {}, before)
     # Drop the peer entries, so that `dataclasses.asdict` of a status can be serialized as JSON.
-    agreement = HealthReport(judged.layout, tuple(replace(doubt, peer=None) for doubt in judged.told))
+    report = HealthReport(full_report.layout, tuple(replace(issue, peer=None) for issue in full_report.told))
     return Status(
         name=deployment.name,
         runtime=deployment.runtime.kind if deployment.runtime else "none",
-        nodes=describe_nodes(deployment, views, _health_by_node(agreement)),
-        agreement=agreement,
+        nodes=describe_nodes(deployment, views, _health_by_node(report)),
+        agreement=report,
         credentials=replace(deployment.access.credentials, password=None),
-        unfinished=_unfinished(state),
-        gaps=topology.gaps(views, agreement),
-        unserved=topology.unserved(views, refusals or {}, before),
+        unfinished=_unfinished_message(state),
+        gaps=checker.redundancy_gaps(views, report),
+        unserved=checker.unserved_reason(views, refusals or {}, before),
         successors=dict(_successors(deployment, responding_servers(views))),
         faults=tuple(map(describe_fault, state.stored.faults)),
         discovery=deployment.discovery,
@@ -330,22 +330,22 @@ def describe_nodes(
     deployment: Deployment, views: Views, health: Mapping[str, str] | None = None
 ) -> tuple[NodeStatus, ...]:
     """Return each node's id, role and slots, as reported by itself or its peers. `health` is keyed by node name."""
-    parts = deployment.topology.parts(views)
+    roles = deployment.topology.roles(views)
     health = health or {}
     return tuple(
-        _node_status(node, parts.get(node.name, RoleInfo()), views.get(node.name), health.get(node.name, "ok"))
+        _node_status(node, roles.get(node.name, RoleInfo()), views.get(node.name), health.get(node.name, "ok"))
         for node in deployment.nodes
     )
 
 
-def _unfinished(state: ClusterState) -> str:
+def _unfinished_message(state: ClusterState) -> str:
     """Return the message for `Status.unfinished`."""
-    unless = "if no other command is running"
-    if state.finishing:
-        return f"a change of this cluster is not finished; {unless}, finish it: `{state.finishing}`"
-    for each in state.lasting:
-        if each.condition is Condition.LOADING:
-            return f"its data is not loaded completely; {unless}, {each.advice}"
+    caveat = "if no other command is running"
+    if state.resume_command:
+        return f"a change of this cluster is not finished; {caveat}, finish it: `{state.resume_command}`"
+    for pending in state.pending:
+        if pending.condition is Condition.LOADING:
+            return f"its data is not loaded completely; {caveat}, {pending.hint}"
     return ""
 
 
@@ -361,19 +361,20 @@ def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterat
                 yield planned.name, name
 
 
-def _health_by_node(agreement: HealthReport) -> dict[str, str]:
+def _health_by_node(report: HealthReport) -> dict[str, str]:
     """Map node names to their issues. A failure report is attributed to the failing node, not to the reporter."""
-    reports: dict[str, list[str]] = {}
-    for doubt in agreement.of("flag"):
-        reports.setdefault(doubt.about, []).append(doubt.node)
+    reporters: dict[str, list[str]] = {}
+    for issue in report.of("flag"):
+        reporters.setdefault(issue.about, []).append(issue.node)
     flags = [
-        HealthIssue(name, "flag", f"reported as failing by {listing(by, 3)}", name) for name, by in reports.items()
+        HealthIssue(name, "flag", f"reported as failing by {listing(nodes, 3)}", name)
+        for name, nodes in reporters.items()
     ]
-    others = [doubt for doubt in agreement.doubts if doubt.kind != "flag"]
+    others = [issue for issue in report.doubts if issue.kind != "flag"]
     return HealthReport(None, (*others, *flags)).by_node()
 
 
-def _node_status(node: Node, part: RoleInfo, view: View | None, health: str) -> NodeStatus:
+def _node_status(node: Node, role_info: RoleInfo, view: View | None, health: str) -> NodeStatus:
     server = ""
     if isinstance(view, NodeView) and view.is_member:
         server = view.server
@@ -383,10 +384,10 @@ def _node_status(node: Node, part: RoleInfo, view: View | None, health: str) -> 
         host=node.host,
         zone=node.zone,
         addresses=node.addresses,
-        id=part.id,
-        role=part.role,
-        slots=part.slots,
-        primary=part.primary,
+        id=role_info.id,
+        role=role_info.role,
+        slots=role_info.slots,
+        primary=role_info.primary,
         health=health,
         server=server,
     )

@@ -12,10 +12,10 @@ import anyio
 from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.errors import NotConverged, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
+from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.loop import look_seconds, poll_seconds
+from valkey_bootstrap.reconcile.loop import diagnosis_interval, poll_seconds
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
@@ -24,9 +24,9 @@ from valkey_bootstrap.reconcile.stalls import StallDetector
 if TYPE_CHECKING:
     from valkey_bootstrap.doctor.evidence import Finding
 
-SLOWEST_POLL = 0.5
+MAX_POLL_SECONDS = 0.5
 
-_USUAL_NODES = 6
+_TYPICAL_NODES = 6
 """The cluster size that poll intervals are based on if the caller does not specify a node count."""
 
 
@@ -43,66 +43,66 @@ async def wait_healthy(
     `find` is called before each poll, since nodes may still be joining the cluster. With `serving`, it is enough that
     every slot has a primary that accepts writes. Even a permanent failure does not end the wait before the timeout.
     """
-    last = _Poll("no node answered")
-    suspicion = _Suspicion(reporter)
+    last = _HealthPoll("no node answered")
+    monitor = _FailureMonitor(reporter)
 
     async def watch() -> None:
         # Servers that are down or not allowed to replicate are irrelevant if only serving clients is required.
         if not serving:
-            await suspicion.look_for_causes(find, pause=look_seconds(nodes or _USUAL_NODES))
+            await monitor.detect_failures(find, interval=diagnosis_interval(nodes or _TYPICAL_NODES))
 
     with anyio.move_on_after(timeout):
         async with background_task(watch):
             with reporter.phase("wait", "Waiting for the cluster", "Every node agrees", total=nodes or 0) as phase:
                 while True:
-                    last = await _poll(find, nodes, suspicion.stalls, serving=serving)
+                    last = await _poll_health(find, nodes, monitor.stalls, serving=serving)
                     if last.status is not None and not last.missing:
                         return last.status
                     if last.refusal is not None:
-                        suspicion.warn(last.refusal.message, last.refusal.hint)
+                        monitor.warn(last.refusal.message, last.refusal.hint)
                     phase.progress(last.healthy_nodes, last.missing)
-                    await anyio.sleep(min(SLOWEST_POLL, 2 * poll_seconds(nodes or _USUAL_NODES)))
-    raise last.refusal or _timed_out(last, suspicion.findings, timeout=timeout, serving=serving)
+                    await anyio.sleep(min(MAX_POLL_SECONDS, 2 * poll_seconds(nodes or _TYPICAL_NODES)))
+    raise last.refusal or _timeout_error(last, monitor.findings, timeout=timeout, serving=serving)
 
 
 @dataclass(slots=True)
-class _Suspicion:
+class _FailureMonitor:
     """Warns once about each permanent failure. The wait continues, since another process may repair it."""
 
     reporter: Reporter
     findings: Sequence[Finding] = ()  # the most recent findings
     stalls: StallDetector = field(default_factory=StallDetector)
-    _warned_of: set[str] = field(default_factory=set)
+    _warned: set[str] = field(default_factory=set)
 
     def warn(self, cause: str, repair: str) -> None:
-        if cause not in self._warned_of:
-            self._warned_of.add(cause)
+        if cause not in self._warned:
+            self._warned.add(cause)
             self.reporter.warn("; ".join(filter(None, (f"waiting alone will probably not help: {cause}", repair))))
 
-    async def look_for_causes(self, find: Callable[[], Awaitable[Deployment]], *, pause: float) -> NoReturn:
+    async def detect_failures(self, find: Callable[[], Awaitable[Deployment]], *, interval: float) -> NoReturn:
         while True:
-            await anyio.sleep(pause)
+            await anyio.sleep(interval)
             await self.stalls.wait_for_stall()
             # Imported lazily, because most clusters become healthy quickly.
-            from valkey_bootstrap.operations.observe.timeout_causes import lasting_findings
+            from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_findings
 
             # The polls of `wait_healthy` already report an unreachable cluster.
             with suppress(Unreachable, RuntimeUnavailable):
                 deployment = await find()
                 async with deployment.all_clients() as clients:
-                    self.findings = await lasting_findings(deployment, clients, self.stalls)
+                    self.findings = await wait_for_permanent_findings(deployment, clients, self.stalls)
                 for finding in self.findings:
-                    self.warn(_cause(finding), finding.repair)
-                pause *= 2
+                    self.warn(_format_cause(finding), finding.repair)
+                interval *= 2
 
 
-def _cause(finding: Finding) -> str:
+def _format_cause(finding: Finding) -> str:
     if finding.node:
         return f"{finding.node}: {finding.text}"
     return finding.text
 
 
-def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serving: bool) -> NotConverged:
+def _timeout_error(last: _HealthPoll, findings: Sequence[Finding], *, timeout: float, serving: bool) -> NotConverged:
     """Return the timeout error: what was missing in the last poll, and the diagnosed causes."""
     state = "clients cannot write to all slots" if serving else "the cluster is not healthy"
     if serving and last.status is not None and not last.status.discovery.has_slots:
@@ -127,7 +127,7 @@ def _timed_out(last: _Poll, findings: Sequence[Finding], *, timeout: float, serv
 
 
 @dataclass(frozen=True, slots=True)
-class _Poll:
+class _HealthPoll:
     """The result of one poll of a cluster."""
 
     missing: str  # a one-line summary
@@ -144,41 +144,41 @@ class _Poll:
         return len([node for node in self.status.nodes if node.name not in self.nodes])
 
 
-async def _poll(
+async def _poll_health(
     find: Callable[[], Awaitable[Deployment]], nodes: int | None, stalls: StallDetector, *, serving: bool
-) -> _Poll:
+) -> _HealthPoll:
     try:
         deployment = await find()
     except Unreachable as error:
         if error.code == "unreachable":
-            return _Poll(error.message)
-        return _Poll(error.message, refusal=error)
+            return _HealthPoll(error.message)
+        return _HealthPoll(error.message, refusal=error)
     state = await read_state(deployment)
-    topology = deployment.topology
+    checker = deployment.topology
 
     def looks_ready(views: Views) -> bool:
-        return not topology.unserved(views, {}) if serving else topology.agree(views).healthy
+        return not checker.unserved_reason(views, {}) if serving else checker.check_converged(views).healthy
 
     async with deployment.all_clients() as clients:
         health = await check_health(clients, deployment.watcher, probe_if=looks_ready)
     views = health.views
     stalls.observe(views)
     if not responding_servers(views):
-        views = await with_stopped(deployment, views)
+        views = await mark_stopped(deployment, views)
     # The status tolerates replicas that still copy data or that clients are not told of yet.
     status = make_status(deployment, state, views, health.refusals)
-    strict = topology.agree(views)
-    agreement = status.agreement if strict.healthy else strict
+    strict = checker.check_converged(views)
+    report = status.agreement if strict.healthy else strict
 
-    found = len(deployment.nodes)
-    lacking = []
-    if nodes not in (None, found, len(deployment.addresses)):
-        lacking.append(f"{found} of {nodes} nodes found")
+    node_count = len(deployment.nodes)
+    reasons = []
+    if nodes not in (None, node_count, len(deployment.addresses)):
+        reasons.append(f"{node_count} of {nodes} nodes found")
     if serving:
-        lacking.append(status.unserved)
+        reasons.append(status.unserved)
     else:
-        lacking.append(deployment.topology.summarize(agreement, found))
-    missing = "; ".join(filter(None, lacking))
+        reasons.append(deployment.topology.summarize(report, node_count))
+    missing = "; ".join(filter(None, reasons))
     if not missing and state.stored.loading is not None:
         missing = "its data is not loaded completely"
-    return _Poll(missing, status, agreement.by_node(), deployment.command("doctor"))
+    return _HealthPoll(missing, status, report.by_node(), deployment.command("doctor"))

@@ -15,18 +15,18 @@ import anyio
 
 from valkey_bootstrap.concurrency import background_task, run_per_node
 from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
-from valkey_bootstrap.operations.observe.status import Status, make_status, with_stopped
+from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
-from valkey_bootstrap.planning.server_versions import moves_ranges
+from valkey_bootstrap.planning.server_versions import supports_atomic_migration
 from valkey_bootstrap.planning.slots import expand
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Reply
-from valkey_bootstrap.reconcile.probe import refused_writes
+from valkey_bootstrap.reconcile.probe import probe_writes
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.history import History, Incident
-from valkey_bootstrap.reconcile.rules.migrations import Migration, read_migrations
-from valkey_bootstrap.reconcile.rules.open_slots import openings
+from valkey_bootstrap.reconcile.rules.migrations import Migration, parse_migrations
+from valkey_bootstrap.reconcile.rules.open_slots import find_open_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, View, parse_info, responding_nodes, responding_servers
 
 PAUSE_SECONDS = 0.2
@@ -41,7 +41,7 @@ _PAUSE_ROUND_TRIPS = 10
 
 _COMMAND_STATISTIC = re.compile(r"cmdstat_(?P<command>[^|:]+).*?:calls=(?P<calls>\d+)")
 
-_HOUSEKEEPING = frozenset({"auth", "client", "cluster", "config", "function", "info", "ping", "replconf"})
+_HOUSEKEEPING_COMMANDS = frozenset({"auth", "client", "cluster", "config", "function", "info", "ping", "replconf"})
 """Commands that are not counted, since nodes and this tool send them to an idle cluster, too."""
 
 
@@ -67,20 +67,23 @@ class Sample:
     incidents: Sequence[Incident]
 
 
-async def watch(find: Callable[[], Awaitable[Deployment]], report: Callable[[Sample], None]) -> NoReturn:
+async def watch(find: Callable[[], Awaitable[Deployment]], on_sample: Callable[[Sample], None]) -> NoReturn:
     """Report a sample several times a second. `find` returns the cluster with its current nodes."""
     cluster = await find()
-    history = History(served=cluster.discovery.served)
+    history = History(serving_message=cluster.discovery.served)
     while True:
         async with cluster.all_clients() as clients:
-            views = {**await with_stopped(cluster, await clients.poll())}
-            watcher = _Watcher(cluster, await read_state(cluster), clients, history, views)
-            async with background_task(watcher.poll_silent), background_task(partial(watcher.poll_answering, report)):
-                cluster = await watcher.follow_record(find)
+            views = {**await mark_stopped(cluster, await clients.poll())}
+            sampler = _ClusterSampler(cluster, await read_state(cluster), clients, history, views)
+            async with (
+                background_task(sampler.poll_unresponsive),
+                background_task(partial(sampler.poll_responding, on_sample)),
+            ):
+                cluster = await sampler.refresh_until_changed(find)
 
 
 @dataclass(slots=True)
-class _Watcher:
+class _ClusterSampler:
     """Polls responding nodes separately from unresponsive ones, whose timeouts would freeze the display."""
 
     cluster: Deployment
@@ -89,48 +92,49 @@ class _Watcher:
     history: History
     views: dict[str, View]
 
-    async def follow_record(self, find: Callable[[], Awaitable[Deployment]]) -> Deployment:
+    async def refresh_until_changed(self, find: Callable[[], Awaitable[Deployment]]) -> Deployment:
         """Keep the state up to date until the nodes or credentials change, then return the new deployment."""
         while True:
             await anyio.sleep(LOOKUP_SECONDS)
             with suppress(NodeFailed, RuntimeUnavailable):
-                found = await find()
-                if (found.addresses, found.access) != (self.cluster.addresses, self.cluster.access):
-                    return found
-                self.state = await read_state(found)
+                latest = await find()
+                if (latest.addresses, latest.access) != (self.cluster.addresses, self.cluster.access):
+                    return latest
+                self.state = await read_state(latest)
 
-    async def poll_silent(self) -> NoReturn:
+    async def poll_unresponsive(self) -> NoReturn:
         while True:
-            silent = self.clients.only(self.views.keys() - responding_nodes(self.views).keys())
-            self.views |= await with_stopped(self.cluster, await silent.poll())
+            unresponsive = self.clients.only(self.views.keys() - responding_nodes(self.views).keys())
+            self.views |= await mark_stopped(self.cluster, await unresponsive.poll())
             await anyio.sleep(2 * PAUSE_SECONDS)
 
-    async def poll_answering(self, report: Callable[[Sample], None]) -> NoReturn:
+    async def poll_responding(self, on_sample: Callable[[Sample], None]) -> NoReturn:
         rates = _CommandRates()
         refusals: dict[str, str] = {}
         before = dict(self.views)
         while True:
-            began = time.time()
-            answering = self.clients.only(responding_nodes(self.views))
-            self.views |= await answering.poll()
+            started = time.time()
+            responding = self.clients.only(responding_nodes(self.views))
+            self.views |= await responding.poll()
             views = dict(self.views)
             nodes = responding_servers(views)
-            infos, moving = await _read_work(answering.only(nodes), nodes)
+            infos, moving = await _read_activity(responding.only(nodes), nodes)
             status = make_status(self.cluster, self.state, views, refusals, before)
             now = anyio.current_time()
             if now - rates.counted_at >= RATE_SECONDS:
                 rates.measure(infos, now)
-                refusals = await refused_writes(answering, views, self.cluster.watcher)
+                refusals = await probe_writes(responding, views, self.cluster.watcher)
                 # The write probe sent one command to each primary.
-                rates.leave_out_own_command(name for name in infos if nodes[name].slots)
+                rates.exclude_own_command(name for name in infos if nodes[name].slots)
                 before = views
-            self.history.add(began, views, serving=not status.unserved)
+            self.history.add(started, views, serving=not status.unserved)
             loads = {
-                name: _load(nodes[name], info, rates.per_second.get(name, 0), nodes) for name, info in infos.items()
+                name: _node_load(nodes[name], info, rates.per_second.get(name, 0), nodes)
+                for name, info in infos.items()
             }
             versions = frozenset(view.server for view in nodes.values())
-            report(Sample(status, versions, loads, moving, self.history.incidents))
-            await anyio.sleep(max(PAUSE_SECONDS, _PAUSE_ROUND_TRIPS * answering.round_trip))
+            on_sample(Sample(status, versions, loads, moving, self.history.incidents))
+            await anyio.sleep(max(PAUSE_SECONDS, _PAUSE_ROUND_TRIPS * responding.round_trip))
 
 
 @dataclass(slots=True)
@@ -150,30 +154,30 @@ class _CommandRates:
         self.totals = totals
         self.counted_at = now
 
-    def leave_out_own_command(self, names: Iterable[str]) -> None:
+    def exclude_own_command(self, names: Iterable[str]) -> None:
         """Exclude one command per node, sent by this tool, from the next measurement."""
         for name in names:
             self.totals[name] += 1
 
 
-async def _read_work(
+async def _read_activity(
     clients: Clients, nodes: Mapping[str, NodeView]
 ) -> tuple[dict[str, Mapping[str, str]], Counter[tuple[str, str]]]:
     """Return each node's memory and command statistics, and the counts of migrating slots."""
 
-    def ask(name: str) -> Awaitable[Sequence[Reply]]:
+    def query(name: str) -> Awaitable[Sequence[Reply]]:
         commands: list[Command] = [("INFO", "memory", "commandstats")]
-        if nodes[name].cluster_mode and moves_ranges(nodes[name].flavor, nodes[name].version):
+        if nodes[name].cluster_mode and supports_atomic_migration(nodes[name].flavor, nodes[name].version):
             commands.append(("CLUSTER", "GETSLOTMIGRATIONS"))
         return clients.run(name, *commands)
 
-    replies, _ = await run_per_node(clients.names, ask)
+    replies, _ = await run_per_node(clients.names, query)
     infos: dict[str, Mapping[str, str]] = {}
     migrations: dict[str, Sequence[Migration]] = {}
-    for name, (info, *more) in replies.items():
+    for name, (info, *rest) in replies.items():
         infos[name] = parse_info(str(info))
-        if more and isinstance(more[0], list):
-            migrations[name] = read_migrations(more[0])
+        if rest and isinstance(rest[0], list):
+            migrations[name] = parse_migrations(rest[0])
     return infos, _count_moving_slots(nodes, migrations)
 
 
@@ -183,9 +187,9 @@ def _count_moving_slots(
     """Count migrating slots by (source, target), both single slots and ranges. `migrations` is keyed by node name."""
     names_by_id = {view.id: name for name, view in nodes.items()}
     moving: Counter[tuple[str, str]] = Counter()
-    for opening in openings({name: view for name, view in nodes.items() if view.open_slots}):
-        if opening.direction == "migrating":
-            moving[opening.node, names_by_id.get(opening.other, "?")] += 1
+    for open_slot in find_open_slots({name: view for name, view in nodes.items() if view.open_slots}):
+        if open_slot.direction == "migrating":
+            moving[open_slot.node, names_by_id.get(open_slot.other, "?")] += 1
     for name, jobs in migrations.items():
         for job in jobs:
             if job.source == nodes[name].id and not job.ended:
@@ -196,10 +200,10 @@ def _count_moving_slots(
 def _count_commands(info: Mapping[str, str]) -> int:
     """Return how many commands a server has run. It lists them as ``cmdstat_client|list:calls=3,usec=...``."""
     matches = (_COMMAND_STATISTIC.match(f"{key}:{value}") for key, value in info.items())
-    return sum(int(match["calls"]) for match in matches if match and match["command"] not in _HOUSEKEEPING)
+    return sum(int(match["calls"]) for match in matches if match and match["command"] not in _HOUSEKEEPING_COMMANDS)
 
 
-def _load(view: NodeView, info: Mapping[str, str], rate: float, nodes: Mapping[str, NodeView]) -> NodeLoad:
+def _node_load(view: NodeView, info: Mapping[str, str], rate: float, nodes: Mapping[str, NodeView]) -> NodeLoad:
     primary = next((other for other in nodes.values() if other.id == view.primary), None)
     lag = None
     if primary is not None:

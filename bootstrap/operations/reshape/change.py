@@ -19,37 +19,47 @@ from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
 from valkey_bootstrap.operations.nodes.availability_warnings import warn_of_refused_writes
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.observe.status import Status, make_status
-from valkey_bootstrap.operations.reshape.capacity import raise_limit_command, refuse_lockout, refuse_overflow
+from valkey_bootstrap.operations.reshape.capacity import (
+    check_connection_capacity,
+    check_memory_capacity,
+    raise_limit_command,
+)
 from valkey_bootstrap.operations.reshape.decision import (
     ChangeInputs,
     Decision,
+    abandoned_nodes,
     decide_change,
-    given_up,
-    passing_doubts,
     refuse_early_removal,
     refuse_older_replicas,
+    transient_issues,
 )
 from valkey_bootstrap.operations.reshape.loop import reach_goal
-from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, Scale, check, counts_slots
+from valkey_bootstrap.operations.reshape.requests import (
+    RemoveNodes,
+    Request,
+    Scale,
+    is_reshard_by_count,
+    validate_request,
+)
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions, ClusterServers, external_servers
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.scaling import Change
-from valkey_bootstrap.reconcile.capabilities import with_formats
+from valkey_bootstrap.reconcile.capabilities import with_rdb_versions
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
-from valkey_bootstrap.reconcile.move_slots import AGAIN, MoveFailed, refuse_moves, settle
+from valkey_bootstrap.reconcile.move_slots import RETRY_HINT, MoveFailed, check_moves, finish_pending_moves
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import lost_nodes
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
-from valkey_bootstrap.reconcile.tuning import fast_window, patient_window
+from valkey_bootstrap.reconcile.tuning import apply_migration_override, apply_override
 
-CALM_SECONDS = 10.0
+STABILIZE_SECONDS = 10.0
 """How long a change waits for restarted servers to learn the current roles, and for replicas to be in sync."""
 
-_WITH_NEXT_STEP = frozenset({"not-removed", "removed", "server-gone"})
+_CODES_WITH_NEXT_STEP = frozenset({"not-removed", "removed", "server-gone"})
 """The codes of the errors whose hints already say which command to run next."""
 
 
@@ -100,160 +110,166 @@ async def reshape(
     allow_eviction: bool = False,
 ) -> ShapeChange:
     """Change the topology of a running cluster. Do nothing if it already has the requested topology."""
-    check(request)
+    validate_request(request)
     if slots_at_once is not None and slots_at_once < 1:
         raise UsageError(f"{slots_at_once} slots cannot move at once", hint="use 1 or more")
-    again = AGAIN
-    if counts_slots(request) and not isinstance(deployment, ManagedDeployment):
-        again = "run `reshard` again with the number of slots that are still missing"
-    options = ChangeOptions(reporter, timeout, slots_at_once, dry_run, again, allow_eviction)
+    retry_hint = RETRY_HINT
+    if is_reshard_by_count(request) and not isinstance(deployment, ManagedDeployment):
+        retry_hint = "run `reshard` again with the number of slots that are still missing"
+    options = ChangeOptions(reporter, timeout, slots_at_once, dry_run, retry_hint, allow_eviction)
     if not isinstance(deployment, ManagedDeployment):
         servers = await external_servers(deployment, request, options)
         async with begin_operation(deployment, intent_of(request), reporter, dry_run=dry_run) as external:
-            return await _change(external, servers, options)
-    if _removes_strangers(request, deployment):
-        return await _remove_strangers(deployment, request, options)
+            return await _run_change(external, servers, options)
+    if _is_foreign_removal(request, deployment):
+        return await _remove_foreign_nodes(deployment, request, options)
 
-    from valkey_bootstrap.operations.reshape.managed import managed_servers, refuse_given_servers
+    from valkey_bootstrap.operations.reshape.managed import managed_servers, refuse_external_servers
 
-    refuse_given_servers(deployment, request)
+    refuse_external_servers(deployment, request)
     async with begin_operation(deployment, intent_of(request), reporter, timeout=timeout, dry_run=dry_run) as ctx:
-        return await _change(ctx, await managed_servers(ctx, request, options), options)
+        return await _run_change(ctx, await managed_servers(ctx, request, options), options)
 
 
 def intent_of(request: Request) -> Intent:
     if isinstance(request, RemoveNodes) and request.lose_data:
         return Intent("remove-node --lose-data", request.command)
-    return Intent(request.verb, request.command)
+    return Intent(request.subcommand, request.command)
 
 
-async def _remove_strangers(deployment: ManagedDeployment, request: Request, options: ChangeOptions) -> ShapeChange:
+async def _remove_foreign_nodes(deployment: ManagedDeployment, request: Request, options: ChangeOptions) -> ShapeChange:
     """Remove servers that joined from another cluster. They are not in the record, so they count as external."""
     from valkey_bootstrap.operations.lookup.discover import discover
 
     intent = Intent("remove-node HOST:PORT")
     async with begin_operation(deployment, intent, options.reporter, dry_run=options.dry_run) as ctx:
-        both = await discover([node.addresses.control for node in ctx.deployment.nodes], deployment.access)
-        return await _change(ctx, await external_servers(both, request, options), options)
+        merged = await discover([node.addresses.control for node in ctx.deployment.nodes], deployment.access)
+        return await _run_change(ctx, await external_servers(merged, request, options), options)
 
 
-def _removes_strangers(request: Request, deployment: Deployment) -> bool:
+def _is_foreign_removal(request: Request, deployment: Deployment) -> bool:
     """Return whether a request removes servers by addresses that no node of the cluster has."""
-    known = {text for node in deployment.nodes for text in node.addresses.spellings}
+    known = {address for node in deployment.nodes for address in node.addresses.spellings}
     return isinstance(request, RemoveNodes) and all(":" in str(ref) and ref not in known for ref in request.nodes)
 
 
-async def _change(ctx: OperationContext[D], servers: ClusterServers, options: ChangeOptions) -> ShapeChange:
-    situation = servers.situation
+async def _run_change(ctx: OperationContext[D], servers: ClusterServers, options: ChangeOptions) -> ShapeChange:
+    inputs = servers.inputs
     reporter = options.reporter
-    async with situation.cluster.clients() as clients:
+    async with inputs.cluster.clients() as clients:
         # Check new servers first. Otherwise `_stabilize` could change unrelated data that they hold.
-        views = await servers.look(clients)
+        views = await servers.check_and_poll(clients)
         finished_moves = False
         if not options.dry_run:
             with reporter.phase("settle", "Looking at every node", "Looked at every node") as phase:
-                views, finished_moves = await _settle(servers, clients, views, phase, options)
-        decision = decide_change(situation, views)
-        await refuse_moves(clients, views, decision.moves, situation.cluster)
-        await _check_goal(ctx, situation, decision, views, clients, options)
+                views, finished_moves = await _stabilize(servers, clients, views, phase, options)
+        decision = decide_change(inputs, views)
+        await check_moves(clients, views, decision.moves, inputs.cluster)
+        await _check_goal(ctx, inputs, decision, views, clients, options)
         if options.dry_run:
             return ShapeChange(
-                situation.cluster, decision.changes, decision.moves, changed=False, seconds=reporter.elapsed
+                inputs.cluster, decision.changes, decision.moves, changed=False, seconds=reporter.elapsed
             )
 
-        if decision.empty and not await servers.left_unfinished(clients, views):
+        if decision.is_empty and not await servers.has_unfinished_work(clients, views):
             cluster = await _finish_unchanged(servers, decision)
             status = make_status(cluster, await ctx.final_state(), views)
             return ShapeChange(
                 cluster, changes=(), moves=(), changed=finished_moves, seconds=reporter.elapsed, status=status
             )
 
-        for fault in await ctx.finish_other_work():
+        for fault in await ctx.undo_blocking_faults():
             reporter.warn(f"this fault was undone first: {describe_fault(fault)}")
         cluster, goal = await servers.begin(decision, clients)
-        with _advising(cluster, options.again):
-            if decision.given_up:
-                await _outrank(goal, clients, views, reporter)
-            views = await _carry_out(servers, cluster, goal, clients, options)
+        with _add_resume_hint(cluster, options.retry_hint):
+            if decision.abandoned:
+                await _bump_new_owner_epochs(goal, clients, views, reporter)
+            views = await _apply_goal(servers, cluster, goal, clients, options)
             cluster = await servers.finish(decision.layout)
-    _warn_of_given_up(cluster, decision, reporter)
+    _warn_of_abandoned(cluster, decision, reporter)
     status = make_status(cluster, await ctx.final_state(), {name: views[name] for name in cluster.addresses})
     return ShapeChange(cluster, decision.changes, decision.moves, changed=True, seconds=reporter.elapsed, status=status)
 
 
 async def _check_goal(
     ctx: OperationContext[D],
-    situation: ChangeInputs,
+    inputs: ChangeInputs,
     decision: Decision,
     views: Views,
     clients: Clients,
     options: ChangeOptions,
 ) -> None:
     """Reject a layout that the servers or their settings cannot support, and warn if they would refuse writes."""
-    if decision.empty:
+    if decision.is_empty:
         return
     nodes = responding_servers(views)
-    answering = clients.only(nodes)
-    if ctx.key_proof is not None:
-        ctx.key_proof.allow_eviction = options.allow_eviction
+    responding = clients.only(nodes)
+    if ctx.data_loss_check is not None:
+        ctx.data_loss_check.allow_eviction = options.allow_eviction
     # A change that has already begun must be finished regardless.
-    if situation.resumed is None:
-        refuse_older_replicas(situation, decision.layout, await with_formats(nodes, clients))
-        await refuse_lockout(situation.cluster, decision, answering)
+    if inputs.resumed is None:
+        refuse_older_replicas(inputs, decision.layout, await with_rdb_versions(nodes, clients))
+        await check_connection_capacity(inputs.cluster, decision, responding)
         if not options.allow_eviction:
-            await refuse_overflow(ctx, situation.cluster, decision, answering)
-    fewest = min(len(shard.replicas) for shard in decision.layout.shards if shard.slots)
-    await warn_of_refused_writes(fewest, "after this change", answering, options.reporter)
+            await check_memory_capacity(ctx, inputs.cluster, decision, responding)
+    min_replicas = min(len(shard.replicas) for shard in decision.layout.shards if shard.slots)
+    await warn_of_refused_writes(min_replicas, "after this change", responding, options.reporter)
 
 
 async def _finish_unchanged(servers: ClusterServers, decision: Decision) -> Deployment:
     """Return the cluster after a request that changes no node and no slot."""
-    situation = servers.situation
-    request = situation.request
-    if isinstance(request, Scale) and request.replicas not in (None, situation.replicas):
+    inputs = servers.inputs
+    request = inputs.request
+    if isinstance(request, Scale) and request.replicas not in (None, inputs.replicas):
         # Record the requested replica count for later commands.
         return await servers.finish(decision.layout)
-    return situation.cluster
+    return inputs.cluster
 
 
-async def _settle(
+async def _stabilize(
     servers: ClusterServers, clients: Clients, views: Views, phase: PhaseReporter, options: ChangeOptions
 ) -> tuple[Views, bool]:
     """Wait for transient health issues to clear, and finish interrupted slot migrations.
 
     Return the latest views, and whether any migrations were finished.
     """
-    situation = servers.situation
+    inputs = servers.inputs
     reporter = options.reporter
-    views = await _await_calm(situation, clients, phase, views)
-    lost_names = set(given_up(situation, views)) - responding_servers(views).keys()
-    lost = [node for node in situation.nodes if node.name in lost_names]
-    if situation.unfinished and lost:
+    views = await _wait_until_stable(inputs, clients, phase, views)
+    lost_names = set(abandoned_nodes(inputs, views)) - responding_servers(views).keys()
+    lost = [node for node in inputs.nodes if node.name in lost_names]
+    if inputs.unfinished and lost:
         from valkey_bootstrap.operations.drivers.cluster.start import promote_last_copies
 
         # By now, the servers would have failed over on their own if they could.
         await promote_last_copies(clients.only(responding_servers(views)), lost, reporter)
-        views = await _await_calm(situation, clients, phase, coverage=False)
+        views = await _wait_until_stable(inputs, clients, phase, coverage=False)
     # Finishing migrations may reassign a lost node's slots, so a replica that has their keys must be promoted first.
-    refuse_early_removal(situation, lost_nodes(lost, views), views)
-    living = clients.only(responding_servers(views))
+    refuse_early_removal(inputs, lost_nodes(lost, views), views)
+    responding = clients.only(responding_servers(views))
     finished_moves = False
-    half_moved = any(view.myself.open_slots for view in responding_servers(views).values())
+    has_open_slots = any(view.myself.open_slots for view in responding_servers(views).values())
     async with AsyncExitStack() as stack:
-        if half_moved:
-            window = await servers.window(living)
-            await stack.enter_async_context(patient_window(window, living, reporter, views))
-        while await settle(
-            situation.cluster, clients, views, phase, given_up=lost, timeout=options.timeout, again=options.again
+        if has_open_slots:
+            override = await servers.config_override(responding)
+            await stack.enter_async_context(apply_migration_override(override, responding, reporter, views))
+        while await finish_pending_moves(
+            inputs.cluster,
+            clients,
+            views,
+            phase,
+            abandoned=lost,
+            timeout=options.timeout,
+            retry_hint=options.retry_hint,
         ):
             finished_moves = True
             # The other nodes learn the new owner of a slot only from gossip.
-            views = await _await_calm(situation, clients, phase, coverage=not lost)
+            views = await _wait_until_stable(inputs, clients, phase, coverage=not lost)
     return views, finished_moves
 
 
-async def _await_calm(
-    situation: ChangeInputs,
+async def _wait_until_stable(
+    inputs: ChangeInputs,
     clients: Clients,
     phase: PhaseReporter,
     views: Views | None = None,
@@ -262,61 +278,61 @@ async def _await_calm(
 ) -> Views:
     """Poll until the `transient_issues` clear, for at most `STABILIZE_SECONDS`. `views` replaces the first poll."""
 
-    def first_doubt(now: Views) -> str:
-        doubts = passing_doubts(situation, now, coverage=coverage)
-        return str(doubts[0]) if doubts else ""
+    def first_issue(latest: Views) -> str:
+        issues = transient_issues(inputs, latest, coverage=coverage)
+        return str(issues[0]) if issues else ""
 
-    first = views or await clients.poll_patiently()
-    last = await poll_until(clients, first_doubt, CALM_SECONDS, partial(phase.progress, 0), first=first)
-    return last.views
+    first = views or await clients.poll_with_retries()
+    last_poll = await poll_until(clients, first_issue, STABILIZE_SECONDS, partial(phase.progress, 0), first=first)
+    return last_poll.views
 
 
-async def _outrank(goal: Goal, clients: Clients, views: Views, reporter: Reporter) -> None:
+async def _bump_new_owner_epochs(goal: Goal, clients: Clients, views: Views, reporter: Reporter) -> None:
     """Give the new owners of abandoned slots the highest config epochs, because the old owner may come back."""
-    from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
+    from valkey_bootstrap.operations.drivers.cluster.config_epochs import bump_config_epochs
     from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim
 
     # While isolated, the old owner may have bumped its own epoch to the highest one plus 1.
     highest = max(peer.epoch for view in responding_servers(views).values() for peer in view.peers.values())
     claims = [SlotClaim(lost.slots, highest + 1) for lost in lost_nodes(goal.leaving, views).values()]
-    await outrank(claims, clients.only(responding_servers(views)), reporter, goal.layout)
+    await bump_config_epochs(claims, clients.only(responding_servers(views)), reporter, goal.layout)
 
 
-async def _carry_out(
+async def _apply_goal(
     servers: ClusterServers, cluster: Deployment, goal: Goal, clients: Clients, options: ChangeOptions
 ) -> Views:
     async with AsyncExitStack() as stack:
         if cluster.addresses != clients.addresses:
             clients = await stack.enter_async_context(cluster.clients())
         members = clients.only([node.name for node in goal.members])
-        await stack.enter_async_context(servers.watching(members.names))
-        if servers.situation.newcomers:
+        await stack.enter_async_context(servers.monitor_exits(members.names))
+        if servers.inputs.newcomers:
             await copy_users(members, options.reporter, managed=cluster.runtime is not None)
-        async with fast_window(await servers.window(members), members, options.reporter) as tempo:
-            return await reach_goal(cluster, clients, goal, tempo, servers.remove, options)
+        async with apply_override(await servers.config_override(members), members, options.reporter) as tuner:
+            return await reach_goal(cluster, clients, goal, tuner, servers.remove, options)
 
 
 @contextmanager
-def _advising(cluster: Deployment, again: str) -> Iterator[None]:
+def _add_resume_hint(cluster: Deployment, retry_hint: str) -> Iterator[None]:
     """Add a hint on how to resume to errors raised after a change has begun."""
     try:
         yield
     except NodeFailed as error:
-        if any("OOM" in text for text in error.nodes.values()):
+        if any("OOM" in reason for reason in error.nodes.values()):
             raise_limit = raise_limit_command(cluster, "SIZE")
-            error.hint = f"give the nodes more memory: `{raise_limit}`, or delete keys; then {again}"
+            error.hint = f"give the nodes more memory: `{raise_limit}`, or delete keys; then {retry_hint}"
         elif error.code == "settings-not-restored":
-            error.hint = f"{again}: it restores them"
-        elif not isinstance(error, MoveFailed) and error.code not in _WITH_NEXT_STEP:
-            error.hint = "; ".join(filter(None, (error.hint, f"{again} to continue")))
+            error.hint = f"{retry_hint}: it restores them"
+        elif not isinstance(error, MoveFailed) and error.code not in _CODES_WITH_NEXT_STEP:
+            error.hint = "; ".join(filter(None, (error.hint, f"{retry_hint} to continue")))
         raise
 
 
-def _warn_of_given_up(cluster: Deployment, decision: Decision, reporter: Reporter) -> None:
+def _warn_of_abandoned(cluster: Deployment, decision: Decision, reporter: Reporter) -> None:
     if cluster.runtime is not None:
         # In a managed cluster, a node's directory is deleted with the node.
         return
-    for name in decision.given_up:
+    for name in decision.abandoned:
         reporter.warn(
             f"never start {name} again with its data folder: if its keys may still matter, first copy the folder"
         )

@@ -6,14 +6,14 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.operations.observe.status import not_healthy
-from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, RequestContext, Scale, decide
+from valkey_bootstrap.operations.observe.status import not_healthy_error
+from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, RequestContext, Scale, decide_layout
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import PlannedNode, UnfinishedChange
-from valkey_bootstrap.planning.scaling import Change, PlacedLayout, changes, moves_between
-from valkey_bootstrap.planning.server_versions import Release, can_follow, release_text
+from valkey_bootstrap.planning.scaling import Change, PlacedLayout, diff_layouts, moves_between
+from valkey_bootstrap.planning.server_versions import Release, can_replicate, format_release
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import expand, gaps, is_partition, slots_text
 from valkey_bootstrap.planning.text import listing
@@ -23,16 +23,16 @@ from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthIssu
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import (
     LostNode,
-    best_copy,
     current_layout,
+    exclude_nodes,
+    freshest_replica,
     lost_nodes,
-    members_of,
-    not_joined,
-    without,
+    member_views,
+    unjoined_nodes,
 )
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
-_REPAIRED_ON_THE_WAY: frozenset[HealthIssueKind] = frozenset(
+_CLEARED_BY_RESUMING: frozenset[HealthIssueKind] = frozenset(
     {"unknown", "stranger", "link", "flag", "state", "belief", "open", "replication", "hidden", "address"}
 )
 """The health issues that an interrupted change may leave behind. Resuming the change clears them."""
@@ -55,7 +55,7 @@ class ChangeInputs:
     request: Request
     cluster: Deployment
     nodes: tuple[PlannedNode, ...]
-    recruits: tuple[PlannedNode, ...] = ()
+    new_nodes: tuple[PlannedNode, ...] = ()
     newcomers: frozenset[str] = frozenset()
     replicas: int = 0
     unfinished: UnfinishedChange | None = None
@@ -65,7 +65,7 @@ class ChangeInputs:
     @property
     def all_nodes(self) -> dict[str, PlannedNode]:
         """The existing and the new nodes, by name."""
-        return {node.name: node for node in (*self.nodes, *self.recruits)}
+        return {node.name: node for node in (*self.nodes, *self.new_nodes)}
 
     @property
     def resumed(self) -> UnfinishedChange | None:
@@ -94,99 +94,103 @@ class Decision:
     moves: tuple[SlotMove, ...]
     joining: frozenset[str]
     leaving: frozenset[str]
-    given_up: frozenset[str]
+    abandoned: frozenset[str]
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         return not (self.changes or self.moves or self.joining or self.leaving)
 
     def goal(self, nodes: Sequence[PlannedNode]) -> Goal:
         """Return the reconcile loop's goal. `nodes` are all nodes, including leaving ones, with final addresses."""
         members = [node for node in nodes if self.layout.shard_of(node.name)]
         leaving = [node for node in nodes if node.name in self.leaving]
-        return Goal(members, self.layout, leaving, self.given_up)
+        return Goal(members, self.layout, leaving, self.abandoned)
 
 
-def decide_change(situation: ChangeInputs, views: Views) -> Decision:
+def decide_change(inputs: ChangeInputs, views: Views) -> Decision:
     """Return what the request changes. Raise `Conflict` if the nodes disagree, or if data or replicas would be lost."""
-    nodes = situation.all_nodes
-    answers = responding_servers(views)
-    leaving = {name: nodes[name] for name in (*_asked_to_leave(situation, views), *_dropped(situation, views))}
-    outside = _not_yet_members(situation, leaving.keys(), views)
+    nodes = inputs.all_nodes
+    responding = responding_servers(views)
+    leaving = {
+        name: nodes[name] for name in (*_requested_removals(inputs, views), *_cancelled_additions(inputs, views))
+    }
+    unjoined = _unjoined_newcomers(inputs, leaving.keys(), views)
     dead = lost_nodes(list(leaving.values()), views)
 
-    refuse_early_removal(situation, dead, views)
-    _refuse_disagreement(situation, without(list(outside.values()), views), list(leaving.values()))
-    _refuse_losses(situation, [name for name, lost in dead.items() if lost.slots])
-    now = current_layout({name: view for name, view in answers.items() if name not in outside}, dead)
-    if situation.resumed:
-        goal = _recorded_layout([node for node in situation.nodes if node.name not in leaving])
+    refuse_early_removal(inputs, dead, views)
+    _require_convergence(inputs, exclude_nodes(list(unjoined.values()), views), list(leaving.values()))
+    _refuse_data_loss(inputs, [name for name, lost in dead.items() if lost.slots])
+    current = current_layout({name: view for name, view in responding.items() if name not in unjoined}, dead)
+    if inputs.resumed:
+        goal = _recorded_layout([node for node in inputs.nodes if node.name not in leaving])
     else:
-        _refuse_gaps(situation, now)
-        context = _request_context(situation, now, views, outside=outside.keys(), leaving=list(leaving))
-        goal = _requested_layout(situation.request, context, dead)
+        _require_slot_coverage(inputs, current)
+        context = _request_context(inputs, current, views, unjoined=unjoined.keys(), leaving=list(leaving))
+        goal = _requested_layout(inputs.request, context, dead)
 
-    silent_leaving = frozenset(leaving.keys() - answers.keys())
+    dead_leaving = frozenset(leaving.keys() - responding.keys())
     return Decision(
         goal,
-        _ordered_changes(now, goal, nodes),
-        moves_between(now, goal),
-        joining=frozenset(name for name in nodes if goal.shard_of(name) and name not in answers),
+        _ordered_changes(current, goal, nodes),
+        moves_between(current, goal),
+        joining=frozenset(name for name in nodes if goal.shard_of(name) and name not in responding),
         leaving=frozenset(leaving),
-        given_up=silent_leaving if situation.loses_data else frozenset(),
+        abandoned=dead_leaving if inputs.loses_data else frozenset(),
     )
 
 
-def refuse_older_replicas(situation: ChangeInputs, goal: Layout, nodes: Mapping[str, NodeView]) -> None:
+def refuse_older_replicas(inputs: ChangeInputs, goal: Layout, nodes: Mapping[str, NodeView]) -> None:
     """Raise `Conflict` if a replica could not load a full sync from its new primary. `nodes` include RDB formats."""
     for shard in goal.shards:
-        leader = nodes.get(shard.primary)
-        primary: Release | None = leader or situation.new_server
+        primary_view = nodes.get(shard.primary)
+        primary: Release | None = primary_view or inputs.new_server
         for name in shard.replicas:
             replica = nodes.get(name)
-            if replica is None or primary is None or can_follow(replica, primary):
+            if replica is None or primary is None or can_replicate(replica, primary):
                 continue
             # Within its own shard, a replica continues with a partial resync.
-            if leader and (leader.myself.primary or leader.id) == (replica.myself.primary or replica.id):
+            if primary_view and (primary_view.myself.primary or primary_view.id) == (
+                replica.myself.primary or replica.id
+            ):
                 continue
-            by_hand = f"run {name} with {release_text(primary)} first"
+            manual_hint = f"run {name} with {format_release(primary)} first"
             message = f"{name} runs {replica.server}, which cannot read the keys of its new primary {shard.primary}"
-            raise Conflict(message, code="older-server", hint=same_server_hint(situation.cluster) or by_hand)
+            raise Conflict(message, code="older-server", hint=same_server_hint(inputs.cluster) or manual_hint)
 
 
-def _not_yet_members(situation: ChangeInputs, leaving: Collection[str], views: Views) -> dict[str, PlannedNode]:
+def _unjoined_newcomers(inputs: ChangeInputs, leaving: Collection[str], views: Views) -> dict[str, PlannedNode]:
     """Return the newcomers that have not joined and are not leaving, by name."""
     if not responding_servers(views):
         # Without any reply, there is no way to tell which nodes have joined.
         return {}
-    staying = situation.newcomers.difference(leaving)
-    unjoined = not_joined(list(situation.all_nodes.values()), views)
+    staying = inputs.newcomers.difference(leaving)
+    unjoined = unjoined_nodes(list(inputs.all_nodes.values()), views)
     return {node.name: node for node in unjoined if node.name in staying}
 
 
 def _request_context(
-    situation: ChangeInputs, now: Layout, views: Views, *, outside: Collection[str], leaving: Sequence[str]
+    inputs: ChangeInputs, current: Layout, views: Views, *, unjoined: Collection[str], leaving: Sequence[str]
 ) -> RequestContext:
-    nodes = situation.all_nodes
+    nodes = inputs.all_nodes
     # If no interruption is recorded, add all requested nodes, even those that are already members: a command may have
     # been killed right after introducing them.
-    added = outside if situation.unfinished else situation.newcomers
+    added = unjoined if inputs.unfinished else inputs.newcomers
     zones = {name: view.zone for name, view in responding_servers(views).items()}
-    places = {name: FailureDomain(node.host, node.zone or zones.get(name, "")) for name, node in nodes.items()}
+    domains = {name: FailureDomain(node.host, node.zone or zones.get(name, "")) for name, node in nodes.items()}
     return RequestContext(
-        PlacedLayout(now, places),
+        PlacedLayout(current, domains),
         newcomers=[name for name in nodes if name in added],
         leaving=leaving,
-        replicas=situation.replicas,
-        interrupted=situation.unfinished is not None,
-        resolve=lambda ref: _name(situation, ref, views),
+        replicas=inputs.replicas,
+        interrupted=inputs.unfinished is not None,
+        resolve=lambda ref: _resolve_name(inputs, ref, views),
     )
 
 
-def _ordered_changes(now: Layout, goal: Layout, nodes: Mapping[str, PlannedNode]) -> tuple[Change, ...]:
+def _ordered_changes(current: Layout, goal: Layout, nodes: Mapping[str, PlannedNode]) -> tuple[Change, ...]:
     """Return the changes between two layouts in the order of `nodes`, each with its node's address."""
     order = list(nodes)
-    ordered = sorted(changes(now, goal), key=lambda change: order.index(change.node))
+    ordered = sorted(diff_layouts(current, goal), key=lambda change: order.index(change.node))
     return tuple(replace(change, address=str(nodes[change.node].addresses.host)) for change in ordered)
 
 
@@ -200,7 +204,7 @@ def _recorded_layout(nodes: Sequence[PlannedNode]) -> Layout:
 
 def _requested_layout(request: Request, context: RequestContext, dead: Mapping[str, LostNode]) -> Layout:
     try:
-        return decide(request, context)
+        return decide_layout(request, context)
     except Conflict as error:
         if dead and error.code == "too-few-replicas":
             # No node can be added before the dead one is removed.
@@ -209,53 +213,53 @@ def _requested_layout(request: Request, context: RequestContext, dead: Mapping[s
         raise
 
 
-def _asked_to_leave(situation: ChangeInputs, views: Views) -> list[str]:
-    if situation.resumed:
-        return list(situation.resumed.leaving)
-    match situation.request:
+def _requested_removals(inputs: ChangeInputs, views: Views) -> list[str]:
+    if inputs.resumed:
+        return list(inputs.resumed.leaving)
+    match inputs.request:
         case RemoveNodes(nodes=refs):
-            return list(dict.fromkeys(_name(situation, ref, views) for ref in refs))
-        case Scale(nodes=number):
+            return list(dict.fromkeys(_resolve_name(inputs, ref, views) for ref in refs))
+        case Scale(nodes=count):
             # The nodes with the highest indexes leave.
-            return [node.name for node in situation.nodes[number:]]
+            return [node.name for node in inputs.nodes[count:]]
         case _:
             return []
 
 
-def _dropped(situation: ChangeInputs, views: Views) -> list[str]:
+def _cancelled_additions(inputs: ChangeInputs, views: Views) -> list[str]:
     """Return the names of new nodes that have not joined, if `remove-node` replaces the change that added them."""
-    if situation.unfinished and not situation.resumed and isinstance(situation.request, RemoveNodes):
-        return [node.name for node in not_joined(situation.nodes, views)]
+    if inputs.unfinished and not inputs.resumed and isinstance(inputs.request, RemoveNodes):
+        return [node.name for node in unjoined_nodes(inputs.nodes, views)]
     return []
 
 
-def _name(situation: ChangeInputs, ref: str | int, views: Views) -> str:
+def _resolve_name(inputs: ChangeInputs, ref: str | int, views: Views) -> str:
     ids = {name: view.id for name, view in responding_servers(views).items()}
-    return resolve_node(situation.host_names.get(ref, ref), situation.cluster.nodes, ids).name
+    return resolve_node(inputs.host_names.get(ref, ref), inputs.cluster.nodes, ids).name
 
 
-def given_up(situation: ChangeInputs, views: Views) -> list[str]:
+def abandoned_nodes(inputs: ChangeInputs, views: Views) -> list[str]:
     """Return the names of the leaving nodes whose data the user accepts losing if they do not respond."""
-    return _asked_to_leave(situation, views) if situation.loses_data else []
+    return _requested_removals(inputs, views) if inputs.loses_data else []
 
 
-def missed_nodes(situation: ChangeInputs, views: Views) -> list[str]:
+def missing_required_nodes(inputs: ChangeInputs, views: Views) -> list[str]:
     """Return the names of the unresponsive nodes that are needed to resume an interrupted change.
 
     These are the members, the new nodes, and the leaving nodes that still own slots. Nodes abandoned with `--lose-data`
     are not needed. If no node responds, all others are needed.
     """
-    if situation.unfinished is None:
+    if inputs.unfinished is None:
         return []
-    silent = [node for node in situation.nodes if node.name not in responding_servers(views)]
-    spared = set(given_up(situation, views))
-    if responding_servers(views) and not situation.loses_data:
-        owners = {name for name, lost in lost_nodes(silent, views).items() if lost.slots}
-        spared = set(situation.unfinished.leaving) - owners
-    return [node.name for node in silent if node.name not in spared]
+    unresponsive = [node for node in inputs.nodes if node.name not in responding_servers(views)]
+    not_needed = set(abandoned_nodes(inputs, views))
+    if responding_servers(views) and not inputs.loses_data:
+        owners = {name for name, lost in lost_nodes(unresponsive, views).items() if lost.slots}
+        not_needed = set(inputs.unfinished.leaving) - owners
+    return [node.name for node in unresponsive if node.name not in not_needed]
 
 
-def passing_doubts(situation: ChangeInputs, views: Views, *, coverage: bool) -> tuple[HealthIssue, ...]:
+def transient_issues(inputs: ChangeInputs, views: Views, *, coverage: bool) -> tuple[HealthIssue, ...]:
     """Return the transient health issues to wait out before the change is decided.
 
     After an interruption, restarted servers have to learn the current roles and slots. Otherwise, Valkey may have just
@@ -263,60 +267,62 @@ def passing_doubts(situation: ChangeInputs, views: Views, *, coverage: bool) -> 
 
     `coverage` is whether uncovered slots may still get an owner through a failover.
     """
-    agreement = check_converged(views, situation.cluster.announced)
-    if situation.unfinished is None:
-        if agreement.only("belief", "replication", "hidden"):
-            return agreement.doubts
+    report = check_converged(views, inputs.cluster.announced)
+    if inputs.unfinished is None:
+        if report.only("belief", "replication", "hidden"):
+            return report.doubts
         return ()
     # `told` omits issues about unresponsive nodes: those nodes are leaving, and stay down.
-    doubts = HealthReport(None, agreement.told).of("belief", "flag")
+    issues = HealthReport(None, report.told).of("belief", "flag")
     if coverage:
-        doubts += agreement.of("coverage")
-    return doubts
+        issues += report.of("coverage")
+    return issues
 
 
-def _refuse_disagreement(situation: ChangeInputs, views: Views, leaving: Sequence[PlannedNode]) -> None:
+def _require_convergence(inputs: ChangeInputs, views: Views, leaving: Sequence[PlannedNode]) -> None:
     """Raise `Conflict` if the members have not converged. An inconsistent cluster cannot be changed safely."""
-    members = members_of(leaving, views)
+    members = member_views(leaving, views)
     leaving_names = {node.name for node in leaving}
-    agreement = check_converged(members, situation.cluster.announced)
-    repaired = _REPAIRED_ON_THE_WAY if situation.unfinished else frozenset({"open"})
+    report = check_converged(members, inputs.cluster.announced)
+    tolerated = _CLEARED_BY_RESUMING if inputs.unfinished else frozenset({"open"})
     if leaving_names - members.keys():
         # An unresponsive leaving node is itself the cause of these issues.
-        repaired |= {"state", "coverage", "flag"}
-    doubts = tuple(
-        doubt
-        for doubt in agreement.doubts
-        if doubt.kind not in repaired
+        tolerated |= {"state", "coverage", "flag"}
+    issues = tuple(
+        issue
+        for issue in report.doubts
+        if issue.kind not in tolerated
         # A replica that was never in sync can leave.
-        and not (doubt.kind in ("replication", "hidden") and leaving_names & {doubt.node, doubt.about})
+        and not (issue.kind in ("replication", "hidden") and leaving_names & {issue.node, issue.about})
     )
-    if doubts:
-        raise not_healthy(situation.cluster, HealthReport(agreement.layout, doubts), len(members))
+    if issues:
+        raise not_healthy_error(inputs.cluster, HealthReport(report.layout, issues), len(members))
 
 
-def _refuse_gaps(situation: ChangeInputs, now: Layout) -> None:
+def _require_slot_coverage(inputs: ChangeInputs, current: Layout) -> None:
     """Raise `Conflict` if a slot has no owner, or two owners.
 
     `_require_convergence` misses this if a leaving node is dead. `current` includes the slots of such a node.
     """
-    owned = sorted(pair for shard in now.shards for pair in shard.slots)
+    owned = sorted(pair for shard in current.shards for pair in shard.slots)
     if is_partition(owned):
         return
     missing = expand(gaps(owned))
-    text = f"no primary has {slots_text(missing)}" if missing else "some slots have two primaries"
-    raise not_healthy(situation.cluster, HealthReport(None, (HealthIssue("", "coverage", text),)), len(now.nodes))
+    message = f"no primary has {slots_text(missing)}" if missing else "some slots have two primaries"
+    raise not_healthy_error(
+        inputs.cluster, HealthReport(None, (HealthIssue("", "coverage", message),)), len(current.nodes)
+    )
 
 
-def refuse_early_removal(situation: ChangeInputs, dead: Mapping[str, LostNode], views: Views) -> None:
+def refuse_early_removal(inputs: ChangeInputs, dead: Mapping[str, LostNode], views: Views) -> None:
     """Raise `Conflict` if a replica has the keys of a dead, leaving primary, but has not been promoted yet."""
     nodes = responding_servers(views)
     for name, lost in dead.items():
         replicas = [replica for replica, view in nodes.items() if view.myself.primary == lost.id]
         if not (lost.slots and replicas):
             continue
-        best = best_copy(replicas, nodes)
-        takeover = f"`valkey-bootstrap failover {best} -c {situation.cluster.name}`"
+        best = freshest_replica(replicas, nodes)
+        takeover = f"`valkey-bootstrap failover {best} -c {inputs.cluster.name}`"
         raise Conflict(
             f"{name} does not answer, and its replica {best}, which has its keys, has not taken over yet",
             code="not-healthy",
@@ -325,18 +331,18 @@ def refuse_early_removal(situation: ChangeInputs, dead: Mapping[str, LostNode], 
         )
 
 
-def _refuse_losses(situation: ChangeInputs, owners: Sequence[str]) -> None:
+def _refuse_data_loss(inputs: ChangeInputs, owners: Sequence[str]) -> None:
     """Raise `Conflict` if dead, leaving nodes have the only copy of some keys, unless the user accepts the loss."""
-    if not owners or situation.loses_data:
+    if not owners or inputs.loses_data:
         return
     start = f"start {owners[0]} again"
-    if situation.cluster.runtime is not None:
+    if inputs.cluster.runtime is not None:
         start += f": `valkey-bootstrap start --node {owners[0]}`"
-    if isinstance(situation.request, RemoveNodes):
+    if isinstance(inputs.request, RemoveNodes):
         give_up = "add --lose-data, which gives up these keys"
     else:
-        words = f"{' '.join(owners)} --lose-data -c {situation.cluster.name}"
-        give_up = f"give up these keys: `valkey-bootstrap remove-node {words}`"
+        args = f"{' '.join(owners)} --lose-data -c {inputs.cluster.name}"
+        give_up = f"give up these keys: `valkey-bootstrap remove-node {args}`"
     if len(owners) == 1:
         message = f"{listing(owners)} does not answer, and no other node has its keys"
     else:

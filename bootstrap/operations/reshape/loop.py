@@ -12,8 +12,8 @@ from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_functions
-from valkey_bootstrap.operations.nodes.persistence import SNAPSHOT, write_anew
-from valkey_bootstrap.operations.observe.status import not_in_time
+from valkey_bootstrap.operations.nodes.persistence import RDB, persist_to_disk
+from valkey_bootstrap.operations.observe.status import goal_timeout_error
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions
 from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.moves import SlotMove
@@ -32,7 +32,7 @@ async def reach_goal(
     cluster: Deployment,
     clients: Clients,
     goal: Goal,
-    tempo: PingTuner,
+    tuner: PingTuner,
     remove_servers: Callable[[Sequence[str]], Awaitable[None]],
     options: ChangeOptions,
 ) -> Views:
@@ -45,18 +45,18 @@ async def reach_goal(
     phases = PhaseSequence(reporter)
     scope = anyio.move_on_after(timeout)
 
-    def progressed() -> None:
+    def extend_deadline() -> None:
         scope.deadline = anyio.current_time() + timeout
 
     async def move(moves: Sequence[SlotMove]) -> None:
         phases.close()
         # `move_slots` has its own timeout.
         scope.deadline = math.inf
-        async with tempo.patient(loop.last):
-            await _move(cluster, loop, moves, options)
-        progressed()
+        async with tuner.extended_timeout(loop.last_views):
+            await _migrate_slots(cluster, loop, moves, options)
+        extend_deadline()
 
-    async def watch() -> None:
+    async def watch_for_failure() -> None:
         await loop.stalls.wait_for_stall()
         # Imported here, because most changes do not need it.
         from valkey_bootstrap.operations.observe.timeout_causes import wait_for_permanent_failure
@@ -66,33 +66,35 @@ async def reach_goal(
                 cluster, clients, loop.stalls, f'the change of "{cluster.name}" cannot be finished'
             )
 
-    tell = change_phases(goal, phases)
+    on_round = change_phases(goal, phases)
     loop = ReconcileLoop(
         clients,
         reporter,
-        tell,
+        on_round,
         cluster.announced,
-        tempo,
+        tuner,
         move=move,
         remove_servers=remove_servers,
-        progressed=progressed,
+        on_progress=extend_deadline,
     )
     with scope, phases:
-        async with background_task(watch):
+        async with background_task(watch_for_failure):
             return await loop.run(goal)
-    text = f'the change of "{cluster.name}" has made no progress for {timeout:g} s'
-    error = not_in_time(cluster.command("doctor"), text, loop, goal)
-    error.hint += f"; {options.again} to continue"
+    message = f'the change of "{cluster.name}" has made no progress for {timeout:g} s'
+    error = goal_timeout_error(cluster.command("doctor"), message, loop, goal)
+    error.hint += f"; {options.retry_hint} to continue"
     raise error
 
 
-async def _move(cluster: Deployment, loop: ReconcileLoop, moves: Sequence[SlotMove], options: ChangeOptions) -> None:
+async def _migrate_slots(
+    cluster: Deployment, loop: ReconcileLoop, moves: Sequence[SlotMove], options: ChangeOptions
+) -> None:
     clients = loop.clients
-    views = loop.last
+    views = loop.last_views
     await copy_functions(clients, views, {move.target for move in moves})
     total = sum(move.count for move in moves)
-    number = plural(total, "slot")
-    with options.reporter.phase("move", f"Moving {number}", f"Moved {number}", total=total) as phase:
+    slots = plural(total, "slot")
+    with options.reporter.phase("move", f"Moving {slots}", f"Moved {slots}", total=total) as phase:
         phase.progress(0)
         await move_slots(
             cluster,
@@ -100,10 +102,10 @@ async def _move(cluster: Deployment, loop: ReconcileLoop, moves: Sequence[SlotMo
             moves,
             phase,
             views=views,
-            at_once=options.at_once,
+            max_slots=options.slots_at_once,
             timeout=options.timeout,
-            again=options.again,
-            on_progress=loop.stalls.note_progress,
+            retry_hint=options.retry_hint,
+            on_progress=loop.stalls.record_progress,
         )
     await _save_moved_keys(cluster, clients.only({move.target for move in moves}), options.reporter)
 
@@ -113,7 +115,7 @@ async def _save_moved_keys(cluster: Deployment, targets: Clients, reporter: Repo
     if not isinstance(cluster, ManagedDeployment) or not relies_on_snapshots(cluster.spec.settings):
         return
     try:
-        await write_anew(SNAPSHOT, cluster, targets, reporter)
+        await persist_to_disk(RDB, cluster, targets, reporter)
     except (NodeFailed, Conflict) as error:
         # The slots have already moved, so the change must continue.
         reporter.warn(f"the moved keys are not on disk yet: {error.message}")

@@ -16,13 +16,13 @@ import anyio
 from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.nodes.binary_compat import check_program
-from valkey_bootstrap.operations.observe.liveness import watching
-from valkey_bootstrap.operations.plan_inputs import prepared, survey
-from valkey_bootstrap.operations.reshape.decision import ChangeInputs, Decision, given_up, missed_nodes
+from valkey_bootstrap.operations.nodes.binary_compat import check_binary
+from valkey_bootstrap.operations.observe.liveness import monitor_liveness
+from valkey_bootstrap.operations.plan_inputs import prepare_resources, survey
+from valkey_bootstrap.operations.reshape.decision import ChangeInputs, Decision, abandoned_nodes, missing_required_nodes
 from valkey_bootstrap.operations.reshape.requests import AddNodes, RemoveNodes, Request, Scale
 from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOptions
-from valkey_bootstrap.operations.security.protection import check_own_certificate
+from valkey_bootstrap.operations.security.protection import check_user_certificate
 from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout
@@ -36,10 +36,10 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import Views
-from valkey_bootstrap.reconcile.tuning import ConfigOverride, in_use, own_window
+from valkey_bootstrap.reconcile.tuning import ConfigOverride, live_change_settings, managed_override
 
 
-def refuse_given_servers(cluster: ManagedDeployment, request: Request) -> None:
+def refuse_external_servers(cluster: ManagedDeployment, request: Request) -> None:
     if isinstance(request, AddNodes) and request.servers:
         raise UsageError(
             f'this tool starts the servers of "{cluster.name}" itself: no others can be added',
@@ -53,13 +53,13 @@ async def managed_servers(ctx: ManagedContext, request: Request, options: Change
     cluster = ctx.deployment
     record = cluster.record
     spec = cluster.spec
-    number = _servers_wanted(request, spec.nodes, record.underway)
+    count = _count_new_servers(request, spec.nodes, record.underway)
     # Starting also checks the password against the stored one.
-    starts_servers = number or record.underway or len(record.running) < spec.nodes or spec.user
+    starts_servers = count or record.underway or len(record.running) < spec.nodes or spec.user
     site = None
     if starts_servers:
         site = await survey(spec, cluster.runtime, record)
-    return ManagedServers(ctx, request, options, site, number)
+    return ManagedServers(ctx, request, options, site, count)
 
 
 class ManagedServers:
@@ -71,7 +71,7 @@ class ManagedServers:
     """
 
     def __init__(
-        self, ctx: ManagedContext, request: Request, options: ChangeOptions, site: Site | None, number: int
+        self, ctx: ManagedContext, request: Request, options: ChangeOptions, site: Site | None, count: int
     ) -> None:
         cluster = ctx.deployment
         self._ctx = ctx
@@ -79,70 +79,70 @@ class ManagedServers:
         self._runtime = cluster.runtime
         self._options = options
         self._site = site
-        self._plan, new_indexes = _plan_change(cluster, site, number)
+        self._plan, new_indexes = _plan_change(cluster, site, count)
         record = cluster.record
         spec = cluster.spec
-        recruits = tuple(node for node in self._plan.nodes if node.index in new_indexes)
+        new_nodes = tuple(node for node in self._plan.nodes if node.index in new_indexes)
         nodes = tuple(node for node in self._plan.nodes if node.index not in new_indexes)
         # An interrupted change records its new nodes before they join, so any recorded node may not have joined yet.
-        may_be_outside = self._plan.nodes if record.underway else recruits
-        newcomers = frozenset(node.name for node in may_be_outside)
-        situation = ChangeInputs(request, cluster, nodes, recruits, newcomers, spec.replicas_each, record.underway)
-        self.situation = replace(situation, new_server=self._plan.server)
-        self._before = replace(self._plan, spec=spec, nodes=with_epochs(nodes), underway=record.underway)
+        maybe_unjoined = self._plan.nodes if record.underway else new_nodes
+        newcomers = frozenset(node.name for node in maybe_unjoined)
+        inputs = ChangeInputs(request, cluster, nodes, new_nodes, newcomers, spec.replicas_each, record.underway)
+        self.inputs = replace(inputs, new_server=self._plan.server)
+        self._previous_plan = replace(self._plan, spec=spec, nodes=with_epochs(nodes), underway=record.underway)
 
-    async def look(self, clients: Clients) -> Views:
+    async def check_and_poll(self, clients: Clients) -> Views:
         """Poll all nodes, and start required servers that have stopped since a change was interrupted."""
-        if self.situation.recruits and len(self.situation.nodes) == 1:
+        if self.inputs.new_nodes and len(self.inputs.nodes) == 1:
             # So far, only clients have seen the certificate.
-            await check_own_certificate(await self._runtime.stored_secrets(self._plan.name), self._plan)
-        recruits = [node.name for node in self.situation.recruits]
-        await check_program(self._plan, recruits, self._cluster.record, self._runtime, clients, self._options.reporter)
-        views = await clients.poll_patiently()
+            await check_user_certificate(await self._runtime.stored_secrets(self._plan.name), self._plan)
+        new_nodes = [node.name for node in self.inputs.new_nodes]
+        await check_binary(self._plan, new_nodes, self._cluster.record, self._runtime, clients, self._options.reporter)
+        views = await clients.poll_with_retries()
         if self._options.dry_run:
             return views
-        missed = missed_nodes(self.situation, views)
-        if not missed:
+        missing = missing_required_nodes(self.inputs, views)
+        if not missing:
             return views
         try:
-            await self._start(await prepared(self._before, self._runtime), missed)
+            await self._start(await prepare_resources(self._previous_plan, self._runtime), missing)
         except NodeFailed as error:
             if error.nodes:
-                error.hint = self._hint_to_give_up(error, views)
+                error.hint = self._removal_hint(error, views)
             raise
-        return await clients.poll_patiently()
+        return await clients.poll_with_retries()
 
-    def _hint_to_give_up(self, error: NodeFailed, views: Views) -> str:
+    def _removal_hint(self, error: NodeFailed, views: Views) -> str:
         """Return the error's hint, followed by the command that removes the nodes that did not start."""
-        nodes = " ".join(dict.fromkeys((*given_up(self.situation, views), *error.nodes)))
+        nodes = " ".join(dict.fromkeys((*abandoned_nodes(self.inputs, views), *error.nodes)))
         remove = f"`valkey-bootstrap remove-node {nodes} --lose-data --fewer-replicas -c {self._plan.name}`"
         hint = f"if {listing(list(error.nodes))} cannot be repaired: {remove}"
         return f"{error.hint}; {hint}" if error.hint else hint
 
-    async def left_unfinished(self, clients: Clients, views: Views) -> bool:
+    async def has_unfinished_work(self, clients: Clients, views: Views) -> bool:
         del clients, views
-        return self.situation.unfinished is not None
+        return self.inputs.unfinished is not None
 
     async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
         """Record the change, and start the members that are not running."""
         del clients
-        new = [node.name for node in self.situation.recruits]
-        nodes = _in_zones(self._plan.nodes, new, self._plan.spec.zones, decision.layout)
+        new = [node.name for node in self.inputs.new_nodes]
+        nodes = _assign_zones(self._plan.nodes, new, self._plan.spec.zones, decision.layout)
         if self._site and nodes != self._plan.nodes:
             # The zone is part of a node's settings.
             self._plan = _grown_plan(self._cluster, self._site, nodes)
         leaving = tuple(node.name for node in nodes if node.name in decision.leaving)
-        underway = UnfinishedChange(self.situation.request.command, leaving)
+        underway = UnfinishedChange(self.inputs.request.command, leaving)
         # The replica count only changes when the command completes, so `scale` can revert an interrupted one.
-        plan = _with_layout(self._plan, self._plan.nodes, decision.layout, self.situation.replicas, underway)
+        plan = _with_layout(self._plan, self._plan.nodes, decision.layout, self.inputs.replicas, underway)
         try:
             await self._runtime.amend(plan)
             if self._site:
-                plan = await prepared(plan, self._runtime)
+                plan = await prepare_resources(plan, self._runtime)
                 await self._start(plan, {node.name for node in nodes} - decision.leaving)
         except BaseException:
             # No member knows the new servers yet, so they can be removed without losing data.
-            await run_shielded(partial(self._take_back, new))
+            await run_shielded(partial(self._roll_back, new))
             raise
         self._plan = plan
         return replace(self._cluster, nodes=plan.nodes), decision.goal(plan.nodes)
@@ -153,20 +153,20 @@ class ManagedServers:
 
         await start_if_stopped(self._ctx.with_plan(plan).for_step(), names)
 
-    async def _take_back(self, new: Sequence[str]) -> None:
+    async def _roll_back(self, new: Sequence[str]) -> None:
         """Delete the new servers, and restore the earlier record."""
         with anyio.move_on_after(REMOVE_SECONDS):
             if new:
                 message = f"the change failed: deleting its new servers {listing(new)}"
-                self._options.reporter.mention("note.made", message=message)
-                await self._runtime.remove(self._before.name, new)
-            await self._runtime.amend(self._before)
+                self._options.reporter.emit_safely("note.made", message=message)
+                await self._runtime.remove(self._previous_plan.name, new)
+            await self._runtime.amend(self._previous_plan)
 
-    def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
-        return watching(self._plan_of(names), self._runtime)
+    def monitor_exits(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
+        return monitor_liveness(self._plan_of(names), self._runtime)
 
-    async def window(self, clients: Clients) -> ConfigOverride:
-        return own_window(self._plan_of(clients.names), in_use)
+    async def config_override(self, clients: Clients) -> ConfigOverride:
+        return managed_override(self._plan_of(clients.names), live_change_settings)
 
     def _plan_of(self, names: Collection[str]) -> Plan:
         return replace(self._plan, nodes=tuple(node for node in self._plan.nodes if node.name in names))
@@ -180,37 +180,37 @@ class ManagedServers:
     async def finish(self, layout: Layout) -> Deployment:
         """Record the layout, and that no change is in progress."""
         members = [node for node in self._plan.nodes if layout.shard_of(node.name)]
-        replicas = _replicas_after(self.situation, layout)
+        replicas = _replicas_after(self.inputs, layout)
         await self._runtime.amend(_with_layout(self._plan, members, layout, replicas))
         return await self._cluster.refreshed()
 
 
-def _servers_wanted(request: Request, nodes: int, underway: UnfinishedChange | None) -> int:
+def _count_new_servers(request: Request, nodes: int, underway: UnfinishedChange | None) -> int:
     match request:
         case Scale():
             return max(0, request.nodes - nodes)
         # An interrupted `add-node` has recorded its nodes already.
         case AddNodes() if underway is None:
-            return request.number
+            return request.count
         case _:
             return 0
 
 
-def _plan_change(cluster: ManagedDeployment, site: Site | None, number: int) -> tuple[Plan, Collection[int]]:
+def _plan_change(cluster: ManagedDeployment, site: Site | None, count: int) -> tuple[Plan, Collection[int]]:
     """Return the plan with `count` new nodes, and their indexes. They get the lowest free indexes and ports."""
     if site is None:
         return recorded_plan(cluster), ()
     record = cluster.record
     spec = cluster.spec
-    if not number:
-        return build_plan(spec, site, kept=record.kept), ()
+    if not count:
+        return build_plan(spec, site, retained=record.kept), ()
     nodes = record.nodes
     if len(nodes) < spec.nodes:
         # Nodes that were pruned away together with their records keep their indexes and ports.
-        nodes = build_plan(spec, site, kept=record.kept).nodes
-    free_indexes = sorted(set(range(len(nodes) + number)) - {node.index for node in nodes})[:number]
-    use = ports_used(record.announcement, publish=spec.publish)
-    ports = next_ports(site, [node.port for node in nodes], number, use, base=record.base_port)
+        nodes = build_plan(spec, site, retained=record.kept).nodes
+    free_indexes = sorted(set(range(len(nodes) + count)) - {node.index for node in nodes})[:count]
+    port_usage = ports_used(record.announcement, publish=spec.publish)
+    ports = next_ports(site, [node.port for node in nodes], count, port_usage, base=record.base_port)
     new = []
     for index, port in zip(free_indexes, ports, strict=True):
         host = site.hosts[index % len(site.hosts)]
@@ -221,7 +221,7 @@ def _plan_change(cluster: ManagedDeployment, site: Site | None, number: int) -> 
 
 def _grown_plan(cluster: ManagedDeployment, site: Site, nodes: Sequence[PlannedNode]) -> Plan:
     spec = replace(cluster.spec, nodes=len(nodes), replicas=cluster.spec.replicas_each, extra_replica_of=())
-    return build_plan(spec, site, kept=replace(cluster.record.kept, nodes=tuple(nodes)))
+    return build_plan(spec, site, retained=replace(cluster.record.kept, nodes=tuple(nodes)))
 
 
 def recorded_plan(cluster: ManagedDeployment) -> Plan:
@@ -253,16 +253,16 @@ def _with_layout(
     return replace(plan, spec=spec, nodes=members, underway=underway)
 
 
-def _replicas_after(situation: ChangeInputs, layout: Layout) -> int:
+def _replicas_after(inputs: ChangeInputs, layout: Layout) -> int:
     """Return how many replicas each primary should have after the change."""
-    request = situation.request
+    request = inputs.request
     if isinstance(request, Scale) and request.replicas is not None:
         return request.replicas
     if isinstance(request, RemoveNodes) and request.fewer_replicas:
         # If only some primaries lack a replica, `scale` can bring it back.
-        return min(situation.replicas, max(len(shard.replicas) for shard in layout.shards))
+        return min(inputs.replicas, max(len(shard.replicas) for shard in layout.shards))
     # A new primary may have no replicas. The other primaries should still have as many as before.
-    return min(situation.replicas, len(layout.nodes) - 1)
+    return min(inputs.replicas, len(layout.nodes) - 1)
 
 
 def _with_role(node: PlannedNode, goal: Layout) -> PlannedNode:
@@ -278,7 +278,7 @@ def _with_role(node: PlannedNode, goal: Layout) -> PlannedNode:
     return replace(node, primary=shard.primary, slots=())
 
 
-def _in_zones(
+def _assign_zones(
     nodes: Sequence[PlannedNode], new: Collection[str], zones: Sequence[str], goal: Layout
 ) -> tuple[PlannedNode, ...]:
     """Return all nodes, with each new replica in a different simulated zone from the rest of its shard if possible."""

@@ -10,8 +10,15 @@ from typing import TYPE_CHECKING, ClassVar
 
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.planning.layout import Layout
-from valkey_bootstrap.planning.moves import THRESHOLD, SlotMove, move_slots, rebalance, reshard
-from valkey_bootstrap.planning.scaling import PlacedLayout, moved, scaled, with_primaries, with_replicas, without
+from valkey_bootstrap.planning.moves import REBALANCE_THRESHOLD, SlotMove, move_slots, rebalance, reshard
+from valkey_bootstrap.planning.scaling import (
+    PlacedLayout,
+    apply_moves,
+    scale_layout,
+    with_primaries,
+    with_replicas,
+    without_nodes,
+)
 from valkey_bootstrap.planning.slots import SlotRange, expand, format_ranges
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.planning.text import listing, plural
@@ -37,8 +44,8 @@ class AddNodes:
         servers: servers that are already running. Only external clusters accept them.
     """
 
-    verb: ClassVar[str] = "add-node"
-    number: int = 1
+    subcommand: ClassVar[str] = "add-node"
+    count: int = 1
     primaries: bool = False
     replica_of: tuple[NodeRef, ...] = ()
     servers: tuple[ServerAddress, ...] = ()
@@ -46,14 +53,14 @@ class AddNodes:
     @property
     def command(self) -> str:
         """The command and its arguments, for messages and to recognise a request that is repeated."""
-        words = [self.verb, *map(str, self.servers)]
-        if not self.servers and self.number != 1:
-            words.append(f"--count={self.number}")
+        args = [self.subcommand, *map(str, self.servers)]
+        if not self.servers and self.count != 1:
+            args.append(f"--count={self.count}")
         if self.primaries:
-            words.append("--primary")
+            args.append("--primary")
         else:
-            words += [f"--replica-of={ref}" for ref in self.replica_of]
-        return shlex.join(words)
+            args += [f"--replica-of={ref}" for ref in self.replica_of]
+        return shlex.join(args)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,23 +72,23 @@ class RemoveNodes:
         lose_data: continue even if unresponsive nodes have the only copy of some keys.
     """
 
-    verb: ClassVar[str] = "remove-node"
+    subcommand: ClassVar[str] = "remove-node"
     nodes: tuple[NodeRef, ...]
     fewer_replicas: bool = False
     lose_data: bool = False
 
     @property
     def command(self) -> str:
-        return shlex.join(self.words)
+        return shlex.join(self.args)
 
     @property
-    def words(self) -> list[str]:
-        words = [self.verb, *map(str, self.nodes)]
+    def args(self) -> list[str]:
+        args = [self.subcommand, *map(str, self.nodes)]
         if self.fewer_replicas:
-            words.append("--fewer-replicas")
+            args.append("--fewer-replicas")
         if self.lose_data:
-            words.append("--lose-data")
-        return words
+            args.append("--lose-data")
+        return args
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,16 +100,16 @@ class Rebalance:
         threshold: the percentage by which a primary may deviate from its share. If none exceeds it, no slot moves.
     """
 
-    verb: ClassVar[str] = "rebalance"
+    subcommand: ClassVar[str] = "rebalance"
     weights: Mapping[NodeRef, Fraction] = field(default_factory=dict)
-    threshold: Fraction = THRESHOLD
+    threshold: Fraction = REBALANCE_THRESHOLD
 
     @property
     def command(self) -> str:
-        flags = [f"--weight={ref}={_number(weight)}" for ref, weight in self.weights.items()]
-        if self.threshold != THRESHOLD:
-            flags.append(f"--threshold={_number(self.threshold)}")
-        return shlex.join([self.verb, *flags])
+        flags = [f"--weight={ref}={_format_fraction(weight)}" for ref, weight in self.weights.items()]
+        if self.threshold != REBALANCE_THRESHOLD:
+            flags.append(f"--threshold={_format_fraction(self.threshold)}")
+        return shlex.join([self.subcommand, *flags])
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +122,7 @@ class Reshard:
         sources: the primaries that the slots are taken from. Empty means all others.
     """
 
-    verb: ClassVar[str] = "reshard"
+    subcommand: ClassVar[str] = "reshard"
     to: tuple[NodeRef, ...]
     slots: tuple[SlotRange, ...] = ()
     count: int = 0
@@ -123,23 +130,23 @@ class Reshard:
 
     @property
     def command(self) -> str:
-        what = f"--slots={format_ranges(self.slots)}" if self.slots else f"--count={self.count}"
+        selection = f"--slots={format_ranges(self.slots)}" if self.slots else f"--count={self.count}"
         sources = [f"--from={ref}" for ref in self.sources]
         targets = [f"--to={ref}" for ref in self.to]
-        return shlex.join([self.verb, what, *sources, *targets])
+        return shlex.join([self.subcommand, selection, *sources, *targets])
 
 
 @dataclass(frozen=True, slots=True)
 class Scale:
     """A request for a node count and a replica count per primary. None keeps the current replica count."""
 
-    verb: ClassVar[str] = "scale"
+    subcommand: ClassVar[str] = "scale"
     nodes: int
     replicas: int | None = None
 
     @property
     def command(self) -> str:
-        command = f"{self.verb} --nodes {self.nodes}"
+        command = f"{self.subcommand} --nodes {self.nodes}"
         if self.replicas is not None:
             command += f" --replicas {self.replicas}"
         return command
@@ -171,33 +178,35 @@ class RequestContext:
         return self.current.layout
 
 
-def decide(request: Request, context: RequestContext) -> Layout:
+def decide_layout(request: Request, context: RequestContext) -> Layout:
     """Return the target layout of a request. This function is pure."""
     match request:
         case AddNodes():
-            return _added(request, context)
+            return _layout_after_add(request, context)
         case RemoveNodes():
             replicas = 0 if request.fewer_replicas else context.replicas
-            return without(context.current, context.leaving, replicas=replicas, fewer=request.fewer_replicas)
+            return without_nodes(
+                context.current, context.leaving, replicas=replicas, allow_fewer=request.fewer_replicas
+            )
         case Rebalance():
             weights = {context.resolve(ref): weight for ref, weight in request.weights.items()}
             if len(weights) < len(request.weights):
                 raise UsageError("a weight is given twice", hint="give each node once")
-            return moved(context.layout, rebalance(context.layout, weights, threshold=request.threshold))
+            return apply_moves(context.layout, rebalance(context.layout, weights, threshold=request.threshold))
         case Reshard():
-            return moved(context.layout, _resharded(request, context))
+            return apply_moves(context.layout, _reshard_moves(request, context))
         case Scale():
-            return _scaled(request, context)
+            return _layout_after_scale(request, context)
 
 
-def check(request: Request) -> None:
+def validate_request(request: Request) -> None:
     """Refuse a request that cannot work for any cluster."""
     if isinstance(request, Scale):
         ClusterSpec(nodes=request.nodes, replicas=request.replicas or 0).check()
     if isinstance(request, AddNodes) and request.primaries and request.replica_of:
         raise UsageError("a new node is either a primary or a replica", hint="leave out --primary or --replica-of")
-    if isinstance(request, AddNodes) and request.number < 1:
-        raise UsageError(f"{plural(request.number, 'node')} cannot be added", hint="ask for 1 or more")
+    if isinstance(request, AddNodes) and request.count < 1:
+        raise UsageError(f"{plural(request.count, 'node')} cannot be added", hint="ask for 1 or more")
     if isinstance(request, RemoveNodes) and not request.nodes:
         raise UsageError("no node is named", hint="name the nodes to remove")
     if isinstance(request, Reshard) and bool(request.slots) == bool(request.count):
@@ -223,18 +232,18 @@ def named_nodes(request: Request) -> tuple[NodeRef, ...]:
             return ()
 
 
-def counts_slots(request: Request) -> bool:
+def is_reshard_by_count(request: Request) -> bool:
     """Return whether a request moves slots by count. Without a record, rerunning it moves that many again."""
     return isinstance(request, Reshard) and bool(request.count)
 
 
-def _number(value: Fraction) -> str:
+def _format_fraction(value: Fraction) -> str:
     if value.denominator == 1:
         return str(value.numerator)
     return repr(float(value))
 
 
-def _added(request: AddNodes, context: RequestContext) -> Layout:
+def _layout_after_add(request: AddNodes, context: RequestContext) -> Layout:
     newcomers = list(context.newcomers)
     replicas = {name for shard in context.layout.shards for name in shard.replicas}
     if request.primaries:
@@ -268,8 +277,8 @@ def _refuse_slot_owners(names: Sequence[str]) -> None:
         )
 
 
-def _scaled(request: Scale, context: RequestContext) -> Layout:
-    members = [name for name in context.current.places if name not in context.leaving]
+def _layout_after_scale(request: Scale, context: RequestContext) -> Layout:
+    members = [name for name in context.current.domains if name not in context.leaving]
     replicas = context.replicas if request.replicas is None else request.replicas
     kept_replicas = 0
     if request.replicas is None and not context.interrupted:
@@ -281,15 +290,15 @@ def _scaled(request: Scale, context: RequestContext) -> Layout:
     spec = ClusterSpec(nodes=request.nodes, replicas=replicas)
     spec.check()
     primaries = min(len(replica_counts(spec)), len(members) - kept_replicas)
-    return scaled(context.current, members, primaries)
+    return scale_layout(context.current, members, primaries)
 
 
-def _resharded(request: Reshard, context: RequestContext) -> tuple[SlotMove, ...]:
-    to = [context.resolve(ref) for ref in request.to]
+def _reshard_moves(request: Reshard, context: RequestContext) -> tuple[SlotMove, ...]:
+    targets = [context.resolve(ref) for ref in request.to]
     sources = [context.resolve(ref) for ref in request.sources]
     if not request.slots:
-        return reshard(context.layout, sources, to, request.count)
-    moves = move_slots(context.layout, expand(request.slots), to[0])
+        return reshard(context.layout, sources, targets, request.count)
+    moves = move_slots(context.layout, expand(request.slots), targets[0])
     others = [move.source for move in moves if move.source not in sources]
     if sources and others:
         raise UsageError(

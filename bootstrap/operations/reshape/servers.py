@@ -16,10 +16,17 @@ import anyio
 
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.lookup.host_names import by_host_names
+from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
 from valkey_bootstrap.operations.observe.status import interrupted_formation
 from valkey_bootstrap.operations.reshape.decision import ChangeInputs, Decision
-from valkey_bootstrap.operations.reshape.requests import AddNodes, Rebalance, Request, Scale, counts_slots, named_nodes
+from valkey_bootstrap.operations.reshape.requests import (
+    AddNodes,
+    Rebalance,
+    Request,
+    Scale,
+    is_reshard_by_count,
+    named_nodes,
+)
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node, PlannedNode
@@ -28,17 +35,17 @@ from valkey_bootstrap.reconcile.deployment import Deployment, as_member
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
-from valkey_bootstrap.reconcile.tuning import ConfigOverride, foreign_window, in_use, read_journals
+from valkey_bootstrap.reconcile.tuning import ConfigOverride, external_override, live_change_settings, read_journals
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
 
 REMOVE_SECONDS = 20.0
 
-_RESET_AGAIN_SECONDS = 0.1
+_RESET_RETRY_SECONDS = 0.1
 """The delay before `CLUSTER RESET` is retried on a busy server."""
 
-_MOVES_NO_SLOTS = Rebalance(threshold=Fraction(100))
+_NOOP_REBALANCE = Rebalance(threshold=Fraction(100))
 
 
 class ChangeOptions(NamedTuple):
@@ -46,30 +53,30 @@ class ChangeOptions(NamedTuple):
 
     reporter: Reporter
     timeout: float
-    at_once: int | None
+    slots_at_once: int | None
     dry_run: bool
-    again: str
+    retry_hint: str
     allow_eviction: bool = False
 
 
 class ClusterServers(Protocol):
     """The servers of a cluster during one change. The methods are in the order in which a change calls them."""
 
-    situation: ChangeInputs
+    inputs: ChangeInputs
 
-    async def look(self, clients: Clients) -> Views:
+    async def check_and_poll(self, clients: Clients) -> Views:
         """Ensure that the servers needed for the change are usable, and return the views of all nodes."""
 
-    async def left_unfinished(self, clients: Clients, views: Views) -> bool:
+    async def has_unfinished_work(self, clients: Clients, views: Views) -> bool:
         """Return whether an interrupted command left work to finish, even if the layout is already correct."""
 
     async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
         """Get the new servers ready. Return the cluster with all joining and leaving nodes, and its goal."""
 
-    def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
+    def monitor_exits(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
         """Return a context manager that raises an error if one of these servers exits."""
 
-    async def window(self, clients: Clients) -> ConfigOverride:
+    async def config_override(self, clients: Clients) -> ConfigOverride:
         """Return the config override that applies to these nodes during the topology change."""
 
     async def remove(self, names: Sequence[str]) -> None:
@@ -82,80 +89,80 @@ class ClusterServers(Protocol):
 class ExternalServers:
     """`ClusterServers` that this tool did not start. `new` are the requested ones that are not members yet."""
 
-    def __init__(self, situation: ChangeInputs, new: Sequence[PlannedNode], options: ChangeOptions) -> None:
-        self.situation = situation
+    def __init__(self, inputs: ChangeInputs, new: Sequence[PlannedNode], options: ChangeOptions) -> None:
+        self.inputs = inputs
         self._new = new
         self._options = options
 
-    async def look(self, clients: Clients) -> Views:
-        views = await clients.poll_patiently()
+    async def check_and_poll(self, clients: Clients) -> Views:
+        views = await clients.poll_with_retries()
         if not self._options.dry_run:
             # This raises an error if another command is working on these servers.
             await read_journals(clients.only(responding_servers(views)))
         if self._new:
-            await self._refuse_unfit(views)
+            await self._check_new_servers(views)
         return views
 
-    async def _refuse_unfit(self, views: Views) -> None:
+    async def _check_new_servers(self, views: Views) -> None:
         """Raise an error that lists all problems, unless the new servers respond and are empty."""
-        from valkey_bootstrap.operations.drivers.cluster.admission import refusal, without_forwarded
-        from valkey_bootstrap.reconcile.rules.admission import at_loopback, behind_other_ports, unfit
+        from valkey_bootstrap.operations.drivers.cluster.admission import confirm_rejections, rejection_error
+        from valkey_bootstrap.reconcile.rules.admission import check_announced_ports, check_can_join, check_loopback
 
         new = self._new
         new_names = {node.name for node in new}
         members = [view for name, view in responding_servers(views).items() if name not in new_names]
         functions = {name for view in members if view.myself.slots for name in view.functions}
-        suspected = (*at_loopback(new, self.situation.nodes), *behind_other_ports(new, views))
-        misplaced = await without_forwarded(suspected, new, views, self.situation.cluster.access.connect)
+        suspected = (*check_loopback(new, self.inputs.nodes), *check_announced_ports(new, views))
+        misplaced = await confirm_rejections(suspected, new, views, self.inputs.cluster.access.connect)
         member_ids = {view.id for view in members}
-        faults = (*unfit(new, views, functions=functions, members=member_ids), *misplaced)
-        if faults:
-            raise refusal(faults)
+        rejections = (*check_can_join(new, views, functions=functions, members=member_ids), *misplaced)
+        if rejections:
+            raise rejection_error(rejections)
 
-    async def left_unfinished(self, clients: Clients, views: Views) -> bool:
+    async def has_unfinished_work(self, clients: Clients, views: Views) -> bool:
         """Check for leftover config overrides. Without a record, they are the only trace of a killed command."""
-        return bool(await interrupted_formation(self.situation.cluster, clients, views))
+        return bool(await interrupted_formation(self.inputs.cluster, clients, views))
 
     async def begin(self, decision: Decision, clients: Clients) -> tuple[Deployment, Goal]:
         """Check the new servers again: they are already running, and may have received data since."""
         if self._new:
-            await self._refuse_unfit(await clients.poll_patiently())
-        return self.situation.cluster, decision.goal(self.situation.nodes)
+            await self._check_new_servers(await clients.poll_with_retries())
+        return self.inputs.cluster, decision.goal(self.inputs.nodes)
 
-    def watching(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
+    def monitor_exits(self, names: Collection[str]) -> AbstractAsyncContextManager[None]:
         """Do nothing: only polling can detect that an external server is dead."""
         del names
         return nullcontext()
 
-    async def window(self, clients: Clients) -> ConfigOverride:
+    async def config_override(self, clients: Clients) -> ConfigOverride:
         # The journal needs a command that restores the settings. A repeated `--count` would move more slots.
-        request = self.situation.request
-        if counts_slots(request):
-            request = _MOVES_NO_SLOTS
+        request = self.inputs.request
+        if is_reshard_by_count(request):
+            request = _NOOP_REBALANCE
         command = f"valkey-bootstrap {request.command} -c {clients.addresses[clients.names[0]]}"
-        return await foreign_window(clients, self._options.reporter, command, in_use)
+        return await external_override(clients, self._options.reporter, command, live_change_settings)
 
     async def remove(self, names: Sequence[str]) -> None:
         """Reset the servers, so that they forget all other nodes. They keep running."""
-        async with self.situation.cluster.clients() as clients:
-            views = await clients.only(names).poll_patiently()
-            left = [name for name, view in views.items() if isinstance(view, NodeView) or view.code == "busy"]
+        async with self.inputs.cluster.clients() as clients:
+            views = await clients.only(names).poll_with_retries()
+            pending = [name for name, view in views.items() if isinstance(view, NodeView) or view.code == "busy"]
             with anyio.move_on_after(REMOVE_SECONDS):
-                while left:
+                while pending:
                     # CLUSTER RESET deletes a replica's keys. It requires a primary to be empty, which leaving primaries
                     # are. Redis 7.0 only replies once all keys are deleted, which can take a long time.
-                    resets = {name: [("CLUSTER", "RESET", "HARD")] for name in left}
-                    replies = await clients.run_checked(resets, tolerate=("LOADING", "BUSY"), patient=True)
+                    resets = {name: [("CLUSTER", "RESET", "HARD")] for name in pending}
+                    replies = await clients.run_checked(resets, tolerate=("LOADING", "BUSY"), ignore_timeouts=True)
                     # A primary that gave up its last slot replicates the new owner, and may still be loading its data.
                     # A server may also be running a script.
-                    left = [name for name, (reply,) in replies.items() if isinstance(reply, ServerError)]
-                    await anyio.sleep(_RESET_AGAIN_SECONDS if left else 0)
-            for name in left:
+                    pending = [name for name, (reply,) in replies.items() if isinstance(reply, ServerError)]
+                    await anyio.sleep(_RESET_RETRY_SECONDS if pending else 0)
+            for name in pending:
                 busy = "has left the cluster, but was too busy to delete its data"
                 self._options.reporter.warn(f"{name} {busy}: `CLUSTER RESET HARD` deletes it")
 
     async def finish(self, layout: Layout) -> Deployment:
-        cluster = self.situation.cluster
+        cluster = self.inputs.cluster
         return replace(cluster, nodes=tuple(node for node in cluster.nodes if layout.shard_of(node.name)))
 
 
@@ -164,7 +171,7 @@ async def external_servers(deployment: Deployment, request: Request, options: Ch
     targets = _servers_to_add(deployment, request)
     members = deployment.addresses
     hosts = {node.name: node.addresses.meet.host for node in deployment.nodes}
-    ips = await _resolved(hosts | {name: target.address.host for name, target in targets.items()})
+    ips = await _resolve_hosts(hosts | {name: target.address.host for name, target in targets.items()})
     nodes = await _poll_with_targets(deployment, targets)
     requested = _names_in_cluster(targets, members, nodes)
     new = [
@@ -174,9 +181,9 @@ async def external_servers(deployment: Deployment, request: Request, options: Ch
     ]
     cluster = replace(deployment, nodes=(*deployment.nodes, *new))
     planned = tuple(as_member(node, ips.get(node.name, "")) for node in cluster.nodes)
-    host_names = await by_host_names(cluster, named_nodes(request))
-    situation = ChangeInputs(request, cluster, planned, newcomers=frozenset(requested.values()), host_names=host_names)
-    return ExternalServers(situation, planned[len(members) :], options)
+    host_names = await resolve_host_refs(cluster, named_nodes(request))
+    inputs = ChangeInputs(request, cluster, planned, newcomers=frozenset(requested.values()), host_names=host_names)
+    return ExternalServers(inputs, planned[len(members) :], options)
 
 
 def _servers_to_add(deployment: Deployment, request: Request) -> dict[str, ServerAddress]:
@@ -202,11 +209,11 @@ def _servers_to_add(deployment: Deployment, request: Request) -> dict[str, Serve
 
 async def _poll_with_targets(deployment: Deployment, targets: Mapping[str, ServerAddress]) -> dict[str, NodeView]:
     """Return the views of the responding members and targets. Without targets, no server is queried."""
-    asked: dict[str, Address] = {}
+    addresses: dict[str, Address] = {}
     if targets:
-        asked = {**deployment.addresses, **{name: target.address for name, target in targets.items()}}
-    async with open_clients(deployment.access.connect, asked) as clients:
-        return responding_servers(await clients.poll_patiently())
+        addresses = {**deployment.addresses, **{name: target.address for name, target in targets.items()}}
+    async with open_clients(deployment.access.connect, addresses) as clients:
+        return responding_servers(await clients.poll_with_retries())
 
 
 def _names_in_cluster(
@@ -234,20 +241,20 @@ def _new_server(index: int, target: ServerAddress, ip: str, view: NodeView | Non
     return Node(str(target.address), index, target.machine or ip, target.zone, addresses)
 
 
-async def _resolved(hosts: Mapping[str, str]) -> dict[str, str]:
+async def _resolve_hosts(hosts: Mapping[str, str]) -> dict[str, str]:
     """Resolve host names to IP addresses. CLUSTER MEET takes no names, and servers may not resolve them for MIGRATE."""
-    found = {}
+    ips = {}
     for name, host in hosts.items():
         try:
-            found[name] = await _ip_of(host)
+            ips[name] = await _resolve_host(host)
         except OSError as error:
             raise NodeFailed(
                 f"{name} cannot be resolved: {(error.strerror or str(error)).lower()}", nodes={name: str(error)}
             ) from error
-    return found
+    return ips
 
 
-async def _ip_of(host: str) -> str:
+async def _resolve_host(host: str) -> str:
     with suppress(ValueError):
         return str(ip_address(host))
     from valkey_bootstrap.runtimes.port_probes import resolve

@@ -8,81 +8,81 @@ from typing import NamedTuple
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.reconcile.rules.users import OPEN, SWITCHED_OFF, AclRules, Users
+from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules, Users
 
 _EXAMPLE = "user app on >PASSWORD ~* &* +@all"
 
 
-class _Line(NamedTuple):
+class _AclLine(NamedTuple):
     number: int
-    words: list[str]
+    tokens: list[str]
 
     @property
     def user(self) -> str | None:
         """The user that the line defines, or None if it is not a user definition."""
-        match self.words:
+        match self.tokens:
             case ["user", name, *_]:
                 return name
             case _:
                 return None
 
 
-def _lines(text: str) -> Iterator[_Line]:
+def _parse_lines(text: str) -> Iterator[_AclLine]:
     """Yield all lines except blank lines and comments. As in the server, quotes have no special meaning."""
     for number, line in enumerate(text.split("\n"), 1):
-        words = re.findall(r"[^ \t\r\v\f]+", line)
-        if words and not words[0].startswith("#"):
-            yield _Line(number, words)
+        tokens = re.findall(r"[^ \t\r\v\f]+", line)
+        if tokens and not tokens[0].startswith("#"):
+            yield _AclLine(number, tokens)
 
 
 def line_numbers(text: str) -> dict[str, int]:
     """Map each user to its line number. Raises `UsageError` if a line defines no user or a duplicate user."""
     numbers: dict[str, int] = {}
-    for line in _lines(text):
+    for line in _parse_lines(text):
         if line.user is None:
-            raise bad_line(line.number, "it does not begin with `user NAME`", f"write lines such as `{_EXAMPLE}`")
+            raise bad_line_error(line.number, "it does not begin with `user NAME`", f"write lines such as `{_EXAMPLE}`")
         if line.user in numbers:
             hint = "write all rules of a user on one line"
-            raise bad_line(line.number, f"line {numbers[line.user]} defines {line.user} already", hint)
+            raise bad_line_error(line.number, f"line {numbers[line.user]} defines {line.user} already", hint)
         numbers[line.user] = line.number
     return numbers
 
 
-def bad_line(number: int, reason: str, hint: str) -> UsageError:
+def bad_line_error(number: int, reason: str, hint: str) -> UsageError:
     """Return the error for an invalid line, without quoting the line, which may contain a password."""
     return UsageError(f"line {number} of the ACL file cannot be used: {reason}", code="bad-acl-file", hint=hint)
 
 
-def named_users(text: str) -> dict[str, AclRules]:
+def parse_acl_users(text: str) -> dict[str, AclRules]:
     """Return the users that a file defines, with their rules as written."""
-    return {line.user: AclRules(tuple(line.words[2:])) for line in _lines(text) if line.user is not None}
+    return {line.user: AclRules(tuple(line.tokens[2:])) for line in _parse_lines(text) if line.user is not None}
 
 
 def users_at_start(content: bytes) -> dict[str, AclRules]:
     """Return the users of a server that starts with this file."""
-    return {DEFAULT_USER: OPEN, **named_users(content.decode(errors="surrogateescape"))}
+    return {DEFAULT_USER: UNRESTRICTED_RULES, **parse_acl_users(content.decode(errors="surrogateescape"))}
 
 
 def missing_users(text: str, own_user: str, own_rules: AclRules) -> dict[str, AclRules]:
     """Return what this tool adds to a file: its own user, and the default user, which servers would leave open."""
-    needed = {DEFAULT_USER: SWITCHED_OFF, own_user: own_rules}
-    named = named_users(text)
-    return {name: rules for name, rules in needed.items() if name not in named}
+    required = {DEFAULT_USER: DISABLED_RULES, own_user: own_rules}
+    defined = parse_acl_users(text)
+    return {name: rules for name, rules in required.items() if name not in defined}
 
 
-def file_with(users: Users) -> bytes:
+def render_acl_file(users: Users) -> bytes:
     """Render the ACL file for these users, with password hashes instead of passwords."""
-    lines = (" ".join(("user", name, *rules.hashed().words)) for name, rules in users.items())
+    lines = (" ".join(("user", name, *rules.hashed().tokens)) for name, rules in users.items())
     return "".join(f"{line}\n" for line in lines).encode(errors="surrogateescape")
 
 
-def completed(text: str, own_user: str, own_rules: AclRules) -> bytes:
+def complete_acl_file(text: str, own_user: str, own_rules: AclRules) -> bytes:
     """Prepare a user-supplied file for the servers: append the `missing_users`, and strip comments and tabs.
 
     Line numbers are preserved, because servers report them when they reject a rule.
     """
     lines = [""] * len(text.removesuffix("\n").split("\n"))
-    for line in _lines(text):
-        lines[line.number - 1] = " ".join(line.words)
-    kept = "".join(f"{line}\n" for line in lines).encode(errors="surrogateescape")
-    return kept + file_with(missing_users(text, own_user, own_rules))
+    for line in _parse_lines(text):
+        lines[line.number - 1] = " ".join(line.tokens)
+    normalized = "".join(f"{line}\n" for line in lines).encode(errors="surrogateescape")
+    return normalized + render_acl_file(missing_users(text, own_user, own_rules))

@@ -20,58 +20,60 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views
 
 async def find_open_nodes(cluster: Deployment, views: Views) -> tuple[str, ...]:
     """Return the nodes that accept unauthenticated clients, although this tool connects with a password."""
-    login = cluster.access.credentials
-    if not login.password:
+    credentials = cluster.access.credentials
+    if not credentials.password:
         return ()
-    anonymous = cluster.access.with_login(replace(login, user=None, password=None))
-    addresses = {name: where for name, where in cluster.addresses.items() if _is_tried(cluster, views.get(name))}
+    anonymous = cluster.access.with_login(replace(credentials, user=None, password=None))
+    addresses = {
+        name: address for name, address in cluster.addresses.items() if _should_probe(cluster, views.get(name))
+    }
     async with open_clients(anonymous.connect, addresses) as clients:
         # A node that requires authentication causes an error here.
         replies, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("PING",)))
-    return tuple(name for name in addresses if name in replies and _is_let_in(replies[name][0]))
+    return tuple(name for name in addresses if name in replies and _is_accepted(replies[name][0]))
 
 
-def _is_tried(cluster: Deployment, view: View | None) -> bool:
+def _should_probe(cluster: Deployment, view: View | None) -> bool:
     if view is None:
         return False
     # A server rejects a password if its default user needs none. For external servers, the cause may be a wrong flag.
     return not isinstance(view, PollFailure) or (view.code == "login" and cluster.runtime is not None)
 
 
-def _is_let_in(reply: object) -> bool:
+def _is_accepted(reply: object) -> bool:
     # A user who may not run PING may still run other commands.
     return not isinstance(reply, ServerError) or reply.text.startswith("NOPERM")
 
 
-def open_text(cluster: Deployment, nodes: Collection[str]) -> str:
-    where = "every node" if len(nodes) == len(cluster.addresses) else listing(list(nodes), 3)
-    return f"anyone can connect to {where} without a password, as the user default"
+def open_access_message(cluster: Deployment, nodes: Collection[str]) -> str:
+    targets = "every node" if len(nodes) == len(cluster.addresses) else listing(list(nodes), 3)
+    return f"anyone can connect to {targets} without a password, as the user default"
 
 
-def closing_advice(cluster: Deployment) -> str:
+def require_auth_hint(cluster: Deployment) -> str:
     if cluster.runtime is not None and not cluster.access.credentials.username:
         return f"give that user its password again: {cluster.command('stop')}, then {cluster.command('start')}"
-    switch_off = cluster.call("ACL", "SETUSER", "default", "off")
+    disable = cluster.call("ACL", "SETUSER", "default", "off")
     if cluster.runtime is None:
-        return f"switch that user off: {switch_off}, and change the servers' files, too"
-    return f"switch that user off: {switch_off}, then `valkey-bootstrap set {cluster.name} --keep-users`"
+        return f"switch that user off: {disable}, and change the servers' files, too"
+    return f"switch that user off: {disable}, then `valkey-bootstrap set {cluster.name} --keep-users`"
 
 
-def _warnings(cluster: Deployment, nodes: Collection[str]) -> Iterator[str]:
+def _open_warnings(cluster: Deployment, nodes: Collection[str]) -> Iterator[str]:
     if nodes:
-        yield f"{open_text(cluster, nodes)}; {closing_advice(cluster)}"
+        yield f"{open_access_message(cluster, nodes)}; {require_auth_hint(cluster)}"
     if isinstance(cluster, ManagedDeployment) and cluster.sentinels:
         yield from open_sentinel_warnings(cluster.spec, cluster.record.announcement)
 
 
 def open_warning(cluster: Deployment, nodes: Collection[str]) -> str:
     """Return the warning about these open servers and any open Sentinels, or "" if there are none."""
-    return "; ".join(_warnings(cluster, nodes))
+    return "; ".join(_open_warnings(cluster, nodes))
 
 
 async def warn_if_open(cluster: Deployment, views: Views, reporter: Reporter) -> str:
     """Probe the responding servers, and warn about open servers and Sentinels. Return the `open_warning`."""
     nodes = await find_open_nodes(cluster, views)
-    for warning in _warnings(cluster, nodes):
+    for warning in _open_warnings(cluster, nodes):
         reporter.warn_once(warning)  # the plan may already have warned about the Sentinels
     return open_warning(cluster, nodes)

@@ -17,19 +17,19 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.addressing import EVERYWHERE
+from valkey_bootstrap.planning.addressing import ALL_INTERFACES
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.nodes import not_pem
+from valkey_bootstrap.reconcile.nodes import not_pem_error
 
-AUTHORITY_DAYS = 3650
-NODE_DAYS = 397
+CA_VALIDITY_DAYS = 3650
+NODE_VALIDITY_DAYS = 397
 """The validity period of a node's certificate: the maximum that browsers accept."""
 
-RENEW = dt.timedelta(days=30)
+RENEW_BEFORE = dt.timedelta(days=30)
 """Certificates that expire within this time are replaced."""
 
-_LOCKED_KEY = re.compile(r"-----BEGIN ENCRYPTED |Proc-Type: *4,ENCRYPTED")
+_ENCRYPTED_KEY = re.compile(r"-----BEGIN ENCRYPTED |Proc-Type: *4,ENCRYPTED")
 """The header of an encrypted private key, in PKCS #8 and in OpenSSL's legacy format."""
 
 # OpenSSL's verification error codes (`X509_V_ERR_...` in x509_vfy.h).
@@ -40,7 +40,7 @@ _WRONG_PURPOSE = 26
 _HANDSHAKE_ROUNDS = 3
 """How many times each side of an in-memory handshake is advanced."""
 
-_REFUSED_HINTS = {
+_VERIFY_HINTS = {
     _NOT_YET_VALID: "correct the clock, or wait until the certificate is valid",
     _EXPIRED: "give `valkey-bootstrap create` new certificates: --tls-ca FILE --tls-cert FILE --tls-key FILE",
     _WRONG_PURPOSE: "nodes show it as servers and as clients: allow both (extendedKeyUsage = serverAuth, clientAuth)",
@@ -52,38 +52,38 @@ _CHAIN_HINT = (
 )
 
 
-def make_authority(cluster: str) -> tuple[bytes, bytes]:
+def make_ca(cluster: str) -> tuple[bytes, bytes]:
     """Create a CA for the nodes of one cluster, and return its certificate and private key as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"valkey-bootstrap {cluster}")])
-    made = (
-        _builder(name, name, key.public_key(), AUTHORITY_DAYS)
+    certificate = (
+        _certificate_builder(name, name, key.public_key(), CA_VALIDITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_key_usage(signs=True), critical=True)
+        .add_extension(_key_usage(is_ca=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    return made.public_bytes(serialization.Encoding.PEM), _pem(key)
+    return certificate.public_bytes(serialization.Encoding.PEM), _key_to_pem(key)
 
 
 def make_certificate(
-    authority: tuple[bytes, bytes], node: str, hosts: Iterable[str], *, days: float = NODE_DAYS
+    ca: tuple[bytes, bytes], node: str, hosts: Iterable[str], *, days: float = NODE_VALIDITY_DAYS
 ) -> tuple[bytes, bytes]:
     """Create the PEM certificate and private key that a node presents both as a server and as a client.
 
     `ca` is the result of `make_ca`. The validity period of `days` starts an hour in the past.
     """
-    authority_certificate, authority_key = authority
-    issuer = x509.load_pem_x509_certificate(authority_certificate)
-    signer = serialization.load_pem_private_key(authority_key, None)
-    assert isinstance(signer, ec.EllipticCurvePrivateKey), "authorities are made by `make_authority`"
+    ca_certificate, ca_key = ca
+    issuer = x509.load_pem_x509_certificate(ca_certificate)
+    signer = serialization.load_pem_private_key(ca_key, None)
+    assert isinstance(signer, ec.EllipticCurvePrivateKey), "authorities are made by `make_ca`"
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node)])
     alternative_names = [_general_name(host) for host in dict.fromkeys(hosts)]
-    made = (
-        _builder(name, issuer.subject, key.public_key(), days)
+    certificate = (
+        _certificate_builder(name, issuer.subject, key.public_key(), days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_key_usage(signs=False), critical=True)
+        .add_extension(_key_usage(is_ca=False), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
         .add_extension(
@@ -92,44 +92,50 @@ def make_certificate(
         .add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
         .sign(signer, hashes.SHA256())
     )
-    return made.public_bytes(serialization.Encoding.PEM), _pem(key)
+    return certificate.public_bytes(serialization.Encoding.PEM), _key_to_pem(key)
 
 
-def hosts_of(certificate: bytes) -> frozenset[str]:
+def certificate_hosts(certificate: bytes) -> frozenset[str]:
     """Return the names and addresses that a certificate is valid for. Raises `ValueError` if it cannot be parsed."""
-    found = x509.load_pem_x509_certificate(certificate)
+    parsed = x509.load_pem_x509_certificate(certificate)
     try:
-        names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         return frozenset()
     addresses = map(str, names.get_values_for_type(x509.IPAddress))
     return frozenset([*names.get_values_for_type(x509.DNSName), *addresses])
 
 
-def is_good(certificate: bytes, hosts: frozenset[str]) -> bool:
+def is_reusable(certificate: bytes, hosts: frozenset[str]) -> bool:
     """Return whether a certificate is valid for all these names and addresses, and does not expire soon."""
-    ends = x509.load_pem_x509_certificate(certificate).not_valid_after_utc
-    return ends - _now() > RENEW and hosts <= hosts_of(certificate)
+    expires_at = x509.load_pem_x509_certificate(certificate).not_valid_after_utc
+    return expires_at - _now() > RENEW_BEFORE and hosts <= certificate_hosts(certificate)
 
 
-def hosts_for(node: PlannedNode) -> frozenset[str]:
+def node_hosts(node: PlannedNode) -> frozenset[str]:
     """Return all names and addresses by which a node is reached."""
-    where = node.addresses
-    known = [each.host for each in (where.host, where.network, where.control, where.meet, where.announced) if each]
+    addresses = node.addresses
+    hosts = [
+        address.host
+        for address in (addresses.host, addresses.network, addresses.control, addresses.meet, addresses.announced)
+        if address
+    ]
     if node.container:
-        known += [node.name, node.container.address]
-    listening = [address for address in node.setting("bind").split() if address != EVERYWHERE]
-    return frozenset([*known, *listening, "localhost", "127.0.0.1", "::1"])
+        hosts += [node.name, node.container.address]
+    bind_addresses = [address for address in node.setting("bind").split() if address != ALL_INTERFACES]
+    return frozenset([*hosts, *bind_addresses, "localhost", "127.0.0.1", "::1"])
 
 
 def check_hosts(certificate: bytes, nodes: Sequence[PlannedNode]) -> None:
     """Check that a user-supplied certificate is valid for all addresses that clients connect to."""
     try:
-        covered = hosts_of(certificate)
+        covered = certificate_hosts(certificate)
     except ValueError as error:
-        raise not_pem("certificate") from error
-    needed = {each.host for node in nodes for each in (node.addresses.control, node.addresses.announced) if each}
-    missing = sorted(host for host in needed if not _is_covered(host, covered))
+        raise not_pem_error("certificate") from error
+    required = {
+        address.host for node in nodes for address in (node.addresses.control, node.addresses.announced) if address
+    }
+    missing = sorted(host for host in required if not _is_covered(host, covered))
     if missing:
         raise UsageError(
             f"the certificate is not valid for {listing(missing, 4)}, which clients connect to",
@@ -144,32 +150,32 @@ def _is_covered(host: str, covered: frozenset[str]) -> bool:
     return host in covered or (bool(dot) and f"*.{domain}" in covered)
 
 
-def unlocked(key: str, passphrase: str | None) -> bytes:
+def decrypt_key(key: str, passphrase: str | None) -> bytes:
     """Return a private key without encryption, because servers cannot prompt for a passphrase."""
-    if not _LOCKED_KEY.search(key):
+    if not _ENCRYPTED_KEY.search(key):
         return key.encode()
     try:
-        opened = serialization.load_pem_private_key(key.encode(), (passphrase or "").encode())
+        private_key = serialization.load_pem_private_key(key.encode(), (passphrase or "").encode())
     except (TypeError, ValueError) as error:
         raise UsageError(
             "the private key has another passphrase" if passphrase else "the private key has a passphrase",
             code="bad-certificates",
             hint="write it on the first line of a file, and give --tls-key-password-file FILE",
         ) from error
-    return _pem(opened)
+    return _key_to_pem(private_key)
 
 
 def check_dates(ca: bytes, certificate: bytes, key: bytes) -> None:
     """Check that a user-supplied certificate and its CAs are currently valid. Otherwise no client could connect."""
     try:
-        refusal = _shake_hands(ca, certificate, key, passphrase="", alone=True)
+        error = _try_handshake(ca, certificate, key, passphrase="", single_node=True)
     except UsageError:
         return  # only the servers can load these files, for example with a passphrase from their settings
-    if refusal is not None and refusal.verify_code in (_NOT_YET_VALID, _EXPIRED):
-        raise _not_accepted(refusal) from refusal
+    if error is not None and error.verify_code in (_NOT_YET_VALID, _EXPIRED):
+        raise _verification_error(error) from error
 
 
-def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = "", alone: bool = False) -> None:
+def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = "", single_node: bool = False) -> None:
     """Check that nodes accept each other with a user-supplied certificate.
 
     A certificate is rejected if and only if it would prevent the cluster from forming.
@@ -178,13 +184,13 @@ def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = 
         passphrase: the passphrase that servers use to decrypt the key, if it is stored encrypted.
         single_node: whether the cluster has only one node, which presents the certificate only to clients.
     """
-    refusal = _shake_hands(ca, certificate, key, passphrase=passphrase, alone=alone)
-    if refusal is not None:
-        raise _not_accepted(refusal) from refusal
+    error = _try_handshake(ca, certificate, key, passphrase=passphrase, single_node=single_node)
+    if error is not None:
+        raise _verification_error(error) from error
 
 
-def _shake_hands(
-    ca: bytes, certificate: bytes, key: bytes, *, passphrase: str, alone: bool
+def _try_handshake(
+    ca: bytes, certificate: bytes, key: bytes, *, passphrase: str, single_node: bool
 ) -> ssl.SSLCertVerificationError | None:
     """Perform a TLS handshake in memory, and return the verification error, if any.
 
@@ -195,17 +201,17 @@ def _shake_hands(
     for context in (client_context, server_context):
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
-        _load_as_servers_do(context, ca, certificate, key, passphrase)
-    if alone:
+        _load_pem_files(context, ca, certificate, key, passphrase)
+    if single_node:
         server_context.verify_mode = ssl.CERT_NONE
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     client = client_context.wrap_bio(to_client, to_server)
     server = server_context.wrap_bio(to_server, to_client, server_side=True)
     for _ in range(_HANDSHAKE_ROUNDS):
-        for end in (client, server):
+        for peer in (client, server):
             try:
-                end.do_handshake()
+                peer.do_handshake()
             except ssl.SSLWantReadError:
                 continue
             except ssl.SSLCertVerificationError as error:
@@ -213,17 +219,17 @@ def _shake_hands(
     return None
 
 
-def _load_as_servers_do(context: ssl.SSLContext, ca: bytes, certificate: bytes, key: bytes, passphrase: str) -> None:
+def _load_pem_files(context: ssl.SSLContext, ca: bytes, certificate: bytes, key: bytes, passphrase: str) -> None:
     """Load each PEM from a separate file, as servers do, so that OpenSSL skips comments and byte order marks."""
-    with TemporaryDirectory() as folder:
-        ca_file, certificate_file, key_file = (Path(folder, name) for name in ("ca", "certificate", "key"))
+    with TemporaryDirectory() as directory:
+        ca_file, certificate_file, key_file = (Path(directory, name) for name in ("ca", "certificate", "key"))
         ca_file.write_bytes(ca)
         certificate_file.write_bytes(certificate)
         key_file.write_bytes(key)
         try:
             context.load_verify_locations(ca_file)
         except ssl.SSLError as error:
-            raise not_pem("CA certificate") from error
+            raise not_pem_error("CA certificate") from error
         try:
             context.load_cert_chain(certificate_file, key_file, passphrase)
         except ssl.SSLError as error:
@@ -235,11 +241,11 @@ def _load_as_servers_do(context: ssl.SSLContext, ca: bytes, certificate: bytes, 
             ) from error
 
 
-def _not_accepted(refusal: ssl.SSLCertVerificationError) -> UsageError:
+def _verification_error(error: ssl.SSLCertVerificationError) -> UsageError:
     return UsageError(
-        f"nodes do not accept the certificate: {refusal.verify_message}",
+        f"nodes do not accept the certificate: {error.verify_message}",
         code="bad-certificates",
-        hint=_REFUSED_HINTS.get(refusal.verify_code, _CHAIN_HINT),
+        hint=_VERIFY_HINTS.get(error.verify_code, _CHAIN_HINT),
     )
 
 
@@ -247,26 +253,26 @@ def _now() -> dt.datetime:
     return dt.datetime.now(dt.UTC)
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: float
 ) -> x509.CertificateBuilder:
     # Backdate the certificate, or a machine whose clock is slightly behind would reject it as not yet valid.
-    begins = _now() - dt.timedelta(hours=1)
+    not_before = _now() - dt.timedelta(hours=1)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begins)
-        .not_valid_after(begins + dt.timedelta(days=days))
+        .not_valid_before(not_before)
+        .not_valid_after(not_before + dt.timedelta(days=days))
     )
 
 
-def _key_usage(*, signs: bool) -> x509.KeyUsage:
+def _key_usage(*, is_ca: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
-        digital_signature=not signs, content_commitment=False, key_encipherment=False, data_encipherment=False,
-        key_agreement=False, key_cert_sign=signs, crl_sign=signs, encipher_only=False, decipher_only=False,
+        digital_signature=not is_ca, content_commitment=False, key_encipherment=False, data_encipherment=False,
+        key_agreement=False, key_cert_sign=is_ca, crl_sign=is_ca, encipher_only=False, decipher_only=False,
     )  # fmt: skip
 
 
@@ -277,7 +283,7 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _pem(key: PrivateKeyTypes) -> bytes:
+def _key_to_pem(key: PrivateKeyTypes) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

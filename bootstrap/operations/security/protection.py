@@ -16,7 +16,7 @@ from secrets import token_urlsafe
 
 from valkey_bootstrap.concurrency import in_thread, run_concurrently
 from valkey_bootstrap.errors import Conflict, Problem, SpecError, UsageError
-from valkey_bootstrap.operations.security.acl_file import completed, users_at_start
+from valkey_bootstrap.operations.security.acl_file import complete_acl_file, users_at_start
 from valkey_bootstrap.planning.configuration import (
     ACL_FILE,
     CA_FILE,
@@ -26,7 +26,7 @@ from valkey_bootstrap.planning.configuration import (
     SENTINEL_FILE,
     ConfigLine,
     render_config,
-    role_lines,
+    replicaof_lines,
 )
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.secret_values import SecretValues
@@ -35,22 +35,22 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE, Clus
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment
 from valkey_bootstrap.reconcile.nodes import Credentials
-from valkey_bootstrap.reconcile.rules.users import OPEN, SWITCHED_OFF, AclRules
+from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules
 from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 PASSWORD_FILE = "password"  # noqa: S105 -- a file's name
 OLD_PASSWORD_FILE = "old-password"  # noqa: S105 -- a file's name
 """The previous password, which servers also accept until it is retired. The file is empty afterwards."""
-GIVEN_ACL_FILE = "users.sha256"
+ACL_DIGEST_FILE = "users.sha256"
 """The digest of the ACL file that the user last supplied, which differs from the servers' own file.
 
 It is empty if another user of the same container engine supplied the ACL file.
 """
-AUTHORITY_KEY_FILE = "ca.key"
-_LOGIN_FILES = (PASSWORD_FILE, OLD_PASSWORD_FILE)
+CA_KEY_FILE = "ca.key"
+_PASSWORD_FILES = (PASSWORD_FILE, OLD_PASSWORD_FILE)
 
-KEY_PASSPHRASE = "tls-key-file-pass"  # noqa: S105 -- a setting's name
+KEY_PASSPHRASE_SETTING = "tls-key-file-pass"  # noqa: S105 -- a setting's name
 """The setting that holds the passphrase of an encrypted private key."""
 
 PASSWORD_BYTES = 24
@@ -90,20 +90,20 @@ class Certificates:
     passphrase: str | None = field(default=None, repr=False)
 
 
-async def certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
+async def ensure_certificates(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
     """Return the secrets, reissuing each node certificate that is missing, expires soon or lacks an address."""
     if CA_FILE not in secrets.files:
         return secrets
-    return await in_thread(_certify, secrets, nodes)
+    return await in_thread(_ensure_certificates, secrets, nodes)
 
 
-def _certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
+def _ensure_certificates(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
     from valkey_bootstrap.operations.security.certificates import (
         check_dates,
         check_hosts,
-        hosts_for,
-        is_good,
+        is_reusable,
         make_certificate,
+        node_hosts,
     )
 
     files = dict(secrets.files)
@@ -111,16 +111,16 @@ def _certify(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
         check_hosts(files[CERTIFICATE_FILE], nodes)
         check_dates(files[CA_FILE], files[CERTIFICATE_FILE], files[KEY_FILE])
         return secrets
-    authority = files[CA_FILE], files[AUTHORITY_KEY_FILE]
+    ca = files[CA_FILE], files[CA_KEY_FILE]
     for node in nodes:
-        certificate, key = _own_files(node.name)
-        hosts = hosts_for(node)
-        if not (certificate in files and key in files and is_good(files[certificate], hosts)):
-            files[certificate], files[key] = make_certificate(authority, node.name, sorted(hosts))
+        certificate, key = _certificate_file_names(node.name)
+        hosts = node_hosts(node)
+        if not (certificate in files and key in files and is_reusable(files[certificate], hosts)):
+            files[certificate], files[key] = make_certificate(ca, node.name, sorted(hosts))
     return replace(secrets, files=files)
 
 
-async def check_own_certificate(secrets: Secrets, plan: Plan) -> None:
+async def check_user_certificate(secrets: Secrets, plan: Plan) -> None:
     """Check that the nodes of a plan would accept the user-supplied certificate, if there is one.
 
     Use this for a certificate that is new, or that nodes have not yet presented to each other. One that a cluster has
@@ -131,12 +131,12 @@ async def check_own_certificate(secrets: Secrets, plan: Plan) -> None:
         return
     from valkey_bootstrap.operations.security.certificates import check_trust
 
-    check = partial(check_trust, passphrase=_passphrase(plan.spec, secrets), alone=len(plan.nodes) == 1)
+    check = partial(check_trust, passphrase=_key_passphrase(plan.spec, secrets), single_node=len(plan.nodes) == 1)
     await in_thread(check, files[CA_FILE], files[CERTIFICATE_FILE], files[KEY_FILE])
 
 
-def _passphrase(spec: ClusterSpec, secrets: Secrets) -> str:
-    return SecretValues.of(secrets.files).reveal(spec.settings.get(KEY_PASSPHRASE, ""))
+def _key_passphrase(spec: ClusterSpec, secrets: Secrets) -> str:
+    return SecretValues.from_files(secrets.files).reveal(spec.settings.get(KEY_PASSPHRASE_SETTING, ""))
 
 
 def has_new_certificate(secrets: Secrets, stored: Secrets) -> bool:
@@ -151,56 +151,56 @@ def server_files(
 
     `role` holds the line that makes a non-cluster server a replica.
     """
-    revealed = SecretValues.of(secrets.files).reveal_node(node)
-    files = {CONFIG_FILE: render_config(revealed, (*role, *_login_lines(user, secrets.files)))}
+    revealed = SecretValues.from_files(secrets.files).reveal_node(node)
+    files = {CONFIG_FILE: render_config(revealed, (*role, *_auth_lines(user, secrets.files)))}
     if ACL_FILE in secrets.files:
         files[ACL_FILE] = secrets.files[ACL_FILE]
     files.update(certificate_files(node.name, secrets))
     return files
 
 
-def sentinel_files(node: PlannedNode, plan: Plan, lead: PrimaryRecord, secrets: Secrets) -> Mapping[str, bytes]:
+def sentinel_files(node: PlannedNode, plan: Plan, primary: PrimaryRecord, secrets: Secrets) -> Mapping[str, bytes]:
     """Return a Sentinel's configuration file and the files that it refers to, by file name."""
-    revealed = SecretValues.of(secrets.files).reveal_node(node)
-    lines = (*sentinel_lines(plan, node, lead), *_sentinel_login_lines(plan.spec, secrets.files))
+    revealed = SecretValues.from_files(secrets.files).reveal_node(node)
+    lines = (*sentinel_lines(plan, node, primary), *_sentinel_auth_lines(plan.spec, secrets.files))
     return {SENTINEL_FILE: render_config(revealed, lines), **certificate_files(node.name, secrets)}
 
 
-def _sentinel_login_lines(spec: ClusterSpec, files: Mapping[str, bytes]) -> Iterator[ConfigLine]:
+def _sentinel_auth_lines(spec: ClusterSpec, files: Mapping[str, bytes]) -> Iterator[ConfigLine]:
     if spec.user is None:
         return
     name = spec.discovery.primary_name
-    password = _text(files, PASSWORD_FILE)
+    password = _decode_file(files, PASSWORD_FILE)
     if spec.user != DEFAULT_USER:
         yield ("sentinel", "auth-user", name, spec.user)
     yield ("sentinel", "auth-pass", name, password)
     if spec.sentinel_auth:
-        yield ("user", DEFAULT_USER, *AclRules.of_administrator(_accepted_passwords(files)).words)
+        yield ("user", DEFAULT_USER, *AclRules.for_admin(_accepted_passwords(files)).tokens)
         yield ("sentinel", "sentinel-pass", password)
 
 
-def _login_lines(user: str | None, files: Mapping[str, bytes]) -> Iterator[ConfigLine]:
+def _auth_lines(user: str | None, files: Mapping[str, bytes]) -> Iterator[ConfigLine]:
     passwords = _accepted_passwords(files)
     if ACL_FILE in files:
         yield ("aclfile", ACL_FILE)
     elif user == DEFAULT_USER and len(passwords) == 1:
         yield ("requirepass", passwords[0])
     elif user is not None:
-        yield from (("user", name, *rules.words) for name, rules in _users_without_file(user, passwords).items())
+        yield from (("user", name, *rules.tokens) for name, rules in _users_without_file(user, passwords).items())
     if user is None:
         return
     if user != DEFAULT_USER:
         yield ("masteruser", user)
-    yield ("masterauth", _text(files, PASSWORD_FILE))
+    yield ("masterauth", _decode_file(files, PASSWORD_FILE))
 
 
 def _accepted_passwords(files: Mapping[str, bytes]) -> list[str]:
-    passwords = (_text(files, PASSWORD_FILE), _text(files, OLD_PASSWORD_FILE))
+    passwords = (_decode_file(files, PASSWORD_FILE), _decode_file(files, OLD_PASSWORD_FILE))
     return list(dict.fromkeys(filter(None, passwords)))
 
 
 def _users_without_file(user: str, passwords: Sequence[str]) -> dict[str, AclRules]:
-    return {DEFAULT_USER: SWITCHED_OFF, user: AclRules.of_administrator(passwords)}
+    return {DEFAULT_USER: DISABLED_RULES, user: AclRules.for_admin(passwords)}
 
 
 async def configured_users(cluster: ManagedDeployment) -> dict[str, AclRules]:
@@ -209,7 +209,7 @@ async def configured_users(cluster: ManagedDeployment) -> dict[str, AclRules]:
     if ACL_FILE in files:
         return users_at_start(files[ACL_FILE])
     if cluster.spec.user is None:
-        return {DEFAULT_USER: OPEN}
+        return {DEFAULT_USER: UNRESTRICTED_RULES}
     # Another user of the same container engine has no stored secrets, and passes the password instead.
     passwords = _accepted_passwords(files) or [cluster.access.credentials.password or ""]
     return _users_without_file(cluster.spec.user, passwords)
@@ -227,7 +227,7 @@ async def with_saved_users(secrets: Secrets, cluster: ManagedDeployment) -> Secr
     content = await cluster.runtime.read(cluster.name, source, ACL_FILE)
     if not content:
         return secrets
-    return replace(secrets, files={GIVEN_ACL_FILE: b"", **secrets.files, ACL_FILE: content})
+    return replace(secrets, files={ACL_DIGEST_FILE: b"", **secrets.files, ACL_FILE: content})
 
 
 def certificate_files(node: str, secrets: Secrets) -> Mapping[str, bytes]:
@@ -236,40 +236,40 @@ def certificate_files(node: str, secrets: Secrets) -> Mapping[str, bytes]:
         # All servers share a user-supplied certificate.
         stored_as = {CA_FILE: CA_FILE, CERTIFICATE_FILE: CERTIFICATE_FILE, KEY_FILE: KEY_FILE}
     else:
-        certificate, key = _own_files(node)
+        certificate, key = _certificate_file_names(node)
         stored_as = {CA_FILE: CA_FILE, CERTIFICATE_FILE: certificate, KEY_FILE: key}
     return {name: secrets.files[stored] for name, stored in stored_as.items() if stored in secrets.files}
 
 
-def _own_files(node: str) -> tuple[str, str]:
+def _certificate_file_names(node: str) -> tuple[str, str]:
     """Return the names under which a node's own certificate and its key are stored."""
     return f"{node}.crt", f"{node}.key"
 
 
-def credentials_of(secrets: Secrets) -> Credentials:
+def credentials_from_secrets(secrets: Secrets) -> Credentials:
     """Return the password and the CA certificates. `open_deployment` adds the rest from the cluster's record."""
-    return Credentials(_text(secrets.files, PASSWORD_FILE) or None, ca=_text(secrets.files, CA_FILE))
+    return Credentials(_decode_file(secrets.files, PASSWORD_FILE) or None, ca=_decode_file(secrets.files, CA_FILE))
 
 
-def _text(files: Mapping[str, bytes], name: str) -> str:
+def _decode_file(files: Mapping[str, bytes], name: str) -> str:
     return files.get(name, b"").decode(errors="replace")
 
 
-def with_user(spec: ClusterSpec, given: Login) -> ClusterSpec:
+def with_default_user(spec: ClusterSpec, login: Login) -> ClusterSpec:
     """Return the specification, with the default user if a password or an ACL file is given without a user."""
     problems = []
-    if given.generate and given.password is not None:
+    if login.generate and login.password is not None:
         hint = f"leave out --generate-password, or the password: --password-file or {PASSWORD_VARIABLE}"
         problems.append(Problem("generate", "cannot be combined with a password of your own", hint))
-    if given.password is not None and (not given.password or _has_control_characters(given.password)):
+    if login.password is not None and (not login.password or _has_control_characters(login.password)):
         problems.append(
             Problem("password", "the password is empty or contains control characters", "use one line of text")
         )
-    if given.acl is not None and "\0" in given.acl:
+    if login.acl is not None and "\0" in login.acl:
         problems.append(Problem("acl", "it is not text", "give lines such as `user name on >password ~* &* +@all`"))
     if problems:
         raise SpecError(problems)
-    if given != Login() and spec.user is None:
+    if login != Login() and spec.user is None:
         return replace(spec, user=DEFAULT_USER)
     return spec
 
@@ -278,7 +278,7 @@ def _has_control_characters(text: str) -> bool:
     return any(ord(char) < ord(" ") for char in text)
 
 
-def protect(
+def build_secrets(
     spec: ClusterSpec, login: Login, certificates: Certificates | None, stored: Secrets, *, exists: bool
 ) -> Secrets:
     """Return the secret files of a cluster: supplied with this command, already stored, or newly generated.
@@ -292,14 +292,14 @@ def protect(
             code="login-differs",
             hint=f"give it one: `valkey-bootstrap set {spec.name} --password-file FILE`; or leave out the password",
         )
-    values = SecretValues.of(stored.files)
+    values = SecretValues.from_files(stored.files)
     # Detect a missing secret value now, before any server is stopped.
     values.reveal(" ".join([*spec.settings.values(), *spec.modules]))
     files = values.files
     if spec.user is not None:
-        files |= _login_files(spec, login, stored, exists=exists)
+        files |= _password_files(spec, login, stored, exists=exists)
     if exists or login.acl is None:
-        files |= _kept_acl_files(spec, login.acl, stored)
+        files |= _stored_acl_files(spec, login.acl, stored)
     else:
         files |= _new_acl_files(spec, login.acl, files)
     if spec.tls:
@@ -307,16 +307,16 @@ def protect(
     return replace(stored, files=files)
 
 
-def own_login(user: str | None, access: Access) -> Login:
+def login_from_access(user: str | None, access: Access) -> Login:
     """Return a `Login` with the caller's password, if that password is for the cluster's own user.
 
     Otherwise the `Login` requests a generated password, in case creation was interrupted before one was stored.
     """
     if user is None:
         return Login()
-    given = access.credentials
-    if given.password is not None and given.user in (None, user):
-        return Login(given.password)
+    credentials = access.credentials
+    if credentials.password is not None and credentials.user in (None, user):
+        return Login(credentials.password)
     return Login(generate=True)
 
 
@@ -329,26 +329,26 @@ async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets,
     """
     if spec.user is None or secrets.files[PASSWORD_FILE] == stored.files.get(PASSWORD_FILE):
         return
-    views = await running.poll_patiently()
+    views = await running.poll_with_retries()
     refused = {
         name: view.reason for name, view in views.items() if isinstance(view, PollFailure) and view.code == "login"
     }
-    answering = list(responding_servers(views))
-    if refused or (PASSWORD_FILE in stored.files and not answering):
+    responding = list(responding_servers(views))
+    if refused or (PASSWORD_FILE in stored.files and not responding):
         hint = "leave out the password: the cluster's own is stored"
         if refused:
             hint = f"give the right one with --password-file or {PASSWORD_VARIABLE}"
         raise Conflict(
             f'the cluster "{spec.name}" exists and has another password', code="login-differs", hint=hint, nodes=refused
         )
-    login = ("CONFIG", "SET", "masterauth", _text(secrets.files, PASSWORD_FILE))
+    set_masterauth = ("CONFIG", "SET", "masterauth", _decode_file(secrets.files, PASSWORD_FILE))
     # A user who may not change settings can still start servers.
-    await running.run_checked({name: [login] for name in answering}, optional=[login])
+    await running.run_checked({name: [set_masterauth] for name in responding}, optional=[set_masterauth])
 
 
-def checked_secrets(plan: Plan, cluster: ManagedDeployment, stored: Secrets) -> Secrets:
+def validate_secrets(plan: Plan, cluster: ManagedDeployment, stored: Secrets) -> Secrets:
     """Return the secret files of an existing cluster. Raises an error if one is missing, or the password is wrong."""
-    return protect(plan.spec, own_login(plan.spec.user, cluster.access), None, stored, exists=True)
+    return build_secrets(plan.spec, login_from_access(plan.spec.user, cluster.access), None, stored, exists=True)
 
 
 async def load_secrets(
@@ -360,98 +360,100 @@ async def load_secrets(
     next `create` or `start` would not renew the old ones.
     """
     stored = await cluster.runtime.stored_secrets(plan.name)
-    secrets = await with_saved_users(checked_secrets(plan, cluster, stored), cluster)
+    secrets = await with_saved_users(validate_secrets(plan, cluster, stored), cluster)
     await use_new_password(plan.spec, secrets, stored, running)
-    secrets = await certify(secrets, [node for node in plan.nodes if node.name in starting])
+    secrets = await ensure_certificates(secrets, [node for node in plan.nodes if node.name in starting])
     await cluster.runtime.store_secrets(plan.name, secrets.files)
     return secrets
 
 
 async def write_configuration(
-    plan: Plan, cluster: ManagedDeployment, running: Clients, *, also: Collection[str] = ()
+    plan: Plan, cluster: ManagedDeployment, running: Clients, *, extra_nodes: Collection[str] = ()
 ) -> None:
     """Update the configuration files of running servers, for when containers are started directly with Docker."""
     secrets = await load_secrets(plan, cluster, running, starting=())
 
-    async def write(node: PlannedNode) -> None:
+    async def write_node_config(node: PlannedNode) -> None:
         role: Sequence[ConfigLine] = ()
         if not node.in_cluster_mode:
-            role = role_lines(await cluster.runtime.read(plan.name, node.name, CONFIG_FILE))
+            role = replicaof_lines(await cluster.runtime.read(plan.name, node.name, CONFIG_FILE))
         content = server_files(node, plan.spec.user, secrets, role)[CONFIG_FILE]
         await cluster.runtime.put(plan.name, node.name, {CONFIG_FILE: content})
 
-    names = {*running.names, *also}
-    await run_concurrently(partial(write, node) for node in plan.servers if node.name in names)
+    names = {*running.names, *extra_nodes}
+    await run_concurrently(partial(write_node_config, node) for node in plan.servers if node.name in names)
 
 
-def newest_of_two_passwords(stored: Secrets) -> str | None:
+def rotated_password(stored: Secrets) -> str | None:
     """Return the new password during a rotation, while servers also accept the old one. Otherwise return None."""
-    password = _text(stored.files, PASSWORD_FILE)
-    if _text(stored.files, OLD_PASSWORD_FILE) in ("", password):
+    password = _decode_file(stored.files, PASSWORD_FILE)
+    if _decode_file(stored.files, OLD_PASSWORD_FILE) in ("", password):
         return None
     return password
 
 
-def _as_stored(password: str | None, stored: Secrets) -> str | None:
-    return password_as_stored(password, [_text(stored.files, name) for name in (PASSWORD_FILE, OLD_PASSWORD_FILE)])
+def _match_stored_password(password: str | None, stored: Secrets) -> str | None:
+    return password_as_stored(
+        password, [_decode_file(stored.files, name) for name in (PASSWORD_FILE, OLD_PASSWORD_FILE)]
+    )
 
 
-def _login_files(spec: ClusterSpec, login: Login, stored: Secrets, *, exists: bool) -> dict[str, bytes]:
-    files = {name: stored.files[name] for name in _LOGIN_FILES if name in stored.files}
-    given = _as_stored(login.password, stored)
-    if given is not None and given.encode() not in files.values():
+def _password_files(spec: ClusterSpec, login: Login, stored: Secrets, *, exists: bool) -> dict[str, bytes]:
+    files = {name: stored.files[name] for name in _PASSWORD_FILES if name in stored.files}
+    password = _match_stored_password(login.password, stored)
+    if password is not None and password.encode() not in files.values():
         # With an ACL file, `ACL SAVE` may have stored another password on the servers.
         if exists and files and ACL_FILE not in stored.files:
-            raise _login_differs(spec.name, "password", "--password-file", stored)
-        files[PASSWORD_FILE] = given.encode()
+            raise _auth_mismatch_error(spec.name, "password", "--password-file", stored)
+        files[PASSWORD_FILE] = password.encode()
     if PASSWORD_FILE not in files:
         if exists or not login.generate:
-            raise _password_missing(spec, exists=exists)
+            raise _password_missing_error(spec, exists=exists)
         files[PASSWORD_FILE] = token_urlsafe(PASSWORD_BYTES).encode()
     return files
 
 
-def given_acl_mark(given: str) -> dict[str, bytes]:
+def acl_digest_file(acl: str) -> dict[str, bytes]:
     """Return the digest file that lets `create` recognise an ACL file when it is passed again."""
-    return {GIVEN_ACL_FILE: _checksum(given.encode(errors="surrogateescape"))}
+    return {ACL_DIGEST_FILE: _checksum(acl.encode(errors="surrogateescape"))}
 
 
 def _checksum(content: bytes) -> bytes:
     return hashlib.sha256(content).hexdigest().encode()
 
 
-def _new_acl_files(spec: ClusterSpec, given: str, login_files: Mapping[str, bytes]) -> dict[str, bytes]:
-    own_rules = AclRules.of_administrator(_accepted_passwords(login_files))
-    return {ACL_FILE: completed(given, spec.user or DEFAULT_USER, own_rules), **given_acl_mark(given)}
+def _new_acl_files(spec: ClusterSpec, acl: str, password_files: Mapping[str, bytes]) -> dict[str, bytes]:
+    own_rules = AclRules.for_admin(_accepted_passwords(password_files))
+    return {ACL_FILE: complete_acl_file(acl, spec.user or DEFAULT_USER, own_rules), **acl_digest_file(acl)}
 
 
-def _kept_acl_files(spec: ClusterSpec, given: str | None, stored: Secrets) -> dict[str, bytes]:
+def _stored_acl_files(spec: ClusterSpec, acl: str | None, stored: Secrets) -> dict[str, bytes]:
     """Return the stored ACL file and its digest. Raises `Conflict` if the user supplies a different file."""
-    files = {name: stored.files[name] for name in (ACL_FILE, GIVEN_ACL_FILE) if name in stored.files}
+    files = {name: stored.files[name] for name in (ACL_FILE, ACL_DIGEST_FILE) if name in stored.files}
     if ACL_FILE in files:
         # Released versions stored the supplied file unchanged.
-        files.setdefault(GIVEN_ACL_FILE, _checksum(files[ACL_FILE]))
-    if given is None:
+        files.setdefault(ACL_DIGEST_FILE, _checksum(files[ACL_FILE]))
+    if acl is None:
         return files
-    first_login = spec.user is not None and PASSWORD_FILE not in stored.files
-    if first_login or files.get(GIVEN_ACL_FILE) == b"":
+    no_stored_password = spec.user is not None and PASSWORD_FILE not in stored.files
+    if no_stored_password or files.get(ACL_DIGEST_FILE) == b"":
         # Another user of the same container engine has nothing to compare it with.
-        return {ACL_FILE: given.encode(), **given_acl_mark(given)}
-    if given_acl_mark(given)[GIVEN_ACL_FILE] != files.get(GIVEN_ACL_FILE) and given.encode() != files.get(ACL_FILE):
-        raise _login_differs(spec.name, "ACL file", "--acl-file", stored)
+        return {ACL_FILE: acl.encode(), **acl_digest_file(acl)}
+    if acl_digest_file(acl)[ACL_DIGEST_FILE] != files.get(ACL_DIGEST_FILE) and acl.encode() != files.get(ACL_FILE):
+        raise _auth_mismatch_error(spec.name, "ACL file", "--acl-file", stored)
     return files
 
 
-def _login_differs(cluster: str, what: str, flag: str, stored: Secrets) -> Conflict:
+def _auth_mismatch_error(cluster: str, kind: str, flag: str, stored: Secrets) -> Conflict:
     """Return the error for a password or an ACL file that differs from the stored one."""
-    hint = f"leave out the {what}"
+    hint = f"leave out the {kind}"
     if stored.files:
         hint += f": the cluster's own is stored in {stored.folder or 'memory'}"
     hint += f"; or change it: `valkey-bootstrap set {cluster} {flag} FILE`"
-    return Conflict(f'the cluster "{cluster}" exists and has another {what}', code="login-differs", hint=hint)
+    return Conflict(f'the cluster "{cluster}" exists and has another {kind}', code="login-differs", hint=hint)
 
 
-def _password_missing(spec: ClusterSpec, *, exists: bool) -> UsageError:
+def _password_missing_error(spec: ClusterSpec, *, exists: bool) -> UsageError:
     hint = f"give one with --password-file or {PASSWORD_VARIABLE}"
     if exists:
         user = f'the user {spec.user} of the cluster "{spec.name}"'
@@ -462,17 +464,19 @@ def _password_missing(spec: ClusterSpec, *, exists: bool) -> UsageError:
     return UsageError(message, code="password-missing", hint=hint)
 
 
-def _tls_files(spec: ClusterSpec, given: Certificates | None, secrets: Secrets, *, exists: bool) -> dict[str, bytes]:
+def _tls_files(
+    spec: ClusterSpec, certificates: Certificates | None, secrets: Secrets, *, exists: bool
+) -> dict[str, bytes]:
     stored = secrets.files
-    if given is not None:
-        from valkey_bootstrap.operations.security.certificates import unlocked
+    if certificates is not None:
+        from valkey_bootstrap.operations.security.certificates import decrypt_key
 
         return {
-            CA_FILE: given.ca.encode(),
-            CERTIFICATE_FILE: given.certificate.encode(),
-            KEY_FILE: unlocked(given.key, given.passphrase or _passphrase(spec, secrets) or None),
+            CA_FILE: certificates.ca.encode(),
+            CERTIFICATE_FILE: certificates.certificate.encode(),
+            KEY_FILE: decrypt_key(certificates.key, certificates.passphrase or _key_passphrase(spec, secrets) or None),
         }
-    needed_key = KEY_FILE if CERTIFICATE_FILE in stored else AUTHORITY_KEY_FILE
+    needed_key = KEY_FILE if CERTIFICATE_FILE in stored else CA_KEY_FILE
     if CA_FILE in stored and needed_key in stored:
         return {name: content for name, content in stored.items() if name.endswith((".crt", ".key"))}
     if exists:
@@ -482,10 +486,10 @@ def _tls_files(spec: ClusterSpec, given: Certificates | None, secrets: Secrets, 
             hint="run the command as the user who created the cluster, or give its certificates: "
             "--tls-ca FILE --tls-cert FILE --tls-key FILE",
         )
-    from valkey_bootstrap.operations.security.certificates import make_authority
+    from valkey_bootstrap.operations.security.certificates import make_ca
 
-    certificate, key = make_authority(spec.name)
-    return {CA_FILE: certificate, AUTHORITY_KEY_FILE: key}
+    certificate, key = make_ca(spec.name)
+    return {CA_FILE: certificate, CA_KEY_FILE: key}
 
 
 async def open_deployment(record: Record, runtime: Runtime, access: Access) -> ManagedDeployment:
@@ -495,33 +499,37 @@ async def open_deployment(record: Record, runtime: Runtime, access: Access) -> M
     whether they use TLS. If the cluster has no password, the caller's password is ignored unless it comes with a user
     name: a password from the environment usually belongs to another cluster.
     """
-    login = access.credentials
+    credentials = access.credentials
     stored = await runtime.stored_secrets(record.name)
     user = record.spec.get("user")
-    if user is None and login.user is None:
+    if user is None and credentials.user is None:
         # A server without a password rejects every password.
-        login = replace(login, password=None, password_file="")
-    elif user is not None and login.user in (None, user):
-        password = _as_stored(login.password, stored) or _text(stored.files, PASSWORD_FILE) or None
-        login = replace(login, user=user, password=password, password_file=stored.path(PASSWORD_FILE))
-    login = replace(login, tls=bool(record.spec.get("tls")))
-    if login.tls:
-        login = replace(login, ca=login.ca or _text(stored.files, CA_FILE), ca_file=stored.path(CA_FILE))
-    return ManagedDeployment.of(record, runtime, access.with_login(login))
+        credentials = replace(credentials, password=None, password_file="")
+    elif user is not None and credentials.user in (None, user):
+        password = (
+            _match_stored_password(credentials.password, stored) or _decode_file(stored.files, PASSWORD_FILE) or None
+        )
+        credentials = replace(credentials, user=user, password=password, password_file=stored.path(PASSWORD_FILE))
+    credentials = replace(credentials, tls=bool(record.spec.get("tls")))
+    if credentials.tls:
+        credentials = replace(
+            credentials, ca=credentials.ca or _decode_file(stored.files, CA_FILE), ca_file=stored.path(CA_FILE)
+        )
+    return ManagedDeployment.of(record, runtime, access.with_login(credentials))
 
 
-def password_as_stored(given: str | None, stored: Collection[str]) -> str | None:
+def password_as_stored(password: str | None, stored: Collection[str]) -> str | None:
     """Return the password, prefixed with a byte order mark if the cluster has stored it only in that form.
 
     In f1dcc97, a byte order mark at the start of a password file was part of the password.
     """
-    marked = f"\N{BYTE ORDER MARK}{given}"
-    if given and given not in stored and marked in stored:
-        return marked
-    return given
+    with_bom = f"\N{BYTE ORDER MARK}{password}"
+    if password and password not in stored and with_bom in stored:
+        return with_bom
+    return password
 
 
-async def with_stored_login(cluster: ManagedDeployment) -> ManagedDeployment:
+async def with_stored_credentials(cluster: ManagedDeployment) -> ManagedDeployment:
     """Return the deployment with its credentials replaced by its own user and the currently stored password."""
-    without_login = replace(cluster.access.credentials, user=None, password=None)
-    return await open_deployment(cluster.record, cluster.runtime, cluster.access.with_login(without_login))
+    anonymous = replace(cluster.access.credentials, user=None, password=None)
+    return await open_deployment(cluster.record, cluster.runtime, cluster.access.with_login(anonymous))

@@ -9,19 +9,19 @@ from typing import Self
 
 import anyio
 
-from valkey_bootstrap.errors import NodeFailed, see_log
+from valkey_bootstrap.errors import NodeFailed, log_hint
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.keyspace_stats import take_census
+from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats
 from valkey_bootstrap.reconcile.rules.keyspace_stats import (
     KeyspaceStats,
-    activity,
+    activity_between,
+    count_evictions,
     emptied_shards,
-    evictions,
-    leaders,
     may_have_deleted,
+    primary_stats,
 )
 
 EVICT_SECONDS = 5.0
@@ -41,10 +41,10 @@ class DataLossCheck:
         allow_eviction: whether the user accepts that a shard loses all keys to eviction.
     """
 
-    census: KeyspaceStats
-    silent: set[str]
+    stats: KeyspaceStats
+    unresponsive: set[str]
     evicted: Counter[str] = field(default_factory=Counter)
-    ran: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    executed: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     allow_eviction: bool = False
 
     @classmethod
@@ -52,41 +52,39 @@ class DataLossCheck:
         """Query the nodes of a cluster whose record was just read, except those that a fault has made `unreachable`."""
         running = set(cluster.running_nodes)
         async with cluster.clients() as clients:
-            census = await take_census(clients.only(running.difference(unreachable)))
-        return cls(census, running.difference(census))
+            stats = await fetch_keyspace_stats(clients.only(running.difference(unreachable)))
+        return cls(stats, running.difference(stats))
 
     async def check(self, deployment: Deployment) -> None:
         """Query the nodes again. Raises `NodeFailed` if a shard has lost its keys since the last query.
 
         Also call this before a server stops, which resets the counters that show that clients have deleted keys.
         """
-        before = self.census
+        before = self.stats
         if all(name in before and not before[name].usage.keys for name in deployment.addresses):
             return
         cluster = await deployment.refreshed()
-        asked = set(cluster.running_nodes) - self.silent
+        to_query = set(cluster.running_nodes) - self.unresponsive
         async with cluster.clients() as clients:
-            after = await _census_after_evictions(clients.only(asked))
-            self.census = after
-            self.silent |= asked.difference(after)
-            self.evicted.update(evictions(before, after))
-            for name, commands in activity(before, after).items():
-                self.ran[name] |= commands
+            after = await _stats_after_evictions(clients.only(to_query))
+            self.stats = after
+            self.unresponsive |= to_query.difference(after)
+            self.evicted.update(count_evictions(before, after))
+            for name, commands in activity_between(before, after).items():
+                self.executed[name] |= commands
             for holder, owners in emptied_shards(before, after).items():
-                await self._explain_empty_shard(holder, owners, before, clients)
+                await self._check_empty_shard(holder, owners, before, clients)
 
-    async def _explain_empty_shard(
-        self, holder: str, owners: list[str], before: KeyspaceStats, clients: Clients
-    ) -> None:
+    async def _check_empty_shard(self, holder: str, owners: list[str], before: KeyspaceStats, clients: Clients) -> None:
         """Raise `NodeFailed` unless clients may have deleted the `holder`'s keys, or the user allowed eviction."""
-        after = self.census
+        after = self.stats
         keys = before[holder].usage.keys
-        if evictions(before, after).keys().isdisjoint(owners):
-            writing = await _writing_commands(owners[0], clients, after)
-            if not any(may_have_deleted(self.ran[name], writing) for name in (holder, *owners)):
-                raise _lost(holder, keys, owners)
+        if count_evictions(before, after).keys().isdisjoint(owners):
+            write_commands = await _list_write_commands(owners[0], clients, after)
+            if not any(may_have_deleted(self.executed[name], write_commands) for name in (holder, *owners)):
+                raise _keys_lost_error(holder, keys, owners)
         elif not self.allow_eviction:
-            raise _all_evicted(holder, keys, owners)
+            raise _all_evicted_error(holder, keys, owners)
 
     def warn_of_evictions(self, reporter: Reporter) -> None:
         total = self.evicted.total()
@@ -94,27 +92,27 @@ class DataLossCheck:
             reporter.warn(f"{listing(sorted(self.evicted), 3)} evicted {plural(total, 'key')} to stay below maxmemory")
 
 
-async def _census_after_evictions(clients: Clients) -> KeyspaceStats:
+async def _stats_after_evictions(clients: Clients) -> KeyspaceStats:
     """Collect keyspace statistics once evictions have stopped. A server far above its limit evicts incrementally."""
-    census = await take_census(clients)
+    stats = await fetch_keyspace_stats(clients)
     with anyio.move_on_after(EVICT_SECONDS):
-        while any(stock.above_limit for stock in leaders(census).values()):
+        while any(node_stats.above_limit for node_stats in primary_stats(stats).values()):
             await anyio.sleep(_EVICT_POLL_SECONDS)
-            earlier, census = census, await take_census(clients)
-            if not evictions(earlier, census):
+            earlier, stats = stats, await fetch_keyspace_stats(clients)
+            if not count_evictions(earlier, stats):
                 break
-    return census
+    return stats
 
 
-async def _writing_commands(name: str, clients: Clients, census: KeyspaceStats) -> Collection[str]:
+async def _list_write_commands(name: str, clients: Clients, stats: KeyspaceStats) -> Collection[str]:
     """Return the write commands. If the node does not list them, assume that any command may write."""
     [reply] = await clients.run(name, ("ACL", "CAT", "write"))
     if isinstance(reply, list):
         return {str(command).lower() for command in reply}
-    return census[name].calls.keys()
+    return stats[name].calls.keys()
 
 
-def _all_evicted(holder: str, keys: int, owners: list[str]) -> NodeFailed:
+def _all_evicted_error(holder: str, keys: int, owners: list[str]) -> NodeFailed:
     return NodeFailed(
         f"the shard of {holder} had {plural(keys, 'key')}, and has evicted all",
         code="keys-lost",
@@ -123,10 +121,10 @@ def _all_evicted(holder: str, keys: int, owners: list[str]) -> NodeFailed:
     )
 
 
-def _lost(holder: str, keys: int, owners: list[str]) -> NodeFailed:
+def _keys_lost_error(holder: str, keys: int, owners: list[str]) -> NodeFailed:
     return NodeFailed(
         f"the shard of {holder} had {plural(keys, 'key')} and is empty now, although no client has deleted any",
         code="keys-lost",
         nodes=dict.fromkeys(owners, "has no key"),
-        hint=see_log(owners[0]),
+        hint=log_hint(owners[0]),
     )

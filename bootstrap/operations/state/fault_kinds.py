@@ -57,25 +57,25 @@ class FaultKind(ABC):
     condition = Condition.NODES_LOST
     loses_nodes = True
     """Whether the other nodes consider the targets dead, so that replicas are promoted."""
-    silences = True
+    makes_unresponsive = True
     """Whether the targets stop responding to this tool."""
-    ends_first = False
+    undo_first = False
     """Whether this fault must be undone before all others, even newer ones."""
 
     def check(self) -> None:  # noqa: B027 - most faults are always possible
         """Raise `UsageError` if this cluster does not support the fault."""
 
-    async def settings_to_restore(self, victims: FaultTargets) -> Mapping[str, Mapping[str, str]]:
+    async def settings_to_restore(self, targets: FaultTargets) -> Mapping[str, Mapping[str, str]]:
         """Return each node's values of the settings that `inject` replaces."""
-        del victims
+        del targets
         return {}
 
     @abstractmethod
-    async def cause(self, victims: FaultTargets) -> None:
+    async def inject(self, targets: FaultTargets) -> None:
         """Inject the fault. If this raises `UsageError`, nothing was changed."""
 
     @abstractmethod
-    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+    async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         """Return the `running` nodes that have recovered from the fault."""
 
     @abstractmethod
@@ -88,11 +88,11 @@ class Kill(FaultKind):
 
     effect = "stopped"
 
-    async def cause(self, victims: FaultTargets) -> None:
+    async def inject(self, targets: FaultTargets) -> None:
         cluster = self.cluster
-        await run_concurrently(partial(cluster.runtime.control, cluster.name, name, "kill") for name in victims.names)
+        await run_concurrently(partial(cluster.runtime.control, cluster.name, name, "kill") for name in targets.names)
 
-    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+    async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         del fault
         return running
 
@@ -105,11 +105,11 @@ class Freeze(FaultKind):
 
     effect = "frozen"
 
-    async def cause(self, victims: FaultTargets) -> None:
+    async def inject(self, targets: FaultTargets) -> None:
         cluster = self.cluster
-        await run_concurrently(partial(cluster.runtime.control, cluster.name, name, "pause") for name in victims.names)
+        await run_concurrently(partial(cluster.runtime.control, cluster.name, name, "pause") for name in targets.names)
 
-    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+    async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         del fault
         servers = await self.cluster.runtime.inspect(self.cluster.name)
         return [name for name, server in servers.items() if name in running and server.state == "running"]
@@ -117,8 +117,8 @@ class Freeze(FaultKind):
     async def undo(self, fault: InjectedFault) -> None:
         cluster = self.cluster
         # Outside cluster mode, a former primary would accept writes again. `ModeDriver.start` decides which may resume.
-        thawed = [node.name for node in cluster.nodes if node.in_cluster_mode]
-        paused = cluster.record.running.intersection(fault.nodes, thawed)
+        resumable = [node.name for node in cluster.nodes if node.in_cluster_mode]
+        paused = cluster.record.running.intersection(fault.nodes, resumable)
         await run_per_node(paused, lambda name: cluster.runtime.control(cluster.name, name, "resume"))
 
 
@@ -130,10 +130,10 @@ class Cut(FaultKind):
     def check(self) -> None:
         _require_own_addresses(self.cluster, "cut")
 
-    async def cause(self, victims: FaultTargets) -> None:
-        await self.cluster.runtime.cut(self.cluster.record, victims.names)
+    async def inject(self, targets: FaultTargets) -> None:
+        await self.cluster.runtime.cut(self.cluster.record, targets.names)
 
-    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+    async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         del fault
         servers = await self.cluster.runtime.inspect(self.cluster.name)
         return [name for name, server in servers.items() if name in running and server.addresses]
@@ -147,17 +147,17 @@ class Partition(FaultKind):
 
     effect = "kept from the other nodes"
     condition = Condition.PARTITIONED
-    silences = False
+    makes_unresponsive = False
     # The engine refuses to connect a container that has routes into its subnet, which undoing a `cut` would require.
-    ends_first = True
+    undo_first = True
 
     def check(self) -> None:
         _require_own_addresses(self.cluster, "partition")
 
-    async def cause(self, victims: FaultTargets) -> None:
-        await self.cluster.runtime.partition(self.cluster.record, victims.names)
+    async def inject(self, targets: FaultTargets) -> None:
+        await self.cluster.runtime.partition(self.cluster.record, targets.names)
 
-    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+    async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         """Return no nodes: links look healthy until the node timeout, and both groups block each other."""
         del fault, running
         return ()
@@ -172,18 +172,22 @@ class FillMemory(FaultKind):
     effect = "out of memory"
     condition = Condition.MEMORY_FULL
     loses_nodes = False
-    silences = False
+    makes_unresponsive = False
 
-    async def settings_to_restore(self, victims: FaultTargets) -> Mapping[str, Mapping[str, str]]:
-        return {name: await read_settings(name, self.clients, MEMORY_SETTINGS) or {} for name in victims.names}
+    async def settings_to_restore(self, targets: FaultTargets) -> Mapping[str, Mapping[str, str]]:
+        return {name: await read_settings(name, self.clients, MEMORY_SETTINGS) or {} for name in targets.names}
 
-    async def cause(self, victims: FaultTargets) -> None:
+    async def inject(self, targets: FaultTargets) -> None:
         fill = config_set({"maxmemory-policy": "noeviction", "maxmemory": _ONE_BYTE})
-        await self.clients.run_checked({name: [fill] for name in victims.names})
+        await self.clients.run_checked({name: [fill] for name in targets.names})
 
-    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+    async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         settings, _ = await run_per_node(running, lambda name: read_settings(name, self.clients, MEMORY_SETTINGS))
-        return [name for name, now in settings.items() if now and not _has_part_of_fault(now, fault.undo.get(name, {}))]
+        return [
+            name
+            for name, current in settings.items()
+            if current and not _has_fill_memory_settings(current, fault.undo.get(name, {}))
+        ]
 
     async def undo(self, fault: InjectedFault) -> None:
         commands: dict[str, list[Command]] = {}
@@ -199,20 +203,20 @@ class HoldSlot(FaultKind):
     effect = "in the middle of a slot move"
     condition = Condition.SLOT_HELD
     loses_nodes = False
-    silences = False
+    makes_unresponsive = False
 
-    async def cause(self, victims: FaultTargets) -> None:
-        source = victims.names[0]
-        others = [name for name, view in victims.all_views.items() if view.myself.slots and name != source]
+    async def inject(self, targets: FaultTargets) -> None:
+        source = targets.names[0]
+        others = [name for name, view in targets.all_views.items() if view.myself.slots and name != source]
         if not others:
             raise UsageError("a slot can only move if there are two primaries", code="fault-impossible")
-        target = others[0]
-        importing = ("CLUSTER", "SETSLOT", str(victims.slot), "IMPORTING", victims.all_views[source].id)
-        migrating = ("CLUSTER", "SETSLOT", str(victims.slot), "MIGRATING", victims.all_views[target].id)
-        await self.clients.run_checked({target: [importing]})
+        destination = others[0]
+        importing = ("CLUSTER", "SETSLOT", str(targets.slot), "IMPORTING", targets.all_views[source].id)
+        migrating = ("CLUSTER", "SETSLOT", str(targets.slot), "MIGRATING", targets.all_views[destination].id)
+        await self.clients.run_checked({destination: [importing]})
         await self.clients.run_checked({source: [migrating]})
 
-    async def recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
+    async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         del fault
         views = await self.clients.only(running).poll()
         return [name for name, view in responding_servers(views).items() if not view.myself.open_slots]
@@ -221,7 +225,7 @@ class HoldSlot(FaultKind):
         """Do nothing: forming the cluster finishes the migration."""
 
 
-KINDS: Mapping[FaultName, type[FaultKind]] = {
+FAULT_KINDS: Mapping[FaultName, type[FaultKind]] = {
     "kill": Kill,
     "freeze": Freeze,
     "cut": Cut,
@@ -231,17 +235,17 @@ KINDS: Mapping[FaultName, type[FaultKind]] = {
 }
 
 
-def effect_of(fault: InjectedFault) -> str:
+def describe_effect(fault: InjectedFault) -> str:
     """Describe what a fault does to its nodes, and since when."""
     since = time.strftime("%H:%M:%S", time.localtime(fault.at))
-    return f"{KINDS[fault.kind].effect} by `{fault.kind}` at {since}"
+    return f"{FAULT_KINDS[fault.kind].effect} by `{fault.kind}` at {since}"
 
 
 def describe_fault(fault: InjectedFault) -> str:
-    return f"{listing(fault.nodes)}: {effect_of(fault)}"
+    return f"{listing(fault.nodes)}: {describe_effect(fault)}"
 
 
-def _has_part_of_fault(settings: Mapping[str, str], before: Mapping[str, str]) -> bool:
+def _has_fill_memory_settings(settings: Mapping[str, str], before: Mapping[str, str]) -> bool:
     """Return whether a node still has the limit of `fill-memory`, or its policy instead of the earlier one."""
     policy = settings["maxmemory-policy"]
     policy_replaced = policy == "noeviction" and before.get("maxmemory-policy", policy) != policy

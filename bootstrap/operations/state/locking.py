@@ -12,7 +12,7 @@ from valkey_bootstrap.runtimes.base import Runtime
 
 
 @asynccontextmanager
-async def claim_in_turn(runtime: Runtime, name: str, *, until: float) -> AsyncIterator[None]:
+async def acquire_cluster_lock(runtime: Runtime, name: str, *, until: float) -> AsyncIterator[None]:
     """Hold a cluster's lock during the block. `until` is the deadline for acquiring it, on the event loop's clock."""
     async with AsyncExitStack() as stack:
         while True:

@@ -34,7 +34,7 @@ class Policy(Enum):
 
     GO = "go on"
     WARN = "go on, and say how to end it; no warning if the command repeats that work"
-    FINISH = "end it first: a fault by `ctx.finish_other_work`, other work by the command's own steps"
+    FINISH = "end it first: a fault by `ctx.undo_blocking_faults`, other work by the command's own steps"
     REPEAT = "go on only if the command repeats that work"
     REFUSE = "refuse, and name the command that ends it"
 
@@ -42,7 +42,7 @@ class Policy(Enum):
 GO, WARN, FINISH, REPEAT, REFUSE = Policy
 
 # fmt: off
-TABLE: Mapping[str, tuple[Policy, ...]] = {
+POLICY_TABLE: Mapping[str, tuple[Policy, ...]] = {
     #                            reshap- upgrad- setting protec- loading two     nodes   parti-  memory  slot
     #                            ing     ing             ting            passw.  lost    tioned  full    held
     "create":                   (REFUSE, REFUSE, WARN,   WARN,   WARN,   GO,     FINISH, FINISH, FINISH, FINISH),
@@ -98,13 +98,13 @@ TABLE: Mapping[str, tuple[Policy, ...]] = {
 }
 # fmt: on
 
-ONLY_FOR_CLUSTERS = frozenset({
+CLUSTER_ONLY_ROWS = frozenset({
     "scale", "remove-node --lose-data", "remove-node", "remove-node HOST:PORT", "add-node", "rebalance", "reshard",
     "announce", "upgrade", "cut", "partition", "fill-memory", "hold-slot",
 })  # fmt: skip
 """The rows that are refused in the modes ``standalone`` and ``sentinel``. All other rows apply in every mode."""
 
-WITHOUT_ROW: Mapping[str, str] = {
+EXEMPT_COMMANDS: Mapping[str, str] = {
     "run": "is `create`, and then `delete`",
     "delete": "has to work in every state, also in one that cannot be read",
     "form": "is for external servers, which have no record",
@@ -113,7 +113,7 @@ WITHOUT_ROW: Mapping[str, str] = {
 }
 """The commands that the table does not cover, each with the reason."""
 
-WITHOUT_KEY_PROOF: Mapping[str, str] = {
+SKIP_DATA_LOSS_CHECK: Mapping[str, str] = {
     **dict.fromkeys(("reset", "reset after attach"), "deletes all keys"),
     **dict.fromkeys(("kill", "freeze", "cut", "partition"), "may lose keys, as the real fault would"),
     **dict.fromkeys(("set", "save"), "changes nothing"),
@@ -151,8 +151,8 @@ class PendingState:
     """
 
     condition: Condition
-    text: str
-    advice: str
+    message: str
+    hint: str
     code: str = "unfinished"
     subject: str | None = ""
 
@@ -172,32 +172,32 @@ class Admission:
     warnings: tuple[str, ...] = ()
 
 
-def verdict_of(row: str, condition: Condition) -> Policy:
+def policy_for(row: str, condition: Condition) -> Policy:
     """Return one cell of `POLICY_TABLE`."""
-    return dict(zip(Condition, TABLE[row], strict=True))[condition]
+    return dict(zip(Condition, POLICY_TABLE[row], strict=True))[condition]
 
 
-def refuse_in_mode(row: str, name: str, mode: Mode) -> None:
+def require_supported_mode(row: str, name: str, mode: Mode) -> None:
     """Raise `UsageError` if the command of a row is not supported in the mode of the named deployment."""
-    if mode != "cluster" and row in ONLY_FOR_CLUSTERS:
+    if mode != "cluster" and row in CLUSTER_ONLY_ROWS:
         command, *_ = row.split()
         raise UsageError(f'`{command}` is only for clusters, and "{name}" has --mode {mode}', code="only-for-clusters")
 
 
-def decide(intent: Intent, lasting: Iterable[PendingState]) -> Admission:
+def admit_command(intent: Intent, pending: Iterable[PendingState]) -> Admission:
     """Decide whether a command may run. Raises `Conflict` if it may not."""
     finish_first = set()
     repeated = set()
     warnings = []
-    for each in lasting:
-        verdict = verdict_of(intent.row, each.condition)
-        repeats = intent.subject is not None and each.subject in (None, intent.subject)
-        if verdict is REFUSE or (verdict is REPEAT and not repeats):
-            raise Conflict(each.text, code=each.code, hint=each.advice)
-        if repeats and verdict in (REPEAT, WARN):
-            repeated.add(each.condition)
-        if verdict is FINISH:
-            finish_first.add(each.condition)
-        if verdict is WARN and not repeats:
-            warnings.append(f"{each.text}; {each.advice}")
+    for entry in pending:
+        policy = policy_for(intent.row, entry.condition)
+        repeats = intent.subject is not None and entry.subject in (None, intent.subject)
+        if policy is REFUSE or (policy is REPEAT and not repeats):
+            raise Conflict(entry.message, code=entry.code, hint=entry.hint)
+        if repeats and policy in (REPEAT, WARN):
+            repeated.add(entry.condition)
+        if policy is FINISH:
+            finish_first.add(entry.condition)
+        if policy is WARN and not repeats:
+            warnings.append(f"{entry.message}; {entry.hint}")
     return Admission(frozenset(finish_first), frozenset(repeated), tuple(warnings))

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from itertools import chain, groupby
 from operator import attrgetter
 
-from valkey_bootstrap.data.mapped_file import PIECE
+from valkey_bootstrap.data.mapped_file import CHUNK_SIZE
 from valkey_bootstrap.data.rdb_format import ValueType
 from valkey_bootstrap.data.rdb_reader import COMPRESSED, FOURTEEN_BITS
-from valkey_bootstrap.data.small_keys import LONGEST_TEXT, SmallKeys, Stored, plain_string
-from valkey_bootstrap.data.snapshot import DUMP_OVERHEAD, Key, Snapshot, dump_of, expiry_of
+from valkey_bootstrap.data.small_keys import MAX_SMALL_STRING_BYTES, RawKey, SmallKeys, decode_small_string
+from valkey_bootstrap.data.snapshot import DUMP_OVERHEAD, Key, Snapshot, decode_expiry, encode_dump
 from valkey_bootstrap.planning.slots import key_slot, key_slots
 
 BATCH_KEYS = 10_000
@@ -26,16 +26,16 @@ BATCH_KEYS = 10_000
 BATCH_STRINGS = 350_000
 """The number of short strings at which a batch is sent: about twenty per slot."""
 
-_STRINGS_IN_A_COMMAND = 500
+_STRINGS_PER_COMMAND = 500
 _SAMPLED_STRINGS = 20
 """How many short strings per batch are sampled for verification."""
 
 _STRING = bytes([ValueType.STRING])
-_HEADS = [b"$%d\r\n" % length for length in range(LONGEST_TEXT + 1)]
+_HEADERS = [b"$%d\r\n" % length for length in range(MAX_SMALL_STRING_BYTES + 1)]
 """The RESP bulk string header for each length. Looking it up is faster than formatting it."""
-_NEXT_HEADS = [b"\r\n" + head for head in _HEADS]
+_NEXT_HEADERS = [b"\r\n" + head for head in _HEADERS]
 
-Sent = tuple[bytes, int, int]
+SentKey = tuple[bytes, int, int]
 """The name of a key, its `ValueType` and its expiry time as in `Key`. A class would take longer to create."""
 
 
@@ -51,7 +51,7 @@ class Batch:
 
     database: int
     size: int
-    keys: Mapping[str, Sequence[Sent]]
+    keys: Mapping[str, Sequence[SentKey]]
     packed: Mapping[str, Iterable[bytes]]
 
 
@@ -70,23 +70,23 @@ class StringBatch:
     size: int
     counts: Mapping[str, Sequence[int]]
     packed: Mapping[str, Iterable[bytes]]
-    samples: Sequence[Sent]
+    samples: Sequence[SentKey]
 
 
-class _Strings:
+class _StringBuffer:
     """Buffers short strings for the next batch."""
 
     def __init__(self) -> None:
         self.count = 0
         self.size = 0
         self._by_slot: defaultdict[int, list[bytes]] = defaultdict(list)
-        self._samples: list[Sent] = []
+        self._samples: list[SentKey] = []
 
-    def take_from(self, stored: list[Stored]) -> list[Stored]:
+    def take_from(self, stored: list[RawKey]) -> list[RawKey]:
         """Add the strings that do not expire and are not compressed. Return the other keys."""
         # This runs for every key. Several single-step loops are faster than one loop that does everything.
         taken = [
-            (name[1:], value[1:] if value[0] < FOURTEEN_BITS else plain_string(value))
+            (name[1:], value[1:] if value[0] < FOURTEEN_BITS else decode_small_string(value))
             for expiry, kind, name, value in stored
             if kind == _STRING and not expiry and value[0] != COMPRESSED
         ]
@@ -102,7 +102,9 @@ class _Strings:
     def _add(self, strings: Sequence[tuple[bytes, bytes]]) -> None:
         names = [name for name, _ in strings]
         join = b"".join
-        packed = [join((_HEADS[len(name)], name, _NEXT_HEADS[len(value)], value, b"\r\n")) for name, value in strings]
+        packed = [
+            join((_HEADERS[len(name)], name, _NEXT_HEADERS[len(value)], value, b"\r\n")) for name, value in strings
+        ]
         by_slot = self._by_slot
         for slot, pair in zip(key_slots(names), packed, strict=True):
             by_slot[slot].append(pair)
@@ -111,34 +113,34 @@ class _Strings:
         self.count += len(names)
 
     @property
-    def full(self) -> bool:
-        return self.count >= BATCH_STRINGS or self.size > 2 * PIECE
+    def is_full(self) -> bool:
+        return self.count >= BATCH_STRINGS or self.size > 2 * CHUNK_SIZE
 
     def make_batch(self, database: int, owner_of: Sequence[str], *, replace: bool) -> StringBatch:
-        command = _pack_word(b"MSET" if replace else b"MSETNX")
+        command = _pack_bulk(b"MSET" if replace else b"MSETNX")
         counts: defaultdict[str, list[int]] = defaultdict(list)
         parts: defaultdict[str, list[bytes]] = defaultdict(list)
         for slot, pairs in self._by_slot.items():
             primary = owner_of[slot]
-            for first in range(0, len(pairs), _STRINGS_IN_A_COMMAND):
-                together = pairs[first : first + _STRINGS_IN_A_COMMAND]
-                counts[primary].append(len(together))
-                parts[primary].append(b"*%d\r\n%b%b" % (1 + 2 * len(together), command, b"".join(together)))
-        packed = {primary: [_pack_select(database), b"".join(own)] for primary, own in parts.items()}
+            for first in range(0, len(pairs), _STRINGS_PER_COMMAND):
+                group = pairs[first : first + _STRINGS_PER_COMMAND]
+                counts[primary].append(len(group))
+                parts[primary].append(b"*%d\r\n%b%b" % (1 + 2 * len(group), command, b"".join(group)))
+        packed = {primary: [_pack_select(database), b"".join(commands)] for primary, commands in parts.items()}
         return StringBatch(database, self.size, counts, packed, self._samples)
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _KeyBuffer:
     """Buffers all other keys, with their serialized values, for the next batch."""
 
-    keys: list[Sent] = field(default_factory=list)
+    keys: list[SentKey] = field(default_factory=list)
     values: list[bytes] = field(default_factory=list)
     size: int = 0
 
     @property
-    def full(self) -> bool:
-        return len(self.keys) >= BATCH_KEYS or self.size > PIECE
+    def is_full(self) -> bool:
+        return len(self.keys) >= BATCH_KEYS or self.size > CHUNK_SIZE
 
 
 class BatchReader:
@@ -150,55 +152,55 @@ class BatchReader:
         use_mset: whether short strings are sent as a `StringBatch`.
     """
 
-    def __init__(self, owner_of: Sequence[str], *, replace: bool, joining: bool) -> None:
+    def __init__(self, owner_of: Sequence[str], *, replace: bool, use_mset: bool) -> None:
         self.expired = 0
         self._owner_of = owner_of
         self._replace = replace
-        self._joining = joining
+        self._use_mset = use_mset
         # A RESP command is its argument count, followed by each length-prefixed argument. One format string packs all
         # of `RESTORE name expiry value ABSTTL [REPLACE]`, because calling `_pack_bulk` per argument would be slower.
         options = [b"ABSTTL", b"REPLACE"] if replace else [b"ABSTTL"]
-        word_count = len(("RESTORE", "name", "expiry", "value", *options))
-        self._head = b"*%d\r\n%b" % (word_count, _pack_word(b"RESTORE")) + b"$%d\r\n%b\r\n$%d\r\n%d\r\n$%d\r\n"
-        self._tail = b"\r\n" + b"".join(map(_pack_word, options))
+        arg_count = len(("RESTORE", "name", "expiry", "value", *options))
+        self._head = b"*%d\r\n%b" % (arg_count, _pack_bulk(b"RESTORE")) + b"$%d\r\n%b\r\n$%d\r\n%d\r\n$%d\r\n"
+        self._tail = b"\r\n" + b"".join(map(_pack_bulk, options))
 
     def read_batches(self, snapshots: Iterable[Snapshot]) -> Iterator[Batch | StringBatch]:
         """Yield batches of the keys that have not expired. A large value is streamed in a batch of its own."""
         for snapshot in snapshots:
             for database, keys in groupby(snapshot.read_keys(), attrgetter("database")):
-                yield from self._batches_of(snapshot, database, keys)
+                yield from self._read_database(snapshot, database, keys)
 
-    def _batches_of(
+    def _read_database(
         self, snapshot: Snapshot, database: int, all_keys: Iterable[Key | SmallKeys]
     ) -> Iterator[Batch | StringBatch]:
-        waiting = _Waiting()
-        strings = _Strings()
+        pending = _KeyBuffer()
+        strings = _StringBuffer()
         for key in all_keys:
             if isinstance(key, SmallKeys):
-                self._take_small(key, strings, waiting)
+                self._buffer_small_keys(key, strings, pending)
             elif key.expiry and key.expiry <= time.time() * 1000:
                 self.expired += 1
-            elif key.end - key.start > PIECE:
-                yield self._batch_of_one(snapshot, key)
+            elif key.end - key.start > CHUNK_SIZE:
+                yield self._make_streamed_batch(snapshot, key)
             else:
-                waiting.keys.append((key.name, key.kind, key.expiry))
-                waiting.values.append(snapshot.content[key.start : key.end])
-                waiting.size += len(key.name) + key.end - key.start
-            if strings.full:
+                pending.keys.append((key.name, key.kind, key.expiry))
+                pending.values.append(snapshot.content[key.start : key.end])
+                pending.size += len(key.name) + key.end - key.start
+            if strings.is_full:
                 yield strings.make_batch(database, self._owner_of, replace=self._replace)
-                strings = _Strings()
-            if waiting.full:
-                yield self._make_batch(database, waiting)
-                waiting = _Waiting()
+                strings = _StringBuffer()
+            if pending.is_full:
+                yield self._make_batch(database, pending)
+                pending = _KeyBuffer()
         if strings.count:
             yield strings.make_batch(database, self._owner_of, replace=self._replace)
-        if waiting.keys:
-            yield self._make_batch(database, waiting)
+        if pending.keys:
+            yield self._make_batch(database, pending)
 
-    def _take_small(self, small: SmallKeys, strings: _Strings, waiting: _Waiting) -> None:
-        stored = small.stored()
+    def _buffer_small_keys(self, small: SmallKeys, strings: _StringBuffer, pending: _KeyBuffer) -> None:
+        stored = small.raw_keys()
         size = small.end - small.start
-        if self._joining:
+        if self._use_mset:
             others = strings.take_from(stored)
             share = size - size * len(others) // len(stored)
             strings.size += share
@@ -206,40 +208,40 @@ class BatchReader:
             stored = others
         now = time.time() * 1000
         for stored_expiry, kind, name, value in stored:
-            expiry = expiry_of(stored_expiry) if stored_expiry else 0
+            expiry = decode_expiry(stored_expiry) if stored_expiry else 0
             if 0 < expiry <= now:
                 self.expired += 1
             else:
-                waiting.keys.append((name[1:], kind[0], expiry))
-                waiting.values.append(value)
-        waiting.size += size
+                pending.keys.append((name[1:], kind[0], expiry))
+                pending.values.append(value)
+        pending.size += size
 
-    def _make_batch(self, database: int, waiting: _Waiting) -> Batch:
-        keys: defaultdict[str, list[Sent]] = defaultdict(list)
+    def _make_batch(self, database: int, pending: _KeyBuffer) -> Batch:
+        keys: defaultdict[str, list[SentKey]] = defaultdict(list)
         parts: defaultdict[str, list[bytes]] = defaultdict(list)
         command = self._head + b"%b" + self._tail
-        slots = key_slots([name for name, _, _ in waiting.keys])
-        for key, value, slot in zip(waiting.keys, waiting.values, slots, strict=True):
+        slots = key_slots([name for name, _, _ in pending.keys])
+        for key, value, slot in zip(pending.keys, pending.values, slots, strict=True):
             name, kind, expiry = key
-            dump = dump_of(kind, value)
+            dump = encode_dump(kind, value)
             primary = self._owner_of[slot]
             keys[primary].append(key)
             parts[primary].append(command % (len(name), name, len(str(expiry)), expiry, len(dump), dump))
-        packed = {primary: [_pack_select(database), b"".join(own)] for primary, own in parts.items()}
-        return Batch(database, waiting.size, keys, packed)
+        packed = {primary: [_pack_select(database), b"".join(commands)] for primary, commands in parts.items()}
+        return Batch(database, pending.size, keys, packed)
 
-    def _batch_of_one(self, snapshot: Snapshot, key: Key) -> Batch:
+    def _make_streamed_batch(self, snapshot: Snapshot, key: Key) -> Batch:
         """Return a batch that streams one value without ever holding all of it in memory."""
         size = key.end - key.start
         head = self._head % (len(key.name), key.name, len(str(key.expiry)), key.expiry, size + DUMP_OVERHEAD)
-        pieces = chain([_pack_select(key.database), head], snapshot.dump_in_pieces(key), [self._tail])
+        chunks = chain([_pack_select(key.database), head], snapshot.iter_dump_chunks(key), [self._tail])
         primary = self._owner_of[key_slot(key.name)]
-        return Batch(key.database, size, {primary: [(key.name, key.kind, key.expiry)]}, {primary: pieces})
+        return Batch(key.database, size, {primary: [(key.name, key.kind, key.expiry)]}, {primary: chunks})
 
 
 def _pack_select(database: int) -> bytes:
-    return b"*2\r\n" + _pack_word(b"SELECT") + _pack_word(b"%d" % database)
+    return b"*2\r\n" + _pack_bulk(b"SELECT") + _pack_bulk(b"%d" % database)
 
 
-def _pack_word(word: bytes) -> bytes:
-    return b"$%d\r\n%b\r\n" % (len(word), word)
+def _pack_bulk(arg: bytes) -> bytes:
+    return b"$%d\r\n%b\r\n" % (len(arg), arg)

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from difflib import get_close_matches
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.data.script import ScriptLine, next_lines
+from valkey_bootstrap.data.script import ScriptLine, read_line_batch
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.transfer.command_table import CommandTable
-from valkey_bootstrap.operations.transfer.permissions import lacking, not_permitted
+from valkey_bootstrap.operations.transfer.permissions import parse_missing_rules, permission_error
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import listing
@@ -18,13 +18,13 @@ from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import ServerError
 
-_SHOWN_MISTAKES = 5
-_SHOWN_NAME = 40
-_SEVERAL_SLOTS = "has keys of several slots"
+_MAX_PROBLEMS_SHOWN = 5
+_MAX_NAME_BYTES = 40
+_CROSS_SLOT = "has keys of several slots"
 
 
 @dataclass(slots=True)
-class _Mistakes:
+class _ProblemList:
     """The problems in a script, each with the first line on which it occurs."""
 
     first_lines: dict[str, int] = field(default_factory=dict)
@@ -35,75 +35,79 @@ class _Mistakes:
 
     def describe(self) -> str:
         in_order = sorted(self.first_lines, key=lambda text: self.first_lines[text])
-        return listing([f"line {self.first_lines[text]}: {text}" for text in in_order], _SHOWN_MISTAKES, separator="; ")
+        return listing(
+            [f"line {self.first_lines[text]}: {text}" for text in in_order], _MAX_PROBLEMS_SHOWN, separator="; "
+        )
 
 
-async def check_script(commands: CommandFile, table: CommandTable, *, more_commands: bool, has_slots: bool) -> None:
+async def check_script(commands: CommandFile, table: CommandTable, *, allow_unknown: bool, has_slots: bool) -> None:
     """Raise `NodeFailed` for lines that a server would reject regardless of its data.
 
     `allow_unknown` accepts unknown commands, for servers that gain commands during the load. If `has_slots` is false, a
     command may combine any keys.
     """
-    mistakes = _Mistakes()
-    examples = commands.outline.examples
-    _check_forms(examples, table, mistakes, more_commands=more_commands)
-    if any(_needs_each_line(line, table) for line in examples):
+    problems = _ProblemList()
+    examples = commands.summary.examples
+    _check_syntax(examples, table, problems, allow_unknown=allow_unknown)
+    if any(_needs_line_check(line, table) for line in examples):
         remaining = commands.script.lines()
-        while lines := await in_thread(next_lines, remaining):
-            _check_forms(lines, table, mistakes, more_commands=more_commands)
+        while lines := await in_thread(read_line_batch, remaining):
+            _check_syntax(lines, table, problems, allow_unknown=allow_unknown)
             if has_slots:
-                await _check_slots([line for line in lines if _needs_each_line(line, table)], table, mistakes)
-    if mistakes.first_lines:
-        message = f"`{commands.name}`, {mistakes.describe()}; nothing was loaded"
-        raise NodeFailed(message, code="refused", hint=await _advice(mistakes, table))
+                await _check_slots([line for line in lines if _needs_line_check(line, table)], table, problems)
+    if problems.first_lines:
+        message = f"`{commands.name}`, {problems.describe()}; nothing was loaded"
+        raise NodeFailed(message, code="refused", hint=await _build_hint(problems, table))
 
 
-def _needs_each_line(line: ScriptLine, table: CommandTable) -> bool:
-    info = table.known.get(line.words[0].upper()) if table.known else None
-    return info is not None and info.depends_on_the_line
+def _needs_line_check(line: ScriptLine, table: CommandTable) -> bool:
+    info = table.known.get(line.args[0].upper()) if table.known else None
+    return info is not None and info.needs_line_check
 
 
-def _check_forms(lines: Iterable[ScriptLine], table: CommandTable, mistakes: _Mistakes, *, more_commands: bool) -> None:
+def _check_syntax(
+    lines: Iterable[ScriptLine], table: CommandTable, problems: _ProblemList, *, allow_unknown: bool
+) -> None:
     if table.known is None:
         return
     for line in lines:
-        info = table.info(line.words)
-        if info is None and not more_commands:
-            name = _name_of(line, table)
-            mistakes.add(line, f"unknown command {name}")
-            mistakes.unknown.append(name)
-        elif info is not None and not info.takes(len(line.words)):
-            mistakes.add(line, f"wrong number of arguments for {_name_of(line, table)}")
+        info = table.info(line.args)
+        if info is None and not allow_unknown:
+            name = _command_name(line, table)
+            problems.add(line, f"unknown command {name}")
+            problems.unknown.append(name)
+        elif info is not None and not info.accepts_arg_count(len(line.args)):
+            problems.add(line, f"wrong number of arguments for {_command_name(line, table)}")
 
 
-async def _check_slots(lines: Sequence[ScriptLine], table: CommandTable, mistakes: _Mistakes) -> None:
+async def _check_slots(lines: Sequence[ScriptLine], table: CommandTable, problems: _ProblemList) -> None:
     keys = await table.find_keys(lines)
     for line in lines:
         if len(set(map(key_slot, keys[line.number]))) > 1:
-            mistakes.add(line, f"{_name_of(line, table)} {_SEVERAL_SLOTS}")
+            problems.add(line, f"{_command_name(line, table)} {_CROSS_SLOT}")
 
 
-def _name_of(line: ScriptLine, table: CommandTable) -> str:
+def _command_name(line: ScriptLine, table: CommandTable) -> str:
     """Return the command name of a line, including its subcommand if it has one."""
-    info = (table.known or {}).get(line.words[0].upper())
-    words = line.words[: 2 if info and info.subcommands else 1]
-    return b" ".join(words)[:_SHOWN_NAME].upper().decode(errors="replace")
+    info = (table.known or {}).get(line.args[0].upper())
+    args = line.args[: 2 if info and info.subcommands else 1]
+    return b" ".join(args)[:_MAX_NAME_BYTES].upper().decode(errors="replace")
 
 
-async def _advice(mistakes: _Mistakes, table: CommandTable) -> str:
-    advice = []
-    if any(text.endswith(_SEVERAL_SLOTS) for text in mistakes.first_lines):
-        advice.append("write a line for each key, or give the keys the same tag in braces: {user1}:name, {user1}:age")
-    if mistakes.unknown:
-        advice.append(await _about_unknown(mistakes.unknown[0], table))
-    return "; ".join(advice) or "correct the file"
+async def _build_hint(problems: _ProblemList, table: CommandTable) -> str:
+    hints = []
+    if any(text.endswith(_CROSS_SLOT) for text in problems.first_lines):
+        hints.append("write a line for each key, or give the keys the same tag in braces: {user1}:name, {user1}:age")
+    if problems.unknown:
+        hints.append(await _unknown_command_hint(problems.unknown[0], table))
+    return "; ".join(hints) or "correct the file"
 
 
-async def _about_unknown(name: str, table: CommandTable) -> str:
+async def _unknown_command_hint(name: str, table: CommandTable) -> str:
     if "." in name:
         return f"{name} needs a module: use --module, or another image"
-    (listed,) = await table.primaries.send_to_one([("COMMAND", "LIST")])
-    known = [each.decode().upper().replace("|", " ") for each in listed] if isinstance(listed, list) else []
+    (reply,) = await table.primaries.send_to_one([("COMMAND", "LIST")])
+    known = [command.decode().upper().replace("|", " ") for command in reply] if isinstance(reply, list) else []
     similar = get_close_matches(name, known, n=1)
     return f"did you mean {similar[0]}?" if similar else "write one command on each line"
 
@@ -115,10 +119,10 @@ async def check_permissions(cluster: Deployment, node: str, examples: Sequence[S
     dedicated connection is closed first. If the user may not run `MULTI`, nothing is checked.
     """
     async with open_clients(cluster.access.connect, {node: cluster.addresses[node]}) as clients:
-        (begun,) = await clients.run(node, ("MULTI",))
-        if isinstance(begun, ServerError):
+        (reply,) = await clients.run(node, ("MULTI",))
+        if isinstance(reply, ServerError):
             return
         # The second MULTI is rejected, but it keeps the commands from running if the connection was reopened.
-        rules = lacking(await clients.run_raw(node, ("MULTI",), *(line.words for line in examples)))
+        rules = parse_missing_rules(await clients.run_raw(node, ("MULTI",), *(line.args for line in examples)))
     if rules:
-        raise not_permitted(node, rules)
+        raise permission_error(node, rules)

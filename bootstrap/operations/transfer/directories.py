@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from valkey_bootstrap.data.file_types import COMMAND_SUFFIXES
-from valkey_bootstrap.data.mapped_file import APPEND_ONLY_ADVICE, unusable
-from valkey_bootstrap.operations.transfer.save import DESCRIPTION, UNFINISHED
+from valkey_bootstrap.data.mapped_file import AOF_HINT, source_error
+from valkey_bootstrap.operations.transfer.save import MANIFEST_FILE, PARTIAL_SUFFIX
 from valkey_bootstrap.planning.text import listing
 
 SUFFIXES = (".rdb", *COMMAND_SUFFIXES)
 """The suffixes of the files to load from a directory: case-insensitive, and optionally followed by `.gz`."""
-_PACKED = ".gz"
-_NAMED_FILES = 20
+_GZIP_SUFFIX = ".gz"
+_MAX_FILES_SHOWN = 20
 
 
 class DirectoryListing(NamedTuple):
@@ -23,57 +23,61 @@ class DirectoryListing(NamedTuple):
 
     path: Path
     files: Sequence[Path]
-    left_out: Sequence[Path]
-    saved: bool
+    skipped: Sequence[Path]
+    is_backup: bool
 
     @property
     def warning(self) -> str:
-        if not self.left_out:
+        if not self.skipped:
             return ""
-        names = listing([file.name for file in self.left_out], _NAMED_FILES)
+        names = listing([file.name for file in self.skipped], _MAX_FILES_SHOWN)
         return f"not loaded from `{self.path}`: {names}; to load such a file, name it as a source"
 
 
-def read_folder(folder: Path) -> DirectoryListing:
+def read_directory(directory: Path) -> DirectoryListing:
     """List a directory. Raises `UsageError` if it cannot be loaded, and `OSError` if it cannot be read."""
-    entries = sorted(entry for entry in folder.iterdir() if not entry.name.startswith("."))
-    _refuse_other_kinds(folder, entries)
-    saved = folder / DESCRIPTION in entries
-    if saved:
-        entries = sorted({*entries, *_described_files(folder)} - {folder / DESCRIPTION})
-    files = [entry for entry in entries if _counts(entry) and not _is_packed_twin(entry, entries)]
+    entries = sorted(entry for entry in directory.iterdir() if not entry.name.startswith("."))
+    _refuse_unsupported(directory, entries)
+    is_backup = directory / MANIFEST_FILE in entries
+    if is_backup:
+        entries = sorted({*entries, *_manifest_files(directory)} - {directory / MANIFEST_FILE})
+    files = [entry for entry in entries if _is_loadable(entry) and not _is_compressed_duplicate(entry, entries)]
     if not files:
         hint = "name a file with another ending as a source" if entries else ""
-        raise unusable(str(folder), f"has no files that end in {', '.join(SUFFIXES)}", hint)
-    return DirectoryListing(folder, files, [entry for entry in entries if entry not in files], saved)
+        raise source_error(str(directory), f"has no files that end in {', '.join(SUFFIXES)}", hint)
+    return DirectoryListing(directory, files, [entry for entry in entries if entry not in files], is_backup)
 
 
-def _refuse_other_kinds(folder: Path, entries: Sequence[Path]) -> None:
+def _refuse_unsupported(directory: Path, entries: Sequence[Path]) -> None:
     suffixes = {entry.suffix for entry in entries}
-    if UNFINISHED in suffixes:
-        raise unusable(str(folder), "is from a `save` that did not finish", "save again")
-    if ".manifest" in suffixes or folder / "appendonlydir" in entries:
+    if PARTIAL_SUFFIX in suffixes:
+        raise source_error(str(directory), "is from a `save` that did not finish", "save again")
+    if ".manifest" in suffixes or directory / "appendonlydir" in entries:
         reason = "has append-only files, whose snapshots lack the latest writes"
-        raise unusable(str(folder), reason, APPEND_ONLY_ADVICE)
+        raise source_error(str(directory), reason, AOF_HINT)
 
 
-def _counts(file: Path) -> bool:
-    return file.name.lower().removesuffix(_PACKED).endswith(SUFFIXES) and not file.is_dir() and not _is_empty_text(file)
+def _is_loadable(file: Path) -> bool:
+    return (
+        file.name.lower().removesuffix(_GZIP_SUFFIX).endswith(SUFFIXES)
+        and not file.is_dir()
+        and not _is_empty_text(file)
+    )
 
 
 def _is_empty_text(file: Path) -> bool:
     return file.is_file() and file.suffix.lower() != ".rdb" and not file.stat().st_size
 
 
-def _is_packed_twin(file: Path, entries: Sequence[Path]) -> bool:
+def _is_compressed_duplicate(file: Path, entries: Sequence[Path]) -> bool:
     """Return whether the directory also has this file uncompressed. Its data must not be loaded twice."""
-    return file.suffix.lower() == _PACKED and file.with_suffix("") in entries
+    return file.suffix.lower() == _GZIP_SUFFIX and file.with_suffix("") in entries
 
 
-def _described_files(folder: Path) -> list[Path]:
+def _manifest_files(directory: Path) -> list[Path]:
     """Return the files that `save` wrote to a directory, even missing ones, except those compressed since."""
     try:
-        description = json.loads((folder / DESCRIPTION).read_text())
-        return [folder / name for name in description["files"] if not (folder / f"{name}{_PACKED}").exists()]
+        manifest = json.loads((directory / MANIFEST_FILE).read_text())
+        return [directory / name for name in manifest["files"] if not (directory / f"{name}{_GZIP_SUFFIX}").exists()]
     except (ValueError, LookupError, TypeError):
-        raise unusable(str(folder), f"has a damaged {DESCRIPTION}") from None
+        raise source_error(str(directory), f"has a damaged {MANIFEST_FILE}") from None

@@ -17,7 +17,7 @@ from valkey_bootstrap.operations.transfer.primaries import Primaries, Replies
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.nodes import RawCommand, Reply, ServerError
 
-_NOT_RUN = re.compile(r"(?P<kind>MOVED|ASK) (?P<slot>\d+) |TRYAGAIN |CLUSTERDOWN ")
+_RETRYABLE_ERROR = re.compile(r"(?P<kind>MOVED|ASK) (?P<slot>\d+) |TRYAGAIN |CLUSTERDOWN ")
 """The errors that mean a command has not run, and can be retried."""
 _RETRY_SECONDS = 0.05
 
@@ -34,10 +34,10 @@ class DispatchResult:
 
     failed: dict[int, str] = field(default_factory=dict)
     uncertain: set[int] = field(default_factory=set)
-    lost: BootstrapError | None = None
+    error: BootstrapError | None = None
 
 
-class _Refused(NamedTuple):
+class _RejectedLine(NamedTuple):
     line: ScriptLine
     reason: str
 
@@ -49,33 +49,33 @@ class Dispatcher:
     primaries: Primaries
     database: bytes = b"0"
 
-    async def run_everywhere(self, line: ScriptLine) -> DispatchResult:
+    async def run_on_all_primaries(self, line: ScriptLine) -> DispatchResult:
         """Run a line without a key on all primaries."""
         replies, errors = await self._send_to_primaries(line)
         refusals = [reply.text for (reply,) in replies.values() if isinstance(reply, ServerError)]
-        outcome = DispatchResult(lost=next(iter(errors.values()), None))
+        result = DispatchResult(error=next(iter(errors.values()), None))
         if refusals:
-            outcome.failed[line.number] = refusals[0]
+            result.failed[line.number] = refusals[0]
         if errors or 0 < len(refusals) < len(replies):
-            outcome.uncertain.add(line.number)
-        if not refusals and line.words[0].upper() == b"SELECT":
-            self.database = line.words[1]
-        return outcome
+            result.uncertain.add(line.number)
+        if not refusals and line.args[0].upper() == b"SELECT":
+            self.database = line.args[1]
+        return result
 
     async def _send_to_primaries(self, line: ScriptLine) -> tuple[Replies, Mapping[str, BootstrapError]]:
         """Send a line to each primary. If one has been demoted, resend the line to the promoted node."""
-        asked = self.primaries.clients.names
-        replies, errors = await self.primaries.try_to_send(dict.fromkeys(asked, (line.words,)))
+        targets = self.primaries.clients.names
+        replies, errors = await self.primaries.try_send(dict.fromkeys(targets, (line.args,)))
         demoted = {name for name, (reply,) in replies.items() if str(reply).startswith("READONLY")}
         if errors or not demoted:
             return replies, errors
-        await self.primaries.look_again()
-        new = [name for name in self.primaries.clients.names if name not in asked]
-        if len(new) < len(demoted):
+        await self.primaries.refresh_slots()
+        promoted = [name for name in self.primaries.clients.names if name not in targets]
+        if len(promoted) < len(demoted):
             return replies, errors
-        more, errors = await self.primaries.try_to_send(dict.fromkeys(new, (("SELECT", self.database), line.words)))
-        kept = {name: own for name, own in replies.items() if name not in demoted}
-        return kept | {name: own[1:] for name, own in more.items()}, errors
+        retried, errors = await self.primaries.try_send(dict.fromkeys(promoted, (("SELECT", self.database), line.args)))
+        kept = {name: batch for name, batch in replies.items() if name not in demoted}
+        return kept | {name: batch[1:] for name, batch in retried.items()}, errors
 
     async def run(self, lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> DispatchResult:
         """Run lines that have keys. Lines for the same key run in order."""
@@ -83,75 +83,77 @@ class Dispatcher:
         by_primary: defaultdict[str, list[ScriptLine]] = defaultdict(list)
         for line in lines:
             by_primary[owner_of[key_slot(keys[line.number][0])]].append(line)
-        commands = {name: [line.words for line in own] for name, own in by_primary.items()}
-        outcome = DispatchResult()
-        refused = self._note(outcome, by_primary, *await self.primaries.try_to_send(commands))
+        commands = {name: [line.args for line in batch] for name, batch in by_primary.items()}
+        result = DispatchResult()
+        rejected = self._record_replies(result, by_primary, *await self.primaries.try_send(commands))
 
         deadline = anyio.current_time() + self.primaries.timeout
-        while (again := _repeatable(refused, lines, keys, outcome)) and anyio.current_time() < deadline:
-            refused = await self._send_again(again, keys, outcome)
-            if refused:
+        while (retries := _retryable_lines(rejected, lines, keys, result)) and anyio.current_time() < deadline:
+            rejected = await self._retry(retries, keys, result)
+            if rejected:
                 await anyio.sleep(_RETRY_SECONDS)
-        return outcome
+        return result
 
-    def _note(
+    def _record_replies(
         self,
-        outcome: DispatchResult,
+        result: DispatchResult,
         sent: Mapping[str, Sequence[ScriptLine]],
         replies: Mapping[str, Sequence[Reply]],
         errors: Mapping[str, BootstrapError],
-    ) -> list[_Refused]:
+    ) -> list[_RejectedLine]:
         """Add the replies to `result`, and return the rejected lines in order."""
         for name, error in errors.items():
-            outcome.lost = error
-            outcome.uncertain.update(line.number for line in sent[name])
-        refused = [
-            _Refused(line, reply.text)
-            for name, own in replies.items()
-            for line, reply in zip(sent[name], own, strict=True)
+            result.error = error
+            result.uncertain.update(line.number for line in sent[name])
+        rejected = [
+            _RejectedLine(line, reply.text)
+            for name, batch in replies.items()
+            for line, reply in zip(sent[name], batch, strict=True)
             if isinstance(reply, ServerError)
         ]
-        outcome.failed.update((line.number, reason) for line, reason in refused)
-        return sorted(refused, key=lambda each: each.line.number)
+        result.failed.update((line.number, reason) for line, reason in rejected)
+        return sorted(rejected, key=lambda rejection: rejection.line.number)
 
-    async def _send_again(
-        self, again: Sequence[_Refused], keys: Mapping[int, Keys], outcome: DispatchResult
-    ) -> list[_Refused]:
-        importer_of = await self.primaries.look_again()
+    async def _retry(
+        self, retries: Sequence[_RejectedLine], keys: Mapping[int, Keys], result: DispatchResult
+    ) -> list[_RejectedLine]:
+        importer_of = await self.primaries.refresh_slots()
         sent: defaultdict[str, list[ScriptLine]] = defaultdict(list)
         commands: defaultdict[str, list[RawCommand]] = defaultdict(list)
-        for line, reason in again:
-            redirection = _NOT_RUN.match(reason)
-            assert redirection is not None, "`_repeatable` has chosen it"
+        for line, reason in retries:
+            redirection = _RETRYABLE_ERROR.match(reason)
+            assert redirection is not None, "`_retryable_lines` has chosen it"
             slot = int(redirection["slot"] or key_slot(keys[line.number][0]))
             asking = redirection["kind"] == "ASK" and slot in importer_of
             name = importer_of[slot] if asking else self.primaries.owner_of[slot]
             sent[name].append(line)
-            commands[name] += [("ASKING",) if asking else ("PING",), line.words]
-            del outcome.failed[line.number]
-        replies, errors = await self.primaries.try_to_send(
-            {name: [("SELECT", self.database), *own] for name, own in commands.items()}
+            commands[name] += [("ASKING",) if asking else ("PING",), line.args]
+            del result.failed[line.number]
+        replies, errors = await self.primaries.try_send(
+            {name: [("SELECT", self.database), *batch] for name, batch in commands.items()}
         )
         # After the reply to SELECT, every second reply belongs to a script line.
-        return self._note(outcome, sent, {name: own[2::2] for name, own in replies.items()}, errors)
+        return self._record_replies(result, sent, {name: batch[2::2] for name, batch in replies.items()}, errors)
 
 
-def _repeatable(
-    refused: Sequence[_Refused], lines: Sequence[ScriptLine], keys: Mapping[int, Keys], outcome: DispatchResult
-) -> list[_Refused]:
+def _retryable_lines(
+    rejected: Sequence[_RejectedLine], lines: Sequence[ScriptLine], keys: Mapping[int, Keys], result: DispatchResult
+) -> list[_RejectedLine]:
     """Return the redirected lines that can be retried in order: no later line with one of their keys has run."""
-    redirected = [each for each in refused if _NOT_RUN.match(each.reason)]
-    if not redirected or outcome.lost:
+    redirected = [rejection for rejection in rejected if _RETRYABLE_ERROR.match(rejection.reason)]
+    if not redirected or result.error:
         return []
-    last_run = dict(_runs(lines, keys, outcome))
+    last_run = dict(_executed_keys(lines, keys, result))
     return [
-        each for each in redirected if all(last_run.get(key, 0) < each.line.number for key in keys[each.line.number])
+        rejection
+        for rejection in redirected
+        if all(last_run.get(key, 0) < rejection.line.number for key in keys[rejection.line.number])
     ]
 
 
-def _runs(
-    lines: Sequence[ScriptLine], keys: Mapping[int, Keys], outcome: DispatchResult
+def _executed_keys(
+    lines: Sequence[ScriptLine], keys: Mapping[int, Keys], result: DispatchResult
 ) -> Iterator[tuple[bytes, int]]:
     for line in lines:
-        if line.number not in outcome.failed:
+        if line.number not in result.failed:
             yield from ((key, line.number) for key in keys[line.number])

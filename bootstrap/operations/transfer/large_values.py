@@ -9,29 +9,29 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.transfer.source_summary import SourceData
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.ping_interval import CALM, MOVING_TIMEOUT
+from valkey_bootstrap.reconcile.rules.ping_interval import MIGRATION_NODE_TIMEOUT, SLOW_GOSSIP
 from valkey_bootstrap.reconcile.rules.views import responding_servers
-from valkey_bootstrap.reconcile.tuning import NODE_TIMEOUT, PING_INTERVAL, fast_window, foreign_window
+from valkey_bootstrap.reconcile.tuning import NODE_TIMEOUT, PING_INTERVAL, apply_override, external_override
 
 LARGE_BYTES = 1 << 18
 """The size at which a value may block a server for a tenth of a second. A set of small numbers is slowest."""
 
-_PATIENT = {NODE_TIMEOUT: str(MOVING_TIMEOUT), PING_INTERVAL: str(CALM.ping)}
+_LONG_TIMEOUT_SETTINGS = {NODE_TIMEOUT: str(MIGRATION_NODE_TIMEOUT), PING_INTERVAL: str(SLOW_GOSSIP.ping)}
 """Later commands use the ping interval to recognise settings left behind by a killed command."""
 
 
 def has_large_values(data: SourceData) -> bool:
-    sizes = [contents.largest for contents in data.snapshots.values()]
-    sizes += [commands.outline.largest_command for commands in data.scripts]
+    sizes = [summary.largest for summary in data.snapshots.values()]
+    sizes += [commands.summary.largest_command for commands in data.scripts]
     return max(sizes, default=0) >= LARGE_BYTES
 
 
 @asynccontextmanager
 async def without_failovers(cluster: Deployment, clients: Clients, reporter: Reporter) -> AsyncIterator[None]:
     """Raise the node timeout within the block. A server does not respond to other nodes while it loads a value."""
-    answering = clients.only(responding_servers(await clients.poll()))
+    responding = clients.only(responding_servers(await clients.poll()))
     # This command moves no slot, and only restores the settings. A repeated `load` would repeat commands.
     command = f"valkey-bootstrap rebalance --threshold 100 -c {cluster.name}"
-    window = await foreign_window(answering, reporter, command, lambda _: _PATIENT)
-    async with fast_window(window, answering, reporter):
+    override = await external_override(responding, reporter, command, lambda _: _LONG_TIMEOUT_SETTINGS)
+    async with apply_override(override, responding, reporter):
         yield

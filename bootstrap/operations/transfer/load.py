@@ -26,27 +26,27 @@ from valkey_bootstrap.operations.transfer.check_script import check_permissions,
 from valkey_bootstrap.operations.transfer.command_table import CommandTable
 from valkey_bootstrap.operations.transfer.large_values import has_large_values, without_failovers
 from valkey_bootstrap.operations.transfer.permissions import (
-    TO_LOAD_FUNCTIONS,
-    TO_LOOK_AT_A_CLUSTER,
-    TO_RESTORE,
+    CLUSTER_INSPECT_COMMANDS,
+    FUNCTION_LOAD_COMMANDS,
+    RESTORE_COMMANDS,
     missing_permissions,
-    not_permitted,
+    permission_error,
 )
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.operations.transfer.restore import load_functions, restore_keys
-from valkey_bootstrap.operations.transfer.resume_hint import ANY_REMEDY, ResumeHint
-from valkey_bootstrap.operations.transfer.run_script import ScriptRun, spans_text
+from valkey_bootstrap.operations.transfer.resume_hint import DEFAULT_REMEDY, ResumeHint
+from valkey_bootstrap.operations.transfer.run_script import ScriptRunner, format_spans
 from valkey_bootstrap.operations.transfer.save import slot_owners
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile, SnapshotGroup, SourceData
 from valkey_bootstrap.operations.transfer.sources import Sources
-from valkey_bootstrap.operations.transfer.target_checks import LIMITS, Target, refuse_unfit
-from valkey_bootstrap.operations.transfer.verify_keys import Evictions, describe_evictions
+from valkey_bootstrap.operations.transfer.target_checks import LIMITS, LoadTarget, refuse_incompatible_data
+from valkey_bootstrap.operations.transfer.verify_keys import EvictionBaseline, describe_evictions
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SlotRange, gaps
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.capabilities import with_formats
+from valkey_bootstrap.reconcile.capabilities import with_rdb_versions
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, Views, responding_servers
@@ -97,13 +97,13 @@ class LoadOptions:
     keep_going: bool = False
     allow_eviction: bool = False
     disposable: bool = False
-    first_data: bool = False
+    initial_load: bool = False
     emptied: Layout | None = None
 
     @property
     def is_seed_data(self) -> bool:
         """Whether `create` or `reset` loads the data, and not `load`."""
-        return self.disposable or self.first_data
+        return self.disposable or self.initial_load
 
 
 async def load(
@@ -115,89 +115,93 @@ async def load(
     preview: Preview | None = None,
 ) -> Loaded:
     """Check all sources against every primary, and then load them."""
-    async with begin_operation(deployment, await _intent(sources), reporter, dry_run=preview is not None) as ctx:
-        data = await _read_fitting(ctx.deployment, sources, reporter, options.timeout)
+    async with begin_operation(deployment, await _load_intent(sources), reporter, dry_run=preview is not None) as ctx:
+        data = await _read_compatible_data(ctx.deployment, sources, reporter, options.timeout)
         if preview is not None:
-            await check_commands(ctx, await ctx.clients.poll_patiently(), data, options)
+            await check_commands(ctx, await ctx.clients.poll_with_retries(), data, options)
             preview.steps += loading_steps(data)
             return Loaded()
         try:
-            result = await fill(ctx.deployment, data, reporter, options)
+            result = await load_data(ctx.deployment, data, reporter, options)
         except NodeFailed as error:
             if error.code == "keys-missing":
-                ctx.skip_key_proof()  # it would report the same loss again
+                ctx.skip_data_loss_check()  # it would report the same loss again
             raise
         if result.evicted:
             # `load_data` has reported the evictions. They may have emptied a shard, which the user has allowed.
-            ctx.skip_key_proof()
-        await ctx.note_data_loaded()
+            ctx.skip_data_loss_check()
+        await ctx.mark_data_loaded()
     return result
 
 
 def loading_steps(data: SourceData) -> Iterator[PreviewStep]:
     for part in data.parts:
         if isinstance(part, CommandFile):
-            yield PreviewStep(part.name, f"run {plural(part.outline.total, 'command')}")
+            yield PreviewStep(part.name, f"run {plural(part.summary.total, 'command')}")
             continue
-        for snapshot, contents in part.files.items():
-            text = f"load {plural(contents.keys.total(), 'key')}"
+        for snapshot, summary in part.files.items():
+            text = f"load {plural(summary.keys.total(), 'key')}"
             if snapshot.functions:
                 text += f" and {plural(len(snapshot.functions), 'function library', 'function libraries')}"
             yield PreviewStep(snapshot.name, text)
 
 
-async def _intent(sources: Sources) -> Intent:
+async def _load_intent(sources: Sources) -> Intent:
     return Intent("load", loading_subject(await sources.full_names()))
 
 
-async def _read_fitting(cluster: Deployment, sources: Sources, reporter: Reporter, timeout: float) -> SourceData:
+async def _read_compatible_data(
+    cluster: Deployment, sources: Sources, reporter: Reporter, timeout: float
+) -> SourceData:
     """Read the sources. Raises `UsageError` unless every primary can accept their data."""
     async with cluster.clients() as clients:
-        await _refuse_blind_user(clients)
-        owners = await with_formats(await slot_owners(cluster, clients), clients)
+        await _require_inspect_permissions(clients)
+        owners = await with_rdb_versions(await slot_owners(cluster, clients), clients)
         targets = [await _read_target(name, view, clients) for name, view in owners.items()]
     data = await sources.read(reporter, timeout)
     for target in targets:
-        refuse_unfit(data, target)
+        refuse_incompatible_data(data, target)
     return data
 
 
-async def _refuse_blind_user(clients: Clients) -> None:
+async def _require_inspect_permissions(clients: Clients) -> None:
     """Raise an error if the user may not even inspect the cluster, and list other permissions it may need too."""
     for name, view in (await clients.poll()).items():
         if isinstance(view, PollFailure) and view.code == "forbidden":
-            raise not_permitted(name, await missing_permissions(name, clients, (*TO_LOOK_AT_A_CLUSTER, *TO_RESTORE)))
+            raise permission_error(
+                name, await missing_permissions(name, clients, (*CLUSTER_INSPECT_COMMANDS, *RESTORE_COMMANDS))
+            )
 
 
-async def _read_target(name: str, view: NodeView, clients: Clients) -> Target:
+async def _read_target(name: str, view: NodeView, clients: Clients) -> LoadTarget:
     (modules,) = await clients.run(name, ("INFO", "modules"))
     # Valkey 9.1 lists its own Lua as a module.
     has_modules = re.search("^module:name=(?!lua,)", str(modules), re.MULTILINE) is not None
     settings = await read_settings(name, clients, LIMITS) or {}
     server = ServerInfo(view.flavor, view.version, "", snapshot_format=view.snapshot_format)
-    return Target(server, settings, has_modules, view.cluster_mode)
+    return LoadTarget(server, settings, has_modules, view.cluster_mode)
 
 
-async def fill(cluster: Deployment, data: SourceData, reporter: Reporter, options: LoadOptions) -> Loaded:
+async def load_data(cluster: Deployment, data: SourceData, reporter: Reporter, options: LoadOptions) -> Loaded:
     """Load the parts of the data in order, verify them, and wait for the replicas to catch up."""
     async with cluster.clients() as clients, AsyncExitStack() as stack:
         shards = await _find_shards(cluster, clients, options.emptied)
         primaries = Primaries(clients, {name: shard.slots for name, shard in shards.items()}, options.timeout)
-        filling = _Filling(cluster, primaries, await _command_table(primaries, data), reporter, options)
+        loader = _DataLoader(cluster, primaries, await _read_command_table(primaries, data), reporter, options)
         if options.emptied is None:
-            await filling.check(data)
+            await loader.check(data)
         if has_large_values(data) and cluster.discovery.has_slots:
             await stack.enter_async_context(without_failovers(cluster, clients, reporter))
-        await filling.load(data)
-        if filling.result.evicted:
-            reporter.warn(describe_evictions(filling.result.evicted))
+        await loader.load(data)
+        if loader.result.evicted:
+            reporter.warn(describe_evictions(loader.result.evicted))
         for name in await _wait_for_replicas(primaries, shards):
             reporter.warn(f"the replicas of {name} are still copying the data: {cluster.command('wait')}")
-    if filling.failed_lines:
-        message = f"{plural(filling.failed_lines, 'line')} failed, and all others have run"
-        hint = f"correct and load only these: {'; '.join(filling.failures)}"
+    if loader.failed_lines:
+        message = f"{plural(loader.failed_lines, 'line')} failed, and all others have run"
+        hint = f"correct and load only these: {'; '.join(loader.failures)}"
         raise NodeFailed(message, code="refused", hint=hint)
-    return filling.result
+    return loader.result
 
 
 async def check_commands(ctx: OperationContext[D], views: Views, data: SourceData, options: LoadOptions) -> bool:
@@ -209,29 +213,31 @@ async def check_commands(ctx: OperationContext[D], views: Views, data: SourceDat
     if not nodes:
         return False
     primaries = Primaries(ctx.clients, {min(nodes): gaps(())}, options.timeout)
-    await _Filling(ctx.deployment, primaries, await _command_table(primaries, data), ctx.reporter, options).check(data)
+    await _DataLoader(
+        ctx.deployment, primaries, await _read_command_table(primaries, data), ctx.reporter, options
+    ).check(data)
     return True
 
 
-async def _command_table(primaries: Primaries, data: SourceData) -> CommandTable:
-    return await CommandTable.read(primaries, {name for each in data.scripts for name in each.outline.commands})
+async def _read_command_table(primaries: Primaries, data: SourceData) -> CommandTable:
+    return await CommandTable.read(primaries, {name for file in data.scripts for name in file.summary.commands})
 
 
-class _Shard(NamedTuple):
+class _TargetShard(NamedTuple):
     slots: Sequence[SlotRange]
     replica_count: int
 
 
-async def _find_shards(cluster: Deployment, clients: Clients, layout: Layout | None) -> dict[str, _Shard]:
+async def _find_shards(cluster: Deployment, clients: Clients, layout: Layout | None) -> dict[str, _TargetShard]:
     """Return the shards by primary name. The servers are only queried if the layout is unknown."""
     if layout is not None:
-        return {shard.primary: _Shard(shard.slots, len(shard.replicas)) for shard in layout.shards}
+        return {shard.primary: _TargetShard(shard.slots, len(shard.replicas)) for shard in layout.shards}
     owners = await slot_owners(cluster, clients)
-    return {name: _Shard(view.slots, len(view.attached)) for name, view in owners.items()}
+    return {name: _TargetShard(view.slots, len(view.attached)) for name, view in owners.items()}
 
 
 @dataclass(slots=True)
-class _Filling:
+class _DataLoader:
     """The state of one `load_data` call."""
 
     cluster: Deployment
@@ -244,7 +250,7 @@ class _Filling:
     failures: list[str] = field(default_factory=list)
 
     @property
-    def _first_time(self) -> bool:
+    def _is_first_load(self) -> bool:
         return self.options.emptied is None
 
     async def check(self, data: SourceData) -> None:
@@ -252,139 +258,143 @@ class _Filling:
         node = self.primaries.clients.names[0]
         if data.snapshots:
             has_functions = any(snapshot.functions for snapshot in data.snapshots)
-            needed = (*TO_RESTORE, *TO_LOAD_FUNCTIONS) if has_functions else TO_RESTORE
+            needed = (*RESTORE_COMMANDS, *FUNCTION_LOAD_COMMANDS) if has_functions else RESTORE_COMMANDS
             rules = await missing_permissions(node, self.primaries.clients, needed)
             if rules:
-                raise not_permitted(node, rules)
+                raise permission_error(node, rules)
         if self.options.keep_going or not data.scripts:
             return
-        used = {name for commands in data.scripts for name in commands.outline.commands}
+        used = {name for commands in data.scripts for name in commands.summary.commands}
         for commands in data.scripts:
             await check_script(
-                commands, self.table, more_commands=b"MODULE" in used, has_slots=self.cluster.discovery.has_slots
+                commands, self.table, allow_unknown=b"MODULE" in used, has_slots=self.cluster.discovery.has_slots
             )
         # ACL commands in a script may change the permissions.
         if b"ACL" not in used:
             await check_permissions(
-                self.cluster, node, [line for each in data.scripts for line in each.outline.examples]
+                self.cluster, node, [line for file in data.scripts for line in file.summary.examples]
             )
 
     async def load(self, data: SourceData) -> None:
-        for place, part in enumerate(data.parts):
-            sequel = ResumeHint(data.parts[:place], part, data.parts[place + 1 :])
+        for index, part in enumerate(data.parts):
+            resume_hint = ResumeHint(data.parts[:index], part, data.parts[index + 1 :])
             try:
-                await self._load_part(part, sequel)
+                await self._load_part(part, resume_hint)
             except NodeFailed as error:
-                error.hint = self._advice(error, sequel)
+                error.hint = self._error_hint(error, resume_hint)
                 raise
 
-    def _advice(self, error: NodeFailed, sequel: ResumeHint) -> str:
-        cause = _remedy(error, allow_eviction=self.options.allow_eviction)
+    def _error_hint(self, error: NodeFailed, resume_hint: ResumeHint) -> str:
+        remedy = _suggest_remedy(error, allow_eviction=self.options.allow_eviction)
         if self.options.disposable:
-            return f"{cause}, and begin again"
-        if self.options.first_data and sequel.has_run_commands:
-            return f"{cause}; then delete its keys, and load the data anew: {self.cluster.command('reset')}"
-        return sequel.advice(error, cause)
+            return f"{remedy}, and begin again"
+        if self.options.initial_load and resume_hint.has_run_commands:
+            return f"{remedy}; then delete its keys, and load the data anew: {self.cluster.command('reset')}"
+        return resume_hint.for_error(error, remedy)
 
-    async def _load_part(self, part: SnapshotGroup | CommandFile, sequel: ResumeHint) -> None:
-        evictions = await Evictions.count(self.primaries) if self._first_time else None
+    async def _load_part(self, part: SnapshotGroup | CommandFile, resume_hint: ResumeHint) -> None:
+        evictions = await EvictionBaseline.capture(self.primaries) if self._is_first_load else None
         try:
             if isinstance(part, SnapshotGroup):
-                await self._load_snapshots(part, evictions, sequel)
+                await self._load_snapshots(part, evictions, resume_hint)
             else:
-                await self._run_script(part, sequel)
+                await self._run_script(part, resume_hint)
                 if evictions is not None:
                     await self._check_evictions(evictions)
         except NodeFailed as error:
             if evictions is not None and error.code == "refused":
-                await evictions.warn_of_new_ones(self.reporter)
+                await evictions.warn_of_new(self.reporter)
             raise
         except anyio.get_cancelled_exc_class():
-            if isinstance(part, SnapshotGroup) and sequel.has_run_commands:
-                self._say_how_to_go_on("loading", sequel.load_again)
+            if isinstance(part, SnapshotGroup) and resume_hint.has_run_commands:
+                self._report_interruption("loading", resume_hint.reload_hint)
             raise
 
-    async def _check_evictions(self, evictions: Evictions) -> None:
+    async def _check_evictions(self, evictions: EvictionBaseline) -> None:
         if self.options.allow_eviction:
-            self.result.evicted += await evictions.count_new_ones()
+            self.result.evicted += await evictions.count_new()
         else:
-            await evictions.refuse_new_ones()
+            await evictions.refuse_new()
 
-    def _say_how_to_go_on(self, interrupted: str, advice: str) -> None:
+    def _report_interruption(self, interrupted: str, hint: str) -> None:
         """Report how to resume, except for a new cluster: it is removed, or `status` shows how to complete it."""
         if not self.options.is_seed_data:
-            self.reporter.mention("warning.raised", message=f"{interrupted} was interrupted; to go on, {advice}")
+            self.reporter.emit_safely("warning.raised", message=f"{interrupted} was interrupted; to go on, {hint}")
 
-    async def _load_snapshots(self, part: SnapshotGroup, evictions: Evictions | None, sequel: ResumeHint) -> None:
+    async def _load_snapshots(
+        self, part: SnapshotGroup, evictions: EvictionBaseline | None, resume_hint: ResumeHint
+    ) -> None:
         """Send the keys and the function libraries. With `evictions`, then verify that the keys have arrived."""
         replace = self.options.replace
-        total = sum(contents.keys.total() for contents in part.files.values())
+        total = sum(summary.keys.total() for summary in part.files.values())
         with self.reporter.phase("fill", f"Loading {plural(total, 'key')}", "", total=total) as phase:
-            sent = await restore_keys(self.primaries, part.files, phase, replace=replace)
+            sender = await restore_keys(self.primaries, part.files, phase, replace=replace)
             self.result.functions += await load_functions(self.primaries, part.files, replace=replace)
             if evictions is not None:
-                await sent.proof.check(evictions)
+                await sender.verifier.check(evictions)
                 await self._check_evictions(evictions)
-            phase.done_title = f"Loaded {plural(sent.written, 'key')}"
-            if sent.expired:
-                phase.done_title += f"; {sent.expired} had expired"
+            phase.done_title = f"Loaded {plural(sender.written, 'key')}"
+            if sender.expired:
+                phase.done_title += f"; {sender.expired} had expired"
         # `load` has this number in its result. `create` and `reset` do not.
-        if sent.existing and self.options.is_seed_data and self._first_time:
-            self.reporter.warn(sequel.about_skipped_keys(sent.existing))
-        self.result.keys += sent.written
-        self.result.existing += sent.existing
-        self.result.expired += sent.expired
+        if sender.existing and self.options.is_seed_data and self._is_first_load:
+            self.reporter.warn(resume_hint.skipped_keys_warning(sender.existing))
+        self.result.keys += sender.written
+        self.result.existing += sender.existing
+        self.result.expired += sender.expired
 
-    async def _run_script(self, part: CommandFile, sequel: ResumeHint) -> None:
+    async def _run_script(self, part: CommandFile, resume_hint: ResumeHint) -> None:
         options = self.options
-        node_lines = Broadcaster(self.cluster, self.primaries)
-        many_at_once = options.disposable or options.keep_going or part.script.many_at_once
-        run = ScriptRun(part.script, self.table, node_lines, many_at_once, options.keep_going)
-        total = part.outline.total
+        broadcaster = Broadcaster(self.cluster, self.primaries)
+        pipelined = options.disposable or options.keep_going or part.script.pipelined
+        run = ScriptRunner(part.script, self.table, broadcaster, pipelined, options.keep_going)
+        total = part.summary.total
         title = f"Ran {plural(total, 'command')}"
         try:
             with self.reporter.phase("run", f"Running {part.name}", title, total=total) as phase:
                 await run.run(phase)
         except anyio.get_cancelled_exc_class():
-            self._say_how_to_go_on(f"`{part.name}`", f"{run.advice_after_interruption()}{sequel.about_others}")
+            self._report_interruption(f"`{part.name}`", f"{run.interruption_hint()}{resume_hint.suffix}")
             raise
         finally:
-            self._note_failures(part, run)
+            self._record_failures(part, run)
         self.result.commands += total
-        if self._first_time or node_lines.missed:
-            for warning in node_lines.warnings(part.name):
+        if self._is_first_load or broadcaster.missed:
+            for warning in broadcaster.warnings(part.name):
                 self.reporter.warn(warning)
 
-    def _note_failures(self, part: CommandFile, run: ScriptRun) -> None:
+    def _record_failures(self, part: CommandFile, run: ScriptRunner) -> None:
         for reason, spans in run.failures.items():
-            self.reporter.mention("warning.raised", message=f"`{part.name}`, {spans_text(spans)} failed: {reason}")
+            self.reporter.emit_safely(
+                "warning.raised", message=f"`{part.name}`, {format_spans(spans)} failed: {reason}"
+            )
         failed = [span for spans in run.failures.values() for span in spans]
         if failed:
             self.failed_lines += len(failed)
-            self.failures.append(f"`{part.name}`, {spans_text(failed)}")
+            self.failures.append(f"`{part.name}`, {format_spans(failed)}")
 
 
-def _remedy(error: NodeFailed, *, allow_eviction: bool) -> str:
+def _suggest_remedy(error: NodeFailed, *, allow_eviction: bool) -> str:
     """Return a hint on how to fix the cause of a failed load."""
     if error.code == "keys-missing":
         return error.hint
     if "OOM command not allowed" not in error.message:
-        return ANY_REMEDY
+        return DEFAULT_REMEDY
     if allow_eviction:
         return "use a `maxmemory-policy` such as allkeys-lru, with a `maxmemory` well above `repl-backlog-size`"
     return "raise `maxmemory`"
 
 
-async def _wait_for_replicas(primaries: Primaries, shards: Mapping[str, _Shard]) -> list[str]:
+async def _wait_for_replicas(primaries: Primaries, shards: Mapping[str, _TargetShard]) -> list[str]:
     """Wait until the replicas have all data, and return the primaries whose replicas took too long."""
     # WAIT gets half of the timeout, so that its reply arrives in time.
     milliseconds = f"{primaries.timeout * 1000 / 2:.0f}"
     # A newly promoted primary may not have a replica yet.
     names = [name for name in primaries.clients.names if name in shards]
     waits = {name: [("WAIT", str(shards[name].replica_count), milliseconds)] for name in names}
-    late = []
+    lagging = []
     for name, (up_to_date,) in (await primaries.send(waits)).items():
         # A server that does not allow WAIT replies with an error instead of a number.
         if isinstance(up_to_date, int) and up_to_date < shards[name].replica_count:
-            late.append(name)
-    return late
+            lagging.append(name)
+    return lagging

@@ -32,7 +32,7 @@ class Primaries:
                 self.owner_of[first : last + 1] = [name] * (last + 1 - first)
         self.clients = self.all_clients.only(set(self.owner_of))
 
-    async def look_again(self) -> dict[int, str]:
+    async def refresh_slots(self) -> dict[int, str]:
         """Refresh the slot map from the nodes. Return slot -> the node that is importing it key by key."""
         nodes = responding_servers(await self.all_clients.poll())
         # If two nodes claim a slot, the one with the higher config epoch wins.
@@ -41,7 +41,7 @@ class Primaries:
         imports = ((name, _IMPORTING.match(slot)) for name, view in nodes.items() for slot in view.open_slots)
         return {int(match[1]): name for name, match in imports if match}
 
-    async def try_to_send(
+    async def try_send(
         self, commands: Mapping[str, Sequence[RawCommand]]
     ) -> tuple[Replies, Mapping[str, BootstrapError]]:
         """Send commands to several nodes concurrently. Return the undecoded replies and the errors."""
@@ -60,7 +60,7 @@ class Primaries:
 
     async def send(self, commands: Mapping[str, Sequence[RawCommand]]) -> Replies:
         """Send commands like `try_send`, but raise the first error."""
-        replies, errors = await self.try_to_send(commands)
+        replies, errors = await self.try_send(commands)
         for error in errors.values():
             raise error
         return replies

@@ -13,17 +13,17 @@ from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.data.snapshot_summary import SnapshotSummary
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
-from valkey_bootstrap.operations.transfer.batches import Batch, BatchReader, Sent, StringBatch
+from valkey_bootstrap.operations.transfer.batches import Batch, BatchReader, SentKey, StringBatch
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.operations.transfer.verify_keys import KeyVerifier, quote_name
 from valkey_bootstrap.reconcile.nodes import ServerError
 
 _MEGABYTE = 1e6
-_ALL_SET = (1, b"OK")
+_SUCCESS_REPLIES = (1, b"OK")
 """The replies of `MSETNX` and `MSET` if they have written all keys. Otherwise they have written none."""
 
 
-class _StringsRefused(Exception):
+class _MsetRejected(Exception):
     """A primary rejected a group of short strings. One of them may exist, or the user may be limited to `RESTORE`."""
 
 
@@ -31,21 +31,21 @@ async def restore_keys(
     primaries: Primaries, snapshots: Mapping[Snapshot, SnapshotSummary], phase: PhaseReporter, *, replace: bool
 ) -> KeySender:
     """Send all keys, and return the sender with its counts. Raises `NodeFailed` if a primary refuses a key."""
-    total = sum(contents.keys.total() for contents in snapshots.values())
-    quick = KeySender(primaries, total, replace=replace, joining=True)
+    total = sum(summary.keys.total() for summary in snapshots.values())
+    fast = KeySender(primaries, total, replace=replace, use_mset=True)
     try:
-        await quick.send_keys(snapshots, phase)
-    except _StringsRefused:
+        await fast.send_keys(snapshots, phase)
+    except _MsetRejected:
         pass
     else:
-        return quick
+        return fast
     # Only `RESTORE` reports errors per key. It counts the keys that the first pass wrote as existing.
-    exact = KeySender(primaries, total, replace=replace, joining=False)
-    await exact.send_keys(snapshots, phase)
-    just_written = min(quick.written, exact.existing)
-    exact.written += just_written
-    exact.existing -= just_written
-    return exact
+    fallback = KeySender(primaries, total, replace=replace, use_mset=False)
+    await fallback.send_keys(snapshots, phase)
+    just_written = min(fast.written, fallback.existing)
+    fallback.written += just_written
+    fallback.existing -= just_written
+    return fallback
 
 
 class KeySender:
@@ -54,12 +54,12 @@ class KeySender:
     `written` counts the keys that were written, and `existing` those skipped because the cluster already had them.
     """
 
-    def __init__(self, primaries: Primaries, total_keys: int, *, replace: bool, joining: bool) -> None:
+    def __init__(self, primaries: Primaries, total_keys: int, *, replace: bool, use_mset: bool) -> None:
         self.written = 0
         self.existing = 0
-        self.proof = KeyVerifier(primaries, total_keys)
+        self.verifier = KeyVerifier(primaries, total_keys)
         self._primaries = primaries
-        self._reader = BatchReader(primaries.owner_of, replace=replace, joining=joining)
+        self._reader = BatchReader(primaries.owner_of, replace=replace, use_mset=use_mset)
 
     @property
     def expired(self) -> int:
@@ -67,26 +67,26 @@ class KeySender:
 
     async def send_keys(self, snapshots: Collection[Snapshot], phase: PhaseReporter) -> None:
         """Send all keys. Raises `NodeFailed` after the first batch in which a primary rejects a key."""
-        began = anyio.current_time()
+        started_at = anyio.current_time()
         total_bytes = sum(len(snapshot.content) for snapshot in snapshots)
         sent_bytes = 0
         batches = self._reader.read_batches(snapshots)
-        coming: list[Batch | StringBatch] = []
+        prefetched: list[Batch | StringBatch] = []
 
         def read_next_batch() -> None:
             batch = next(batches, None)
             if batch is not None:
-                self.proof.expect_keys(batch)
-                coming.append(batch)
+                self.verifier.expect_keys(batch)
+                prefetched.append(batch)
 
         await in_thread(read_next_batch)
-        while coming:
-            batch = coming.pop()
+        while prefetched:
+            batch = prefetched.pop()
             # The servers work on one batch while the next one is read.
             await run_concurrently([partial(self._send, batch), partial(in_thread, read_next_batch)])
             sent_bytes = min(total_bytes, sent_bytes + batch.size)
             done = self.written + self.existing + self.expired
-            phase.progress(done, _progress_text(sent_bytes, total_bytes, anyio.current_time() - began))
+            phase.progress(done, _format_progress(sent_bytes, total_bytes, anyio.current_time() - started_at))
 
     async def _send(self, batch: Batch | StringBatch) -> None:
         if isinstance(batch, Batch):
@@ -102,13 +102,17 @@ class KeySender:
             raise error
         total = sum(map(sum, batch.counts.values()))
         written = 0
-        for name, (select_reply, *own) in replies.items():
+        for name, (select_reply, *mset_replies) in replies.items():
             if select_reply == b"OK":
-                written += sum(count for count, reply in zip(batch.counts[name], own, strict=True) if reply in _ALL_SET)
+                written += sum(
+                    count
+                    for count, reply in zip(batch.counts[name], mset_replies, strict=True)
+                    if reply in _SUCCESS_REPLIES
+                )
         self.written += written
         if written < total:
-            raise _StringsRefused
-        self.proof.add_samples(batch.database, batch.samples)
+            raise _MsetRejected
+        self.verifier.add_samples(batch.database, batch.samples)
 
     async def _send_batch(self, batch: Batch) -> None:
         replies, errors = await run_per_node(
@@ -121,13 +125,13 @@ class KeySender:
         for error in errors.values():
             raise error
 
-    async def _send_to_primary(self, batch: Batch | StringBatch, name: str, commands: int) -> Sequence[object]:
-        reply_count = 1 + commands  # the first reply is for `SELECT`
+    async def _send_to_primary(self, batch: Batch | StringBatch, name: str, command_count: int) -> Sequence[object]:
+        reply_count = 1 + command_count  # the first reply is for `SELECT`
         async with self._primaries.clients.streaming(name) as connection:
             return await connection.run_packed(batch.packed[name], reply_count, within=self._primaries.timeout)
 
     def _count_replies(
-        self, database: int, keys: Sequence[Sent], select_reply: object, restore_replies: Sequence[object]
+        self, database: int, keys: Sequence[SentKey], select_reply: object, restore_replies: Sequence[object]
     ) -> str:
         """Count a primary's written and existing keys. Return the first rejected key with the reason, or ""."""
         selected = select_reply == b"OK"
@@ -141,12 +145,12 @@ class KeySender:
                 reason = select_reply if isinstance(select_reply, ServerError) else reply
                 name, _, _ = key
                 return f"the key {quote_name(name)}: {reason}"
-        self.proof.take_samples(database, written, written_before=self.written)
+        self.verifier.take_samples(database, written, written_before=self.written)
         self.written += len(written)
         return ""
 
 
-def _progress_text(sent_bytes: int, total_bytes: int, seconds: float) -> str:
+def _format_progress(sent_bytes: int, total_bytes: int, seconds: float) -> str:
     seconds_left = seconds * (total_bytes - sent_bytes) / max(sent_bytes, 1)
     return f"{sent_bytes / _MEGABYTE:.0f} of {total_bytes / _MEGABYTE:.0f} MB, about {seconds_left:.0f} s left"
 
@@ -158,8 +162,8 @@ async def load_functions(primaries: Primaries, snapshots: Collection[Snapshot], 
     if replace:
         command.append(b"REPLACE")
     replies = await primaries.send_to_all([(*command, code) for code in libraries])
-    for name, own_replies in replies.items():
-        for reply in own_replies:
+    for name, node_replies in replies.items():
+        for reply in node_replies:
             if isinstance(reply, ServerError) and not re.fullmatch("Library .* already exists", reply.text):
                 raise NodeFailed(f"{name} refuses a function library: {reply}", code="refused")
     return len(libraries)

@@ -9,7 +9,7 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile, SnapshotGroup
 from valkey_bootstrap.planning.text import plural
 
-ANY_REMEDY = "correct the cause"
+DEFAULT_REMEDY = "correct the cause"
 """The start of a hint when no specific remedy is known."""
 
 
@@ -22,39 +22,39 @@ class ResumeHint(NamedTuple):
 
     @property
     def has_run_commands(self) -> bool:
-        return any(isinstance(each, CommandFile) for each in (*self.before, self.part))
+        return any(isinstance(part, CommandFile) for part in (*self.before, self.part))
 
     @property
-    def about_others(self) -> str:
+    def suffix(self) -> str:
         """The end of a resume hint, which covers the earlier and later sources."""
         text = "; the earlier sources are loaded" if self.before else ""
         if self.after:
-            text += f"; afterwards load {_names(self.after)}"
+            text += f"; afterwards load {_format_names(self.after)}"
         return text
 
     @property
-    def load_again(self) -> str:
+    def reload_hint(self) -> str:
         """The hint for snapshots, whose keys can safely be sent again."""
-        return f"load {_names([self.part])} again{self.about_others}"
+        return f"load {_format_names([self.part])} again{self.suffix}"
 
-    def about_skipped_keys(self, count: int) -> str:
+    def skipped_keys_warning(self, count: int) -> str:
         """Return the warning for keys in this part's snapshots that already existed."""
-        text = f"skipped {plural(count, 'key')} of {_names([self.part])} that already existed"
+        text = f"skipped {plural(count, 'key')} of {_format_names([self.part])} that already existed"
         if self.has_run_commands:
             text += "; sources are loaded in order, so pass snapshots before files of commands"
         return text
 
-    def advice(self, error: NodeFailed, cause: str) -> str:
+    def for_error(self, error: NodeFailed, remedy: str) -> str:
         """Return the hint for an error in this part. `remedy` describes how to fix the cause."""
         if not self.has_run_commands:
-            return f"{cause}; then run the same command again: it goes on"
+            return f"{remedy}; then run the same command again: it goes on"
         if isinstance(self.part, SnapshotGroup):
-            return f"{cause}; then {self.load_again}"
+            return f"{remedy}; then {self.reload_hint}"
         if error.code == "keys-missing":
-            return f"{cause}; all lines of {_names([self.part])} have run{self.about_others}"
-        return f"{error.hint.replace(ANY_REMEDY, cause)}{self.about_others}"
+            return f"{remedy}; all lines of {_format_names([self.part])} have run{self.suffix}"
+        return f"{error.hint.replace(DEFAULT_REMEDY, remedy)}{self.suffix}"
 
 
-def _names(parts: Iterable[SnapshotGroup | CommandFile]) -> str:
+def _format_names(parts: Iterable[SnapshotGroup | CommandFile]) -> str:
     files = (file for part in parts for file in (part.files if isinstance(part, SnapshotGroup) else [part.script]))
     return ", ".join(f"`{file.name}`" for file in files)

@@ -7,23 +7,23 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.data.script import Script, ScriptLine, next_lines, sure_type
+from valkey_bootstrap.data.script import Script, ScriptLine, read_line_batch, safe_key_type
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.operations.transfer.broadcast import Broadcaster
 from valkey_bootstrap.operations.transfer.command_table import CommandTable, Keys
 from valkey_bootstrap.operations.transfer.dispatch import Dispatcher, DispatchResult
-from valkey_bootstrap.operations.transfer.resume_hint import ANY_REMEDY
-from valkey_bootstrap.operations.transfer.script_groups import careful_groups, large_groups, lines_text
+from valkey_bootstrap.operations.transfer.resume_hint import DEFAULT_REMEDY
+from valkey_bootstrap.operations.transfer.script_groups import format_lines, pipelined_groups, safe_groups
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.nodes import Reply
 
-_MOST_REASONS = 50
+_MAX_REASONS = 50
 _OTHER_REASONS = "for other reasons"
 
 
 @dataclass(slots=True)
-class ScriptRun:
+class ScriptRunner:
     """Runs the lines of one script.
 
     Args:
@@ -34,12 +34,12 @@ class ScriptRun:
 
     script: Script
     table: CommandTable
-    node_lines: Broadcaster
-    many_at_once: bool
+    broadcaster: Broadcaster
+    pipelined: bool
     keep_going: bool
     failures: defaultdict[str, list[range]] = field(default_factory=lambda: defaultdict(list))
     _confirmed: int = 0
-    _under_way: Sequence[ScriptLine] = ()
+    _in_flight: Sequence[ScriptLine] = ()
     _dispatcher: Dispatcher = field(init=False)
 
     def __post_init__(self) -> None:
@@ -50,90 +50,92 @@ class ScriptRun:
         remaining = self.script.lines()
         done = 0
         await self.table.primaries.send_to_all([("SELECT", "0")])
-        while lines := await in_thread(next_lines, remaining):
+        while lines := await in_thread(read_line_batch, remaining):
             keys, groups = await self._prepare(lines)
             for group in groups:
                 await self._run_group(group, keys)
             done += len(lines)
             phase.progress(done)
 
-    def advice_after_interruption(self) -> str:
-        numbers = {line.number for line in self._under_way}
-        return self._advice(self._under_way, DispatchResult(uncertain=numbers))
+    def interruption_hint(self) -> str:
+        numbers = {line.number for line in self._in_flight}
+        return self._resume_hint(self._in_flight, DispatchResult(uncertain=numbers))
 
     async def _prepare(self, lines: Sequence[ScriptLine]) -> tuple[Mapping[int, Keys], Iterator[list[ScriptLine]]]:
         try:
             keys = await self.table.find_keys(lines)
-            if self.many_at_once:
-                return keys, large_groups(lines, keys)
-            return keys, careful_groups(lines, keys, await self._ask_for_types(lines))
+            if self.pipelined:
+                return keys, pipelined_groups(lines, keys)
+            return keys, safe_groups(lines, keys, await self._query_types(lines))
         except NodeFailed as error:
-            raise self._error(error.message, error.code, self._advice((), DispatchResult())) from error
+            raise self._build_error(error.message, error.code, self._resume_hint((), DispatchResult())) from error
 
-    async def _ask_for_types(self, lines: Sequence[ScriptLine]) -> dict[bytes, Reply]:
-        """Return the current type of each key whose command has a `sure_type`."""
+    async def _query_types(self, lines: Sequence[ScriptLine]) -> dict[bytes, Reply]:
+        """Return the current type of each key whose command has a `safe_key_type`."""
         primaries = self.table.primaries
         by_primary: defaultdict[str, list[bytes]] = defaultdict(list)
-        for key in {line.words[1] for line in lines if sure_type(line.words) is not None}:
+        for key in {line.args[1] for line in lines if safe_key_type(line.args) is not None}:
             by_primary[primaries.owner_of[key_slot(key)]].append(key)
-        replies = await primaries.send({name: [("TYPE", key) for key in own] for name, own in by_primary.items()})
-        return {key: kind for name, own in by_primary.items() for key, kind in zip(own, replies[name], strict=True)}
+        replies = await primaries.send({name: [("TYPE", key) for key in keys] for name, keys in by_primary.items()})
+        return {key: kind for name, keys in by_primary.items() for key, kind in zip(keys, replies[name], strict=True)}
 
     async def _run_group(self, group: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> None:
-        self._under_way = group
+        self._in_flight = group
         first = group[0]
         if keys[first.number]:
-            outcome = await self._dispatcher.run(group, keys)
+            result = await self._dispatcher.run(group, keys)
         else:
-            outcome = await self._dispatcher.run_everywhere(first)
-            if not (outcome.failed or outcome.lost):
-                await self.node_lines.follow(first)
+            result = await self._dispatcher.run_on_all_primaries(first)
+            if not (result.failed or result.error):
+                await self.broadcaster.broadcast(first)
         # After a failed SELECT, later lines would change the wrong database.
-        may_go_on = self.keep_going and first.words[0].upper() != b"SELECT"
-        if outcome.lost or (outcome.failed and not may_go_on):
-            raise self._stop(group, outcome)
-        for line in _among(group, outcome.failed):
-            reason = outcome.failed[line.number]
-            is_listed = reason in self.failures or len(self.failures) < _MOST_REASONS
+        can_continue = self.keep_going and first.args[0].upper() != b"SELECT"
+        if result.error or (result.failed and not can_continue):
+            raise self._abort_error(group, result)
+        for line in _select_lines(group, result.failed):
+            reason = result.failed[line.number]
+            is_listed = reason in self.failures or len(self.failures) < _MAX_REASONS
             self.failures[reason if is_listed else _OTHER_REASONS].append(_span(line))
         self._confirmed = group[-1].last
-        self._under_way = ()
+        self._in_flight = ()
 
-    def _stop(self, group: Sequence[ScriptLine], outcome: DispatchResult) -> NodeFailed:
-        first = min((*outcome.failed, *outcome.uncertain))
+    def _abort_error(self, group: Sequence[ScriptLine], result: DispatchResult) -> NodeFailed:
+        first = min((*result.failed, *result.uncertain))
         self._confirmed = max((line.last for line in group if line.number < first), default=self._confirmed)
         rest = [line for line in group if line.number >= first]
-        have_run = len(rest) - len({*outcome.failed, *outcome.uncertain})
-        reason = outcome.lost.message if outcome.lost else f"line {first} failed: {outcome.failed[first]}"
-        if have_run == 1:
+        executed = len(rest) - len({*result.failed, *result.uncertain})
+        reason = result.error.message if result.error else f"line {first} failed: {result.failed[first]}"
+        if executed == 1:
             reason += " (1 later command was under way, and has run)"
-        elif have_run:
-            reason += f" ({have_run} later commands were under way, and have run)"
-        return self._error(reason, outcome.lost.code if outcome.lost else "refused", self._advice(rest, outcome))
+        elif executed:
+            reason += f" ({executed} later commands were under way, and have run)"
+        return self._build_error(
+            reason, result.error.code if result.error else "refused", self._resume_hint(rest, result)
+        )
 
-    def _advice(self, rest: Sequence[ScriptLine], outcome: DispatchResult) -> str:
+    def _resume_hint(self, rest: Sequence[ScriptLine], result: DispatchResult) -> str:
         """Return a resume hint with only lines that certainly did not run. `rest` was sent after the confirmed ones."""
-        not_run = _among(rest, outcome.failed.keys() - outcome.uncertain)
+        not_run = _select_lines(rest, result.failed.keys() - result.uncertain)
         if len(not_run) < len(rest):
-            advice = f"load only the lines after line {rest[-1].last}"
+            hint = f"load only the lines after line {rest[-1].last}"
             if not_run:
-                advice += f", and before them {spans_text(map(_span, not_run))}"
+                hint += f", and before them {format_spans(map(_span, not_run))}"
         elif self._confirmed:
-            advice = f"load only the lines after line {self._confirmed}"
+            hint = f"load only the lines after line {self._confirmed}"
         else:
-            advice = "load this file again"
+            hint = "load this file again"
         if self._dispatcher.database != b"0":
-            advice += f", with `SELECT {self._dispatcher.database.decode()}` in front"
-        if outcome.uncertain:
-            advice += f"; look whether {spans_text(map(_span, _among(rest, outcome.uncertain)))} had an effect"
-        return advice
+            hint += f", with `SELECT {self._dispatcher.database.decode()}` in front"
+        if result.uncertain:
+            hint += f"; look whether {format_spans(map(_span, _select_lines(rest, result.uncertain)))} had an effect"
+        return hint
 
-    def _error(self, reason: str, code: str, advice: str) -> NodeFailed:
+    def _build_error(self, reason: str, code: str, hint: str) -> NodeFailed:
         message = f"`{self.script.name}`: {reason}; the last confirmed line is {self._confirmed}"
-        return NodeFailed(message, code=code, hint=f"{ANY_REMEDY}; then {advice}")
+        return NodeFailed(message, code=code, hint=f"{DEFAULT_REMEDY}; then {hint}")
 
 
-def _among(lines: Sequence[ScriptLine], numbers: Collection[int]) -> list[ScriptLine]:
+def _select_lines(lines: Sequence[ScriptLine], numbers: Collection[int]) -> list[ScriptLine]:
     return [line for line in lines if line.number in numbers] if numbers else []
 
 
@@ -142,5 +144,5 @@ def _span(line: ScriptLine) -> range:
     return range(line.number, line.last + 1)
 
 
-def spans_text(spans: Iterable[range]) -> str:
-    return lines_text([number for span in spans for number in span])
+def format_spans(spans: Iterable[range]) -> str:
+    return format_lines([number for span in spans for number in span])

@@ -16,13 +16,13 @@ from typing import IO, Any
 import anyio
 
 from valkey_bootstrap.concurrency import in_thread, run_concurrently, run_per_node, run_shielded
-from valkey_bootstrap.data.rdb_format import FULLY_KNOWN_FORMATS
-from valkey_bootstrap.data.snapshot import Snapshot, UnknownData
-from valkey_bootstrap.data.snapshot_summary import survey_snapshot
+from valkey_bootstrap.data.rdb_format import FULLY_KNOWN_VERSIONS
+from valkey_bootstrap.data.snapshot import Snapshot, UnsupportedData
+from valkey_bootstrap.data.snapshot_summary import scan_snapshot
 from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import begin_operation
-from valkey_bootstrap.operations.observe.status import not_healthy
+from valkey_bootstrap.operations.observe.status import not_healthy_error
 from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import is_partition
@@ -30,10 +30,10 @@ from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers
-from valkey_bootstrap.reconcile.tuning import fast_window, foreign_window, read_journals
+from valkey_bootstrap.reconcile.tuning import apply_override, external_override, read_journals
 
-DESCRIPTION = "saved.json"
-UNFINISHED = ".part"
+MANIFEST_FILE = "saved.json"
+PARTIAL_SUFFIX = ".part"
 
 PAUSE_SECONDS = 10.0
 """The maximum time for which servers pause writes, even if this process is killed."""
@@ -59,18 +59,18 @@ class Saved:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form."""
-        found = {"name": self.name, "folder": self.folder, "files": self.files, "keys": self.keys}
-        return {"format_version": FORMAT_VERSION, **found, "paused": self.paused}
+        fields = {"name": self.name, "folder": self.folder, "files": self.files, "keys": self.keys}
+        return {"format_version": FORMAT_VERSION, **fields, "paused": self.paused}
 
 
 async def slot_owners(cluster: Deployment, clients: Clients) -> dict[str, NodeView]:
     """Return the primaries with slots. Raises `Conflict` unless each slot has exactly one. Replicas may be down."""
-    views = await clients.poll_patiently()
+    views = await clients.poll_with_retries()
     owners = {name: view for name, view in responding_servers(views).items() if view.slots}
-    whole = is_partition(sorted(pair for view in owners.values() for pair in view.slots))
+    fully_covered = is_partition(sorted(pair for view in owners.values() for pair in view.slots))
     moving = any(view.open_slots for view in owners.values())
-    if moving or not whole:
-        error = not_healthy(cluster, cluster.topology.agree(views), len(views))
+    if moving or not fully_covered:
+        error = not_healthy_error(cluster, cluster.topology.check_converged(views), len(views))
         if moving:
             error.hint = f"if slots are being moved, try again afterwards; otherwise {error.hint}"
         raise error
@@ -83,74 +83,74 @@ async def take_snapshots(
     phase: PhaseReporter,
     *,
     timeout: float,
-    pausing: bool = False,
+    pause_writes: bool = False,
 ) -> float | None:
     """Take a snapshot of each server. With `pause_writes`, return how long writes were paused.
 
     `store` is called in a worker thread with the name of a server and the next chunk of its snapshot.
     """
-    await _await_own_saves(clients, phase, timeout)
+    await _wait_for_background_saves(clients, phase, timeout)
     waiting = set(clients.names)
-    all_begun = anyio.Event()
+    all_started = anyio.Event()
     sizes = dict.fromkeys(clients.names, 0)
-    began = anyio.current_time()
+    started_at = anyio.current_time()
     paused: float | None = None
 
-    def begun(name: str) -> None:
+    def on_started(name: str) -> None:
         waiting.discard(name)
         if not waiting:
-            all_begun.set()
+            all_started.set()
 
-    async def write(name: str, piece: bytes) -> None:
-        await in_thread(store, name, piece)
-        sizes[name] += len(piece)
+    async def write(name: str, chunk: bytes) -> None:
+        await in_thread(store, name, chunk)
+        sizes[name] += len(chunk)
         phase.progress(0, f"{sum(sizes.values()) / 1e6:.0f} MB")
 
-    async def take(name: str) -> None:
+    async def take_snapshot(name: str) -> None:
         async with clients.streaming(name) as connection:
-            await connection.snapshot(partial(write, name), partial(begun, name), timeout)
+            await connection.snapshot(partial(write, name), partial(on_started, name), timeout)
 
     async def end_pause() -> None:
         nonlocal paused
-        with anyio.move_on_after(PAUSE_SECONDS - (anyio.current_time() - began)):
-            await all_begun.wait()
-        if waiting or anyio.current_time() - began >= PAUSE_SECONDS:
+        with anyio.move_on_after(PAUSE_SECONDS - (anyio.current_time() - started_at)):
+            await all_started.wait()
+        if waiting or anyio.current_time() - started_at >= PAUSE_SECONDS:
             message = f"the pause of {PAUSE_SECONDS:g} s ran out before all snapshots had begun: {listing([*waiting])}"
             raise NotConverged(message, code="pause-ended", hint="try again, or leave out --same-moment")
         await clients.run_checked({name: [("CLIENT", "UNPAUSE")] for name in clients.names})
-        paused = anyio.current_time() - began
+        paused = anyio.current_time() - started_at
 
     phase.progress(0, "servers may wait 5 s before they begin")
-    tasks: list[Callable[[], Coroutine[Any, Any, None]]] = [partial(take, name) for name in clients.names]
+    tasks: list[Callable[[], Coroutine[Any, Any, None]]] = [partial(take_snapshot, name) for name in clients.names]
     try:
-        if pausing:
+        if pause_writes:
             pause = ("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")
             await clients.run_checked({name: [pause] for name in clients.names})
             tasks.append(end_pause)
         await run_concurrently(tasks)
     finally:
-        if pausing and paused is None:
+        if pause_writes and paused is None:
             await run_shielded(
                 partial(run_per_node, clients.names, lambda name: clients.run(name, ("CLIENT", "UNPAUSE")))
             )
     return paused
 
 
-def _store(files: Mapping[str, IO[bytes]], name: str, piece: bytes) -> None:
+def _store_chunk(files: Mapping[str, IO[bytes]], name: str, chunk: bytes) -> None:
     try:
-        _write(files[name], piece)
+        _write_all(files[name], chunk)
     except OSError as error:
-        raise _unwritable(f"the snapshot of {name}", error) from error
+        raise _write_error(f"the snapshot of {name}", error) from error
 
 
-def _write(file: IO[bytes], piece: bytes) -> None:
+def _write_all(file: IO[bytes], chunk: bytes) -> None:
     # The file is unbuffered, because flushing a buffer on close would fail a second time.
-    rest = memoryview(piece)
+    rest = memoryview(chunk)
     while rest:
         rest = rest[file.write(rest) :]
 
 
-async def _await_own_saves(clients: Clients, phase: PhaseReporter, timeout: float) -> None:
+async def _wait_for_background_saves(clients: Clients, phase: PhaseReporter, timeout: float) -> None:
     """Wait for background saves and AOF rewrites. A busy server would delay the snapshot, or send an older one."""
     busy = list(clients.names)
     with anyio.move_on_after(timeout):
@@ -166,112 +166,120 @@ async def _await_own_saves(clients: Clients, phase: PhaseReporter, timeout: floa
     raise NotConverged(f"{listing(busy)} still writes its own files after {timeout:g} s", hint="raise --timeout")
 
 
-async def refuse_moved(cluster: Deployment, clients: Clients, before: Mapping[str, NodeView]) -> None:
+async def refuse_moved_slots(cluster: Deployment, clients: Clients, before: Mapping[str, NodeView]) -> None:
     """Raise `Conflict` if slots have changed owners, because the snapshots may then lack their keys."""
-    now = await slot_owners(cluster, clients)
-    if {view.slots for view in now.values()} != {view.slots for view in before.values()}:
+    current = await slot_owners(cluster, clients)
+    if {view.slots for view in current.values()} != {view.slots for view in before.values()}:
         raise Conflict("slots moved while the snapshots were taken", code="busy", hint="run the same command again")
 
 
-async def save(deployment: Deployment, folder: Path, reporter: Reporter, *, same_moment: bool, timeout: float) -> Saved:
+async def save(
+    deployment: Deployment, directory: Path, reporter: Reporter, *, same_moment: bool, timeout: float
+) -> Saved:
     """Write a snapshot of each primary and a manifest, then rename the snapshots to their final names."""
     async with begin_operation(deployment, Intent("save"), reporter) as ctx:
         clients = ctx.clients
         cluster = ctx.deployment
         owners = await slot_owners(cluster, clients)
-        paths = {name: _path_of(name, folder) for name in owners}
+        paths = {name: _snapshot_path(name, directory) for name in owners}
         command = f"valkey-bootstrap save FOLDER -c {cluster.name}"
         with ExitStack() as stack:
             primaries = clients.only(owners)
             # This raises an error if another `save` of these servers is in progress.
             await read_journals(primaries)
-            await in_thread(_clear_killed_save, folder, clients.names)
-            files = await in_thread(_open_parts, folder, paths, stack)
-            window = await foreign_window(primaries, reporter, command, lambda _: {"repl-diskless-sync-delay": "0"})
+            await in_thread(_clear_killed_save, directory, clients.names)
+            files = await in_thread(_open_part_files, directory, paths, stack)
+            override = await external_override(
+                primaries, reporter, command, lambda _: {"repl-diskless-sync-delay": "0"}
+            )
             total = plural(len(owners), "primary", "primaries")
             with reporter.phase("save", f"Saving {total}", f"Saved {total}") as phase:
-                async with fast_window(window, primaries, reporter):
-                    store = partial(_store, files)
-                    paused = await take_snapshots(primaries, store, phase, timeout=timeout, pausing=same_moment)
-            await refuse_moved(cluster, clients, owners)
+                async with apply_override(override, primaries, reporter):
+                    store = partial(_store_chunk, files)
+                    paused = await take_snapshots(primaries, store, phase, timeout=timeout, pause_writes=same_moment)
+            await refuse_moved_slots(cluster, clients, owners)
             sizes = {paths[name].name: file.tell() for name, file in files.items()}
             keys = sum(sum(view.keys.values()) for view in owners.values())
-            saved = Saved(cluster.name, str(folder), sizes, keys, paused)
+            saved = Saved(cluster.name, str(directory), sizes, keys, paused)
             try:
-                unreadable = await in_thread(_finish, saved, {paths[name]: file for name, file in files.items()})
+                unreadable = await in_thread(
+                    _finalize_backup, saved, {paths[name]: file for name, file in files.items()}
+                )
             except OSError as error:
-                raise _unwritable(f"`{folder}`", error) from error
+                raise _write_error(f"`{directory}`", error) from error
     for reason in unreadable:
         reporter.warn(f"`load` will not take this backup: {reason}; a server of the same version can start on the file")
     return saved
 
 
-def _path_of(node: str, folder: Path) -> Path:
-    return folder / f"{node.replace(':', '-')}.rdb"
+def _snapshot_path(node: str, directory: Path) -> Path:
+    return directory / f"{node.replace(':', '-')}.rdb"
 
 
-def _clear_killed_save(folder: Path, nodes: Collection[str]) -> None:
+def _clear_killed_save(directory: Path, nodes: Collection[str]) -> None:
     """Empty a directory if it contains only the leftovers of a killed `save` of these nodes."""
-    snapshots = {_path_of(node, folder) for node in nodes}
-    parts = {path.with_suffix(UNFINISHED) for path in snapshots}
+    snapshots = {_snapshot_path(node, directory) for node in nodes}
+    parts = {path.with_suffix(PARTIAL_SUFFIX) for path in snapshots}
     # If the directory is unreadable, `_open_part_files` reports it.
     with suppress(OSError):
-        found = set(folder.iterdir())
-        own = parts
-        if folder / DESCRIPTION in found:
+        entries = set(directory.iterdir())
+        leftovers = parts
+        if directory / MANIFEST_FILE in entries:
             # The `save` was killed while renaming the snapshots.
-            own = parts | snapshots | {folder / DESCRIPTION}
-        if found & parts and found <= own:
-            for path in sorted(found, key=lambda path: path in parts):
+            leftovers = parts | snapshots | {directory / MANIFEST_FILE}
+        if entries & parts and entries <= leftovers:
+            for path in sorted(entries, key=lambda path: path in parts):
                 path.unlink()
 
 
-def _open_parts(folder: Path, paths: Mapping[str, Path], stack: ExitStack) -> dict[str, IO[bytes]]:
+def _open_part_files(directory: Path, paths: Mapping[str, Path], stack: ExitStack) -> dict[str, IO[bytes]]:
     """Create a file for each node that only this user can read. `stack` removes those that were not renamed."""
     files: dict[str, IO[bytes]] = {}
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        if any(folder.iterdir()):
-            raise Conflict(f"the folder `{folder}` has files", code="folder-taken", hint="name a new or an empty one")
+        directory.mkdir(parents=True, exist_ok=True)
+        if any(directory.iterdir()):
+            raise Conflict(
+                f"the folder `{directory}` has files", code="folder-taken", hint="name a new or an empty one"
+            )
         for name, path in paths.items():
-            part = path.with_suffix(UNFINISHED)
+            part = path.with_suffix(PARTIAL_SUFFIX)
             private = partial(os.open, mode=0o600)
             files[name] = stack.enter_context(open(part, "x+b", buffering=0, opener=private))  # noqa: SIM115
             stack.callback(part.unlink, missing_ok=True)
     except OSError as error:
-        raise _unwritable(f"`{folder}`", error) from error
+        raise _write_error(f"`{directory}`", error) from error
     return files
 
 
-def _finish(saved: Saved, files: Mapping[Path, IO[bytes]]) -> list[str]:
+def _finalize_backup(saved: Saved, files: Mapping[Path, IO[bytes]]) -> list[str]:
     """Verify the snapshots and give them their final names. Return why `load` cannot read some intact ones."""
     unreadable = []
     for path, file in files.items():
         try:
-            _read_back(Snapshot(path.name, file))
-        except UnknownData as error:
+            _verify_snapshot(Snapshot(path.name, file))
+        except UnsupportedData as error:
             unreadable.append(error.message)
         except UsageError as error:
             raise NodeFailed(f"the snapshot {error.message}", hint="run the same command again") from error
         os.fsync(file.fileno())
-    description = {**saved.as_dict(), "saved_at": datetime.now(UTC).isoformat(timespec="seconds")}
-    del description["folder"]
-    Path(saved.folder, DESCRIPTION).write_text(json.dumps(description, indent=2) + "\n")
+    manifest = {**saved.as_dict(), "saved_at": datetime.now(UTC).isoformat(timespec="seconds")}
+    del manifest["folder"]
+    Path(saved.folder, MANIFEST_FILE).write_text(json.dumps(manifest, indent=2) + "\n")
     for path in files:
-        path.with_suffix(UNFINISHED).rename(path)
+        path.with_suffix(PARTIAL_SUFFIX).rename(path)
     return unreadable
 
 
-def _read_back(snapshot: Snapshot) -> None:
+def _verify_snapshot(snapshot: Snapshot) -> None:
     """Read as much of a snapshot as may contain unknown data. A full read takes about a second per million keys."""
-    if not snapshot.is_whole():
-        raise snapshot.unusable("is cut off or damaged: its checksum is wrong")
-    if snapshot.format in FULLY_KNOWN_FORMATS:
+    if not snapshot.is_intact():
+        raise snapshot.source_error("is cut off or damaged: its checksum is wrong")
+    if snapshot.rdb_version in FULLY_KNOWN_VERSIONS:
         next(snapshot.read_keys(), None)
     else:
-        survey_snapshot(snapshot)
+        scan_snapshot(snapshot)
 
 
-def _unwritable(what: str, error: OSError) -> UsageError:
+def _write_error(subject: str, error: OSError) -> UsageError:
     hint = "free some space, or name a folder on another disk" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
-    return UsageError(f"{what} cannot be written: {error.strerror or error}", code="bad-folder", hint=hint)
+    return UsageError(f"{subject} cannot be written: {error.strerror or error}", code="bad-folder", hint=hint)

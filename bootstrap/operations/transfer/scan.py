@@ -9,7 +9,7 @@ from typing import IO
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.data import rdb_writer as writer
-from valkey_bootstrap.data.file_types import write_piece
+from valkey_bootstrap.data.file_types import write_chunk
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.operations.transfer.verify_keys import quote_name
@@ -18,14 +18,14 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import RawCommand, Reply, ServerError
 from valkey_bootstrap.reconcile.rules.views import parse_info
 
-KEYS_AT_ONCE = 250
+SCAN_BATCH_SIZE = 250
 """How many values are requested per round trip. All of them are held in memory at the same time."""
 _NO_EXPIRY = -1
-_GONE = -2
+_KEY_MISSING = -2
 
 
 @dataclass(slots=True)
-class Scan:
+class KeyScanner:
     """Copies a server's keys and function libraries into a temporary file. `database` can limit it to one database."""
 
     node: str
@@ -34,13 +34,13 @@ class Scan:
     phase: PhaseReporter
     timeout: float
     database: int | None
-    _format: int = writer.PLAIN_FORMAT
+    _format: int = writer.DEFAULT_RDB_VERSION
     _copied: int = 0
 
     async def run(self) -> None:
         # The file may hold a partial snapshot if it was another primary that refused.
-        await in_thread(self._begin_anew)
-        (keyspace,) = await self._ask(("INFO", "keyspace"))
+        await in_thread(self._reset_file)
+        (keyspace,) = await self._query(("INFO", "keyspace"))
         for database in (int(name.removeprefix("db")) for name in parse_info(keyspace.decode())):
             if self.database in (None, database):
                 await self._copy_database(database)
@@ -51,25 +51,25 @@ class Scan:
         await self._copy_functions()
         await in_thread(self._finish)
 
-    def _begin_anew(self) -> None:
+    def _reset_file(self) -> None:
         self.file.seek(0)
         self.file.truncate()
-        write_piece(self.node, self.file, writer.header(self._format))
+        write_chunk(self.node, self.file, writer.encode_header(self._format))
 
     def _finish(self) -> None:
-        write_piece(self.node, self.file, writer.TRAILER)
+        write_chunk(self.node, self.file, writer.TRAILER)
         # Rewrite the header: the RDB version is only known from the dumped values.
         self.file.seek(0)
-        write_piece(self.node, self.file, writer.header(self._format))
+        write_chunk(self.node, self.file, writer.encode_header(self._format))
 
     async def _copy_database(self, database: int) -> None:
         if database:
-            await self._ask(("SELECT", str(database)))
+            await self._query(("SELECT", str(database)))
         await self._write([writer.database_record(database)])
         seen: set[bytes] = set()
         cursor = b"0"
         while True:
-            ((cursor, names),) = await self._ask(("SCAN", cursor, "COUNT", str(KEYS_AT_ONCE)))
+            ((cursor, names),) = await self._query(("SCAN", cursor, "COUNT", str(SCAN_BATCH_SIZE)))
             # SCAN can return a key twice if the server resizes its hash table during the scan.
             new = [name for name in dict.fromkeys(names) if name not in seen]
             seen.update(new)
@@ -79,13 +79,13 @@ class Scan:
 
     async def _copy_keys(self, names: Sequence[bytes]) -> None:
         now = round(time.time() * 1000)
-        replies = await self._ask(*((command, name) for name in names for command in ("DUMP", "PTTL")))
+        replies = await self._query(*((command, name) for name in names for command in ("DUMP", "PTTL")))
         records = []
-        for name, dump, milliseconds in zip(names, replies[::2], replies[1::2], strict=True):
-            if dump is None or milliseconds == _GONE:
+        for name, dump, ttl_ms in zip(names, replies[::2], replies[1::2], strict=True):
+            if dump is None or ttl_ms == _KEY_MISSING:
                 continue
-            self._format = writer.format_of_dump(dump)
-            records.append(writer.key_record(name, dump, 0 if milliseconds == _NO_EXPIRY else now + milliseconds))
+            self._format = writer.parse_dump_version(dump)
+            records.append(writer.key_record(name, dump, 0 if ttl_ms == _NO_EXPIRY else now + ttl_ms))
         await self._write(records)
         self._copied += len(records)
         self.phase.progress(0, f"{plural(self._copied, 'key')} of {self.node}")
@@ -99,13 +99,13 @@ class Scan:
             self.phase.reporter.warn(f"the function libraries of {self.node} are not loaded: {libraries}")
 
     async def _write(self, records: Sequence[bytes]) -> None:
-        await in_thread(write_piece, self.node, self.file, b"".join(records))
+        await in_thread(write_chunk, self.node, self.file, b"".join(records))
 
-    async def _ask(self, *commands: RawCommand) -> Sequence[Reply]:
+    async def _query(self, *commands: RawCommand) -> Sequence[Reply]:
         replies = await self.clients.run_raw(self.node, *commands, within=self.timeout)
         for (command, *arguments), reply in zip(commands, replies, strict=True):
             if isinstance(reply, ServerError):
-                of_key = f" of {quote_name(arguments[0])}" if isinstance(arguments[0], bytes) else ""
+                key_suffix = f" of {quote_name(arguments[0])}" if isinstance(arguments[0], bytes) else ""
                 hint = f"give the user +{str(command).lower()} and all keys (~*), or load a snapshot file"
-                raise NodeFailed(f"{self.node} refuses {command!s}{of_key}: {reply}", code="refused", hint=hint)
+                raise NodeFailed(f"{self.node} refuses {command!s}{key_suffix}: {reply}", code="refused", hint=hint)
         return replies

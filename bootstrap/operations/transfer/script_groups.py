@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from valkey_bootstrap.data.script import ANY_TYPE, ScriptLine, sure_type
+from valkey_bootstrap.data.script import ANY_TYPE, ScriptLine, safe_key_type
 from valkey_bootstrap.operations.transfer.command_table import Keys
 from valkey_bootstrap.planning.slots import format_ranges, merge
 from valkey_bootstrap.reconcile.nodes import Reply
@@ -13,7 +13,7 @@ _MISSING = b"none"
 """The reply of `TYPE` for a key that does not exist."""
 
 
-def large_groups(lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> Iterator[list[ScriptLine]]:
+def pipelined_groups(lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> Iterator[list[ScriptLine]]:
     """Group consecutive lines that have keys. A keyless line gets its own group, so it waits for all earlier lines."""
     group: list[ScriptLine] = []
     for line in lines:
@@ -28,13 +28,13 @@ def large_groups(lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> Itera
         yield group
 
 
-def careful_groups(
+def safe_groups(
     lines: Sequence[ScriptLine], keys: Mapping[int, Keys], types: dict[bytes, Reply]
 ) -> Iterator[list[ScriptLine]]:
     """Yield groups in which only the last line can fail. `types` is updated to track the commands' effects."""
-    for large in large_groups(lines, keys):
+    for pipeline in pipelined_groups(lines, keys):
         group = []
-        for line in large:
+        for line in pipeline:
             group.append(line)
             if _can_fail(line, keys[line.number], types):
                 yield group
@@ -44,15 +44,15 @@ def careful_groups(
 
 
 def _can_fail(line: ScriptLine, keys: Keys, types: dict[bytes, Reply]) -> bool:
-    needed_type = sure_type(line.words)
+    needed_type = safe_key_type(line.args)
     if needed_type is None:
         _forget_types(types, keys)
         return True
     if needed_type == ANY_TYPE:
         return False
-    present_type = types.get(keys[0])
+    current_type = types.get(keys[0])
     types[keys[0]] = needed_type
-    return present_type not in (needed_type, _MISSING)
+    return current_type not in (needed_type, _MISSING)
 
 
 def _forget_types(types: dict[bytes, Reply], keys: Keys) -> None:
@@ -63,7 +63,7 @@ def _forget_types(types: dict[bytes, Reply], keys: Keys) -> None:
         types.pop(key, None)
 
 
-def lines_text(numbers: Collection[int]) -> str:
+def format_lines(numbers: Collection[int]) -> str:
     """Return a string such as ``line 7`` or ``lines 3-5,9``."""
     noun = "line" if len(numbers) == 1 else "lines"
     return f"{noun} {format_ranges(merge(numbers))}"

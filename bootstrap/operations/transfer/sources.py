@@ -12,9 +12,9 @@ from valkey_bootstrap.data.script import Script
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.transfer.directories import read_folder
-from valkey_bootstrap.operations.transfer.source_summary import SourceData, survey
-from valkey_bootstrap.operations.transfer.source_urls import full_name, is_standard_input, server_at
+from valkey_bootstrap.operations.transfer.directories import read_directory
+from valkey_bootstrap.operations.transfer.source_summary import SourceData, summarize_sources
+from valkey_bootstrap.operations.transfer.source_urls import canonical_source, is_standard_input, parse_remote_source
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import Access
 
@@ -33,7 +33,7 @@ class Sources:
 
     async def full_names(self) -> tuple[str, ...]:
         """Return the sources in a form that works from any directory."""
-        return tuple([await in_thread(full_name, place) for place in self.places])
+        return tuple([await in_thread(canonical_source, source) for source in self.places])
 
     async def read(self, reporter: Reporter, timeout: float) -> SourceData:
         """Return the data. The sources are read once, and later calls return the cached result."""
@@ -41,26 +41,26 @@ class Sources:
             opened = await self._open(reporter, timeout)
             files = plural(len(opened.files), "file")
             with reporter.phase("check", f"Checking {files}", f"Checked {files}"):
-                self._data = await in_thread(survey, opened.files, opened.complete)
+                self._data = await in_thread(summarize_sources, opened.files, opened.complete)
             for warning in (*opened.warnings, *self._data.warnings):
                 reporter.warn(warning)
         return self._data
 
-    async def _open(self, reporter: Reporter, timeout: float) -> _Opened:
+    async def _open(self, reporter: Reporter, timeout: float) -> _OpenedSources:
         # Files come first: a wrong path is reported before a server has sent gigabytes.
-        servers = [await in_thread(server_at, place) for place in self.places]
-        parts = [_Opened() for _ in self.places]
-        for place, server, part in zip(self.places, servers, parts, strict=True):
+        servers = [await in_thread(parse_remote_source, source) for source in self.places]
+        parts = [_OpenedSources() for _ in self.places]
+        for source, server, part in zip(self.places, servers, parts, strict=True):
             if server is None:
-                await in_thread(part.add_place, place)
+                await in_thread(part.add_source, source)
         _refuse_unreadable([reason for part in parts for reason in part.unreadable])
 
-        opened = _Opened()
+        opened = _OpenedSources()
         for server, part in zip(servers, parts, strict=True):
             if server is not None:
-                from valkey_bootstrap.operations.transfer.fetch import fetch
+                from valkey_bootstrap.operations.transfer.fetch import fetch_snapshots
 
-                part.complete = await fetch(server, self.access, reporter, timeout)
+                part.complete = await fetch_snapshots(server, self.access, reporter, timeout)
                 part.files = list(part.complete)
             opened.files += part.files
             opened.complete += part.complete
@@ -69,7 +69,7 @@ class Sources:
 
 
 @dataclass(slots=True)
-class _Opened:
+class _OpenedSources:
     """The opened files of the sources, in load order.
 
     Args:
@@ -82,36 +82,36 @@ class _Opened:
     warnings: list[str] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
 
-    def add_place(self, place: str) -> None:
-        if is_standard_input(place):
+    def add_source(self, source: str) -> None:
+        if is_standard_input(source):
             self.files.append(open_standard_input())
             return
         try:
-            if Path(place).is_dir():
-                self._add_folder(Path(place))
+            if Path(source).is_dir():
+                self._add_directory(Path(source))
             else:
-                self._add_file(Path(place))
+                self._add_file(Path(source))
         except OSError as error:
-            self._note_unreadable(place, error)
+            self._record_unreadable(source, error)
 
-    def _add_folder(self, path: Path) -> None:
-        folder = read_folder(path)
-        for file in folder.files:
+    def _add_directory(self, path: Path) -> None:
+        directory = read_directory(path)
+        for file in directory.files:
             self._add_file(file)
         self.files.sort(key=lambda file: isinstance(file, Script))
-        if folder.saved:
+        if directory.is_backup:
             self.complete = [file for file in self.files if isinstance(file, Snapshot)]
-        if folder.warning:
-            self.warnings.append(folder.warning)
+        if directory.warning:
+            self.warnings.append(directory.warning)
 
     def _add_file(self, path: Path) -> None:
         try:
             self.files.append(open_file(path))
         except (OSError, ValueError) as error:  # ValueError: the name contains a null byte
-            self._note_unreadable(str(path), error)
+            self._record_unreadable(str(path), error)
 
-    def _note_unreadable(self, place: str, error: Exception) -> None:
-        name = getattr(error, "filename", None) or place
+    def _record_unreadable(self, source: str, error: Exception) -> None:
+        name = getattr(error, "filename", None) or source
         self.unreadable.append(f"`{name}` cannot be read: {getattr(error, 'strerror', None) or error}")
 
 

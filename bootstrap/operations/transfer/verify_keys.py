@@ -19,7 +19,7 @@ from typing import NamedTuple
 from valkey_bootstrap.data.rdb_format import EXPIRING_FIELDS, type_name
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.transfer.batches import Batch, Sent, StringBatch
+from valkey_bootstrap.operations.transfer.batches import Batch, SentKey, StringBatch
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import plural
@@ -36,8 +36,8 @@ _DAY_SECONDS = 86_400
 _MINUTE_MILLISECONDS = 60_000
 _NEVER = 0
 _NO_EXPIRY_REPLY = -1
-_SHOWN_PROBLEMS = 3
-_SHOWN_NAME_BYTES = 80
+_MAX_PROBLEMS_SHOWN = 3
+_MAX_NAME_BYTES = 80
 
 
 class _ExpiryGroup(NamedTuple):
@@ -47,7 +47,7 @@ class _ExpiryGroup(NamedTuple):
     minute: int
 
 
-class _Sample(NamedTuple):
+class _KeySample(NamedTuple):
     database: int
     name: bytes
     kind: int
@@ -55,31 +55,31 @@ class _Sample(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Evictions:
+class EvictionBaseline:
     """How many keys each primary had evicted before some data was sent."""
 
     primaries: Primaries
-    before: Mapping[str, int]
+    counts: Mapping[str, int]
 
     @classmethod
-    async def count(cls, primaries: Primaries) -> Evictions:
+    async def capture(cls, primaries: Primaries) -> EvictionBaseline:
         replies = await primaries.send_to_all([("INFO", "stats")])
         stats = {name: parse_info(reply.decode()) for name, (reply,) in replies.items() if isinstance(reply, bytes)}
-        return cls(primaries, {name: int(each.get("evicted_keys", 0)) for name, each in stats.items()})
+        return cls(primaries, {name: int(info.get("evicted_keys", 0)) for name, info in stats.items()})
 
-    async def count_new_ones(self) -> int:
-        now = (await self.count(self.primaries)).before
-        return sum(max(0, count - self.before.get(name, count)) for name, count in now.items())
+    async def count_new(self) -> int:
+        current = (await self.capture(self.primaries)).counts
+        return sum(max(0, count - self.counts.get(name, count)) for name, count in current.items())
 
-    async def refuse_new_ones(self) -> None:
-        evicted = await self.count_new_ones()
+    async def refuse_new(self) -> None:
+        evicted = await self.count_new()
         if evicted:
-            raise _keys_missing([describe_evictions(evicted)], hint="raise `maxmemory` or pass --allow-eviction")
+            raise _keys_missing_error([describe_evictions(evicted)], hint="raise `maxmemory` or pass --allow-eviction")
 
-    async def warn_of_new_ones(self, reporter: Reporter) -> None:
+    async def warn_of_new(self, reporter: Reporter) -> None:
         """Report new evictions as a warning, for use after another error."""
         try:
-            await self.refuse_new_ones()
+            await self.refuse_new()
         except NodeFailed as error:
             reporter.warn(error.message)
 
@@ -88,8 +88,8 @@ def describe_evictions(count: int) -> str:
     return f"the servers evicted {plural(count, 'key')} to stay below `maxmemory`"
 
 
-def _keys_missing(problems: Sequence[str], *, hint: str) -> NodeFailed:
-    message = f"not all data has arrived: {'; '.join(problems[:_SHOWN_PROBLEMS])}"
+def _keys_missing_error(problems: Sequence[str], *, hint: str) -> NodeFailed:
+    message = f"not all data has arrived: {'; '.join(problems[:_MAX_PROBLEMS_SHOWN])}"
     return NodeFailed(message, code="keys-missing", hint=hint)
 
 
@@ -102,8 +102,8 @@ class KeyVerifier:
     def __init__(self, primaries: Primaries, total_keys: int) -> None:
         self.expected_key_counts: Counter[_ExpiryGroup] = Counter()
         self._primaries = primaries
-        self._sample_distance = total_keys // SAMPLES + 1
-        self._samples: list[_Sample] = []
+        self._sample_interval = total_keys // SAMPLES + 1
+        self._samples: list[_KeySample] = []
 
     def expect_keys(self, batch: Batch | StringBatch) -> None:
         """Count the keys of a batch. Hashes whose fields expire do not count: they may be gone at any time."""
@@ -119,75 +119,75 @@ class KeyVerifier:
         for minute, count in minutes.items():
             self.expected_key_counts[_ExpiryGroup(batch.database, minute)] += count
 
-    def take_samples(self, database: int, written: Sequence[Sent], *, written_before: int) -> None:
+    def take_samples(self, database: int, written: Sequence[SentKey], *, written_before: int) -> None:
         """Keep some of the keys that were just written, so that the samples are spread evenly over all keys."""
-        first = -written_before % self._sample_distance
-        self.add_samples(database, written[first :: self._sample_distance])
+        first = -written_before % self._sample_interval
+        self.add_samples(database, written[first :: self._sample_interval])
 
-    def add_samples(self, database: int, written: Sequence[Sent]) -> None:
-        self._samples += (_Sample(database, *key) for key in written)
+    def add_samples(self, database: int, written: Sequence[SentKey]) -> None:
+        self._samples += (_KeySample(database, *key) for key in written)
 
-    async def check(self, evictions: Evictions) -> None:
+    async def check(self, evictions: EvictionBaseline) -> None:
         """Raise `NodeFailed` unless the key counts and samples match, or evictions explain the difference."""
-        views = responding_servers(await self._primaries.clients.poll_patiently())
-        soon = (time.time() + _CLOCK_MARGIN_SECONDS) * 1000
-        problems = self._check_key_counts(list(views.values()), soon)
-        problems += await self._check_samples(soon)
+        views = responding_servers(await self._primaries.clients.poll_with_retries())
+        cutoff = (time.time() + _CLOCK_MARGIN_SECONDS) * 1000
+        problems = self._check_key_counts(list(views.values()), cutoff)
+        problems += await self._check_samples(cutoff)
         # Evictions are counted last, since the commands of this check can cause some.
-        if problems and not await evictions.count_new_ones():
+        if problems and not await evictions.count_new():
             hint = "if clients changed keys meanwhile, that is the cause; otherwise give the cluster more memory"
-            raise _keys_missing(problems, hint=hint)
+            raise _keys_missing_error(problems, hint=hint)
 
-    def _check_key_counts(self, views: Sequence[NodeView], soon: float) -> list[str]:
+    def _check_key_counts(self, views: Sequence[NodeView], cutoff: float) -> list[str]:
         """Describe the databases that have too few keys. Keys that expire before `cutoff` may be missing."""
-        needed: Counter[int] = Counter()
+        expected_counts: Counter[int] = Counter()
         for group, count in self.expected_key_counts.items():
-            if not _expires_before(group.minute * _MINUTE_MILLISECONDS, soon):
-                needed[group.database] += count
+            if not _expires_before(group.minute * _MINUTE_MILLISECONDS, cutoff):
+                expected_counts[group.database] += count
         problems = []
-        for database, needs in sorted(needed.items()):
-            has = sum(view.keys.get(f"db{database}", 0) for view in views)
-            if has < needs:
-                problems.append(f"database {database} has {has} of {needs} keys")
+        for database, expected in sorted(expected_counts.items()):
+            actual = sum(view.keys.get(f"db{database}", 0) for view in views)
+            if actual < expected:
+                problems.append(f"database {database} has {actual} of {expected} keys")
         return problems
 
-    async def _check_samples(self, soon: float) -> list[str]:
+    async def _check_samples(self, cutoff: float) -> list[str]:
         """Describe the samples that differ from their source. Skip those that may be gone by `cutoff`."""
-        samples: defaultdict[str, list[_Sample]] = defaultdict(list)
+        samples: defaultdict[str, list[_KeySample]] = defaultdict(list)
         for key in self._samples:
-            if not _expires_before(key.expiry, soon) and key.kind not in EXPIRING_FIELDS:
+            if not _expires_before(key.expiry, cutoff) and key.kind not in EXPIRING_FIELDS:
                 samples[self._primaries.owner_of[key_slot(key.name)]].append(key)
-        questions = {name: _questions_about(keys) for name, keys in samples.items()}
+        queries = {name: _sample_queries(keys) for name, keys in samples.items()}
         problems = []
-        for name, replies in (await self._primaries.send(questions)).items():
+        for name, replies in (await self._primaries.send(queries)).items():
             # Each key has three replies, see `_sample_queries`.
             types = replies[1::3]
             expiries = replies[2::3]
-            for key, found_type, found_expiry in zip(samples[name], types, expiries, strict=True):
-                if _differs(key, found_type, found_expiry):
+            for key, actual_type, actual_expiry in zip(samples[name], types, expiries, strict=True):
+                if _differs_from_source(key, actual_type, actual_expiry):
                     problems.append(f"the key {quote_name(key.name)} differs from its source")
         return problems
 
 
-def _expires_before(expiry: int, moment: float) -> bool:
-    return _NEVER < expiry < moment
+def _expires_before(expiry: int, cutoff: float) -> bool:
+    return _NEVER < expiry < cutoff
 
 
-def _questions_about(keys: Sequence[_Sample]) -> list[RawCommand]:
-    questions: list[RawCommand] = []
+def _sample_queries(keys: Sequence[_KeySample]) -> list[RawCommand]:
+    queries: list[RawCommand] = []
     for key in keys:
-        questions += [("SELECT", str(key.database)), ("TYPE", key.name), ("PEXPIRETIME", key.name)]
-    return questions
+        queries += [("SELECT", str(key.database)), ("TYPE", key.name), ("PEXPIRETIME", key.name)]
+    return queries
 
 
-def _differs(key: _Sample, found_type: Reply, found_expiry: Reply) -> bool:
-    if found_expiry != (key.expiry or _NO_EXPIRY_REPLY):
+def _differs_from_source(key: _KeySample, actual_type: Reply, actual_expiry: Reply) -> bool:
+    if actual_expiry != (key.expiry or _NO_EXPIRY_REPLY):
         return True
     # The type names of module values are not known here.
     expected_type = type_name(key.kind).encode()
-    return bool(expected_type) and found_type != expected_type
+    return bool(expected_type) and actual_type != expected_type
 
 
 def quote_name(name: bytes) -> str:
     """Return the name of a key for a message."""
-    return f"`{name[:_SHOWN_NAME_BYTES].decode(errors='surrogateescape')}`"
+    return f"`{name[:_MAX_NAME_BYTES].decode(errors='surrogateescape')}`"

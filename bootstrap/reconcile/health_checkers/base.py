@@ -32,25 +32,25 @@ class HealthChecker(Protocol):
     async def poll(self, name: str, client: NodeClient) -> View:
         """Query the state of a node. On failure, return a `PollFailure` instead of raising."""
 
-    def agree(self, views: Views) -> HealthReport:
+    def check_converged(self, views: Views) -> HealthReport:
         """Check whether the deployment has fully converged. Commands that modify it wait for convergence."""
 
-    def judge(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> HealthReport:
+    def evaluate_health(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> HealthReport:
         """Evaluate the health that is shown to users. Unlike `check_converged`, ignore transient conditions.
 
         `refusals` is the result of `probe_writes`, and `before` is an earlier poll.
         """
 
-    def summarize(self, agreement: HealthReport, total: int) -> str:
+    def summarize(self, report: HealthReport, total: int) -> str:
         """Summarize the remaining issues of `total` nodes in one short line."""
 
-    def gaps(self, views: Views, agreement: HealthReport) -> tuple[RedundancyGap, ...]:
+    def redundancy_gaps(self, views: Views, report: HealthReport) -> tuple[RedundancyGap, ...]:
         """Return where redundancy is lost."""
 
-    def unserved(self, views: Views, refusals: Mapping[str, str], before: Views | None = None) -> str:
+    def unserved_reason(self, views: Views, refusals: Mapping[str, str], before: Views | None = None) -> str:
         """Return why clients cannot write every key, "" if they can."""
 
-    def parts(self, views: Views) -> Mapping[str, RoleInfo]:
+    def roles(self, views: Views) -> Mapping[str, RoleInfo]:
         """Return the role of each node, omitting nodes about which nothing is known."""
 
     def is_changing(self, views: Views) -> bool:

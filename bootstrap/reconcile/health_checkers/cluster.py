@@ -11,10 +11,20 @@ from valkey_bootstrap.planning.text import short_id
 from valkey_bootstrap.reconcile.clients import poll_cluster_node
 from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
 from valkey_bootstrap.reconcile.nodes import NodeClient
-from valkey_bootstrap.reconcile.rules.cluster_health import SLOTS_MOVE, RedundancyGap, judge, lost_redundancy
-from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged, met_at_loopback, summarize
-from valkey_bootstrap.reconcile.rules.serving import changing_hands, unserved
-from valkey_bootstrap.reconcile.rules.topology import is_at
+from valkey_bootstrap.reconcile.rules.cluster_health import (
+    MIGRATION_ISSUES,
+    RedundancyGap,
+    evaluate_cluster_health,
+    find_cluster_gaps,
+)
+from valkey_bootstrap.reconcile.rules.convergence import (
+    HealthReport,
+    check_converged,
+    find_loopback_announcers,
+    summarize,
+)
+from valkey_bootstrap.reconcile.rules.serving import cluster_unserved_reason, slots_in_transit
+from valkey_bootstrap.reconcile.rules.topology import is_peer_at
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, responding_servers
 
 
@@ -28,49 +38,49 @@ class ClusterHealthChecker:
     async def poll(self, name: str, client: NodeClient) -> View:
         return await poll_cluster_node(name, client)
 
-    def agree(self, views: Views) -> HealthReport:
+    def check_converged(self, views: Views) -> HealthReport:
         return check_converged(views, self.announced)
 
-    def judge(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> HealthReport:
-        announced = {**met_at_loopback(responding_servers(views)), **self.announced}
-        return judge(views, announced, refusals, before)
+    def evaluate_health(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> HealthReport:
+        announced = {**find_loopback_announcers(responding_servers(views)), **self.announced}
+        return evaluate_cluster_health(views, announced, refusals, before)
 
-    def summarize(self, agreement: HealthReport, total: int) -> str:
-        return summarize(agreement, total)
+    def summarize(self, report: HealthReport, total: int) -> str:
+        return summarize(report, total)
 
-    def gaps(self, views: Views, agreement: HealthReport) -> tuple[RedundancyGap, ...]:
-        return lost_redundancy(views, agreement)
+    def redundancy_gaps(self, views: Views, report: HealthReport) -> tuple[RedundancyGap, ...]:
+        return find_cluster_gaps(views, report)
 
-    def unserved(self, views: Views, refusals: Mapping[str, str], before: Views | None = None) -> str:
-        return unserved(views, refusals, before)
+    def unserved_reason(self, views: Views, refusals: Mapping[str, str], before: Views | None = None) -> str:
+        return cluster_unserved_reason(views, refusals, before)
 
-    def parts(self, views: Views) -> Mapping[str, RoleInfo]:
-        answering = responding_servers(views)
-        lines = {name: view.myself for name, view in answering.items()}
-        names_by_id = {view.id: name for name, view in answering.items()}
+    def roles(self, views: Views) -> Mapping[str, RoleInfo]:
+        responding = responding_servers(views)
+        peers = {name: view.myself for name, view in responding.items()}
+        names_by_id = {view.id: name for name, view in responding.items()}
         for node in self.nodes:
-            if node.name in answering:
+            if node.name in responding:
                 continue
-            peer = _known_by_others(node, answering)
+            peer = _find_peer_entry(node, responding)
             if peer is not None:
-                lines[node.name] = peer
+                peers[node.name] = peer
                 names_by_id.setdefault(peer.id, node.name)
-        return {name: _part(peer, names_by_id) for name, peer in lines.items()}
+        return {name: _role_info(peer, names_by_id) for name, peer in peers.items()}
 
     def is_changing(self, views: Views) -> bool:
-        agreement = self.agree(views)
-        only_about_slots = agreement.of(*SLOTS_MOVE) and agreement.only("hidden", *SLOTS_MOVE)
-        return bool(only_about_slots or changing_hands(responding_servers(views)))
+        report = self.check_converged(views)
+        only_about_slots = report.of(*MIGRATION_ISSUES) and report.only("hidden", *MIGRATION_ISSUES)
+        return bool(only_about_slots or slots_in_transit(responding_servers(views)))
 
 
-def _part(peer: Peer, names_by_id: Mapping[str, str]) -> RoleInfo:
+def _role_info(peer: Peer, names_by_id: Mapping[str, str]) -> RoleInfo:
     primary = None
     if peer.primary:
         primary = names_by_id.get(peer.primary, short_id(peer.primary))
     return RoleInfo(peer.id, peer.role, peer.slots, primary)
 
 
-def _known_by_others(node: Node, nodes: dict[str, NodeView]) -> Peer | None:
+def _find_peer_entry(node: Node, nodes: dict[str, NodeView]) -> Peer | None:
     """Return what another node reports about an unresponsive node."""
-    lines = (peer for view in nodes.values() for peer in view.peers.values())
-    return next((peer for peer in lines if is_at(peer, node.addresses)), None)
+    peers = (peer for view in nodes.values() for peer in view.peers.values())
+    return next((peer for peer in peers if is_peer_at(peer, node.addresses)), None)

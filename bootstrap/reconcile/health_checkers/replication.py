@@ -9,25 +9,31 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
-from valkey_bootstrap.reconcile.nodes import NodeClient, ServerError, Unreachable, refused_poll, silence
+from valkey_bootstrap.reconcile.nodes import (
+    NodeClient,
+    ServerError,
+    Unreachable,
+    failure_from_error,
+    failure_from_reply,
+)
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.replication_health import (
-    agree_replicated,
-    judge_replicated,
-    replicated_gaps,
-    why_unserved,
+    check_replication_converged,
+    evaluate_replication_health,
+    find_replication_gaps,
+    replication_unserved_reason,
 )
 from valkey_bootstrap.reconcile.rules.replication_views import (
     make_sentinel_view,
     make_server_view,
-    sentinels_of,
-    servers_of,
+    sentinel_views,
+    server_views,
 )
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, mode_of, parse_info
 
-_ASK_A_SERVER: tuple[Command, ...] = (
+_SERVER_POLL_COMMANDS: tuple[Command, ...] = (
     ("INFO", "server", "persistence", "replication", "keyspace"),
     ("FUNCTION", "LIST"),
 )
@@ -61,14 +67,14 @@ class ReplicationHealthChecker:
                 return await self._poll_sentinel(name, client)
             return await self._poll_server(name, client)
         except Unreachable as error:
-            return silence(error)
+            return failure_from_error(error)
         except ValueError as error:
             return PollFailure(f"its replies cannot be read: {error}", "garbage")
 
     async def _poll_server(self, name: str, client: NodeClient) -> View:
-        reply, libraries = await client.run(*_ASK_A_SERVER)
+        reply, libraries = await client.run(*_SERVER_POLL_COMMANDS)
         if isinstance(reply, ServerError):
-            return refused_poll(reply)
+            return failure_from_reply(reply)
         info = parse_info(str(reply))
         if mode_of(info) != "standalone":
             return PollFailure("is no plain server", "garbage")
@@ -77,54 +83,56 @@ class ReplicationHealthChecker:
         return make_server_view(name, info, libraries, self.identify)
 
     async def _poll_sentinel(self, name: str, client: NodeClient) -> View:
-        questions = [("SENTINEL", what, self.primary_name) for what in ("MASTER", "REPLICAS", "SENTINELS")]
-        reply, *watched = await client.run(("INFO", "server", "sentinel"), *questions)
+        queries = [("SENTINEL", subcommand, self.primary_name) for subcommand in ("MASTER", "REPLICAS", "SENTINELS")]
+        reply, *replies = await client.run(("INFO", "server", "sentinel"), *queries)
         if isinstance(reply, ServerError):
-            return refused_poll(reply)
+            return failure_from_reply(reply)
         info = parse_info(str(reply))
         if mode_of(info) != "sentinel":
             return PollFailure("is no Sentinel", "garbage")
-        return make_sentinel_view(name, info, watched, self.identify)
+        return make_sentinel_view(name, info, replies, self.identify)
 
     def identify(self, address: Address) -> str:
         """Return the name of the node at an address, or the address as a string if it is unknown."""
         for node in self.nodes:
-            known = node.addresses
-            if address in (known.announced, known.meet) or str(address) in known.spellings:
+            addresses = node.addresses
+            if address in (addresses.announced, addresses.meet) or str(address) in addresses.spellings:
                 return node.name
         return self.aliases.get(address, str(address))
 
-    def agree(self, views: Views) -> HealthReport:
-        return agree_replicated(views)
+    def check_converged(self, views: Views) -> HealthReport:
+        return check_replication_converged(views)
 
-    def judge(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> HealthReport:
+    def evaluate_health(self, views: Views, refusals: Mapping[str, str], before: Views | None) -> HealthReport:
         del before
-        return judge_replicated(views, refusals)
+        return evaluate_replication_health(views, refusals)
 
-    def summarize(self, agreement: HealthReport, total: int) -> str:
+    def summarize(self, report: HealthReport, total: int) -> str:
         del total
-        silent = [doubt.node for doubt in agreement.of("silent")]
-        parts = [f"{listing(silent, 3)} not answering"] if silent else []
-        parts += [f"{doubt.node} {doubt.text}".strip() for doubt in agreement.doubts if doubt.kind != "silent"][:1]
+        unresponsive = [issue.node for issue in report.of("silent")]
+        parts = [f"{listing(unresponsive, 3)} not answering"] if unresponsive else []
+        parts += [f"{issue.node} {issue.text}".strip() for issue in report.doubts if issue.kind != "silent"][:1]
         return "; ".join(parts)
 
-    def gaps(self, views: Views, agreement: HealthReport) -> tuple[RedundancyGap, ...]:
-        del agreement
-        return tuple(replicated_gaps(views))
+    def redundancy_gaps(self, views: Views, report: HealthReport) -> tuple[RedundancyGap, ...]:
+        del report
+        return tuple(find_replication_gaps(views))
 
-    def unserved(self, views: Views, refusals: Mapping[str, str], before: Views | None = None) -> str:
+    def unserved_reason(self, views: Views, refusals: Mapping[str, str], before: Views | None = None) -> str:
         del before
-        return why_unserved(views, refusals, self._sentinels)
+        return replication_unserved_reason(views, refusals, self._sentinels)
 
-    def parts(self, views: Views) -> Mapping[str, RoleInfo]:
-        servers = servers_of(views)
+    def roles(self, views: Views) -> Mapping[str, RoleInfo]:
+        servers = server_views(views)
         # An unresponsive primary is identified through the replicas and Sentinels that still point to it.
-        awaited = {view.follows for view in servers.values()} | {view.named for view in sentinels_of(views).values()}
-        parts = {node.name: RoleInfo(role="primary") for node in self.nodes if node.name in awaited}
-        parts |= {name: RoleInfo(role=view.role, primary=view.follows) for name, view in servers.items()}
-        return parts | dict.fromkeys(self._sentinels, RoleInfo(role="sentinel"))
+        primaries = {view.follows for view in servers.values()} | {
+            view.named for view in sentinel_views(views).values()
+        }
+        roles = {node.name: RoleInfo(role="primary") for node in self.nodes if node.name in primaries}
+        roles |= {name: RoleInfo(role=view.role, primary=view.follows) for name, view in servers.items()}
+        return roles | dict.fromkeys(self._sentinels, RoleInfo(role="sentinel"))
 
     def is_changing(self, views: Views) -> bool:
         """Return whether only Sentinels have issues: they notice a new link or a restart up to a second late."""
-        judged = self.judge(views, {}, None)
-        return not judged.healthy and judged.only("sentinel")
+        report = self.evaluate_health(views, {}, None)
+        return not report.healthy and report.only("sentinel")

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.slots import SlotRange, common, count, expand
-from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, NodeStats, leaders
+from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, NodeStats, primary_stats
 
-_CLEARLY = 1.05
+_ERROR_MARGIN = 1.05
 """The factor by which an estimate must exceed a limit. Estimates assume that a primary's keys are equal in size."""
 
 KeyCounts = Mapping[int, int]
@@ -25,8 +25,8 @@ class Overflow(NamedTuple):
     limit: int
 
 
-def overflows(
-    goal: Layout, limits: Mapping[str, int], census: KeyspaceStats, key_counts: KeyCounts
+def find_overflows(
+    goal: Layout, limits: Mapping[str, int], keyspace: KeyspaceStats, key_counts: KeyCounts
 ) -> Iterator[Overflow]:
     """Yield the primaries of a new layout whose keys clearly will not fit.
 
@@ -35,40 +35,40 @@ def overflows(
         key_counts: the counts for all slots of the current primaries that lose slots.
     """
     for shard in goal.shards:
-        sources = {name: stock for name, stock in leaders(census).items() if common(stock.slots, shard.slots)}
+        sources = {name: stats for name, stats in primary_stats(keyspace).items() if common(stats.slots, shard.slots)}
         if shard.primary not in limits or not sources:
             continue
         keys = 0.0
         key_bytes = 0.0
-        for stock in sources.values():
-            share = _share_of_keys(stock, common(stock.slots, shard.slots), key_counts)
-            keys += share * stock.usage.keys
-            key_bytes += share * stock.usage.key_bytes
-        present = sources.get(shard.primary)
-        arriving = key_bytes - (present.usage.key_bytes if present else 0)
-        if arriving <= 0:
+        for stats in sources.values():
+            share = _share_of_keys(stats, common(stats.slots, shard.slots), key_counts)
+            keys += share * stats.usage.keys
+            key_bytes += share * stats.usage.key_bytes
+        current = sources.get(shard.primary)
+        incoming = key_bytes - (current.usage.key_bytes if current else 0)
+        if incoming <= 0:
             continue
         # Assume that a new primary resembles the others, but has no backlog yet.
-        like = present or next(iter(sources.values()))
-        backlog = float(present.usage.backlog_bytes if present else 0)
+        reference = current or next(iter(sources.values()))
+        backlog = float(current.usage.backlog_bytes if current else 0)
         if shard.replicas or backlog:
             # The keys pass through the backlog on their way to the replicas.
-            backlog = min(like.most_backlog, backlog + arriving)
-        needed = round(like.usage.bytes_without_keys(most_backlog=0) + backlog + key_bytes)
-        if needed > limits[shard.primary] * _CLEARLY:
+            backlog = min(reference.max_backlog, backlog + incoming)
+        needed = round(reference.usage.bytes_without_keys(max_backlog=0) + backlog + key_bytes)
+        if needed > limits[shard.primary] * _ERROR_MARGIN:
             yield Overflow(shard.primary, round(keys), needed, limits[shard.primary])
 
 
 def may_evict(target: NodeStats, sources: Iterable[NodeStats]) -> bool:
     """Return whether a primary might evict keys if it got all keys of these sources, and held them in its backlog."""
-    most_needed = target.usage.used_bytes + 2 * sum(source.usage.key_bytes for source in sources)
-    return target.policy != "noeviction" and 0 < target.limit < most_needed
+    peak_bytes = target.usage.used_bytes + 2 * sum(source.usage.key_bytes for source in sources)
+    return target.policy != "noeviction" and 0 < target.limit < peak_bytes
 
 
-def _share_of_keys(stock: NodeStats, slots: tuple[SlotRange, ...], key_counts: KeyCounts) -> float:
+def _share_of_keys(stats: NodeStats, slots: tuple[SlotRange, ...], key_counts: KeyCounts) -> float:
     """Return the fraction of a primary's keys that are in `slots`."""
-    counted = sum(key_counts.get(slot, 0) for slot in expand(stock.slots))
+    counted = sum(key_counts.get(slot, 0) for slot in expand(stats.slots))
     if not counted:
         # Only database 0 is counted.
-        return count(slots) / count(stock.slots)
+        return count(slots) / count(stats.slots)
     return sum(key_counts.get(slot, 0) for slot in expand(slots)) / counted

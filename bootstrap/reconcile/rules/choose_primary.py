@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from valkey_bootstrap.data.rdb_header import UNKNOWN_MOMENT, RdbHeader
-from valkey_bootstrap.planning.configuration import saves_every_write, saves_nothing
-from valkey_bootstrap.reconcile.rules.topology import best_copy
+from valkey_bootstrap.data.rdb_header import UNKNOWN_HEADER, RdbHeader
+from valkey_bootstrap.planning.configuration import aof_enabled, persistence_disabled
+from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import NodeView
 
 
@@ -32,7 +32,7 @@ class DataFiles:
     corruption: str = ""
     has_data: bool = False
     rdb_version: int = 0
-    head: RdbHeader | None = None
+    header: RdbHeader | None = None
     written_at: float = 0.0
 
     @property
@@ -59,21 +59,21 @@ class ShardState:
 
     last_primary: str
     settings: Mapping[str, str]
-    answering: Mapping[str, NodeView] = field(default_factory=dict)
+    responding: Mapping[str, NodeView] = field(default_factory=dict)
     unresponsive: Sequence[str] = ()
     files: Mapping[str, DataFiles] = field(default_factory=dict)
     ineligible: Collection[str] = ()
 
     @property
     def aof_enabled(self) -> bool:
-        return saves_every_write(self.settings)
+        return aof_enabled(self.settings)
 
     def files_of(self, name: str) -> DataFiles:
         return self.files.get(name, DataFiles())
 
     def is_up_to_date(self, name: str) -> bool:
         """Return whether a server responds as a primary, or as a replica that has synced since it started."""
-        return name in self.answering and self.answering[name].synced
+        return name in self.responding and self.responding[name].synced
 
 
 def choose_primary(shard: ShardState) -> str:
@@ -90,10 +90,10 @@ def choose_primary(shard: ShardState) -> str:
         return last
 
     # Case 3: replicas were in sync with it until it exited. After a clean shutdown, its snapshot has all their data.
-    in_sync = {name: view for name, view in shard.answering.items() if view.role == "replica" and view.synced}
+    in_sync = {name: view for name, view in shard.responding.items() if view.role == "replica" and view.synced}
     if in_sync:
-        has_all = all(_contains(own_files.head, view.repl_id, view.offset) for view in in_sync.values())
-        return last if has_all else best_copy(in_sync, in_sync)
+        has_all = all(_covers_offset(own_files.header, view.repl_id, view.offset) for view in in_sync.values())
+        return last if has_all else freshest_replica(in_sync, in_sync)
 
     # Case 4: a frozen replica may have keys that its files lack.
     for name in shard.unresponsive:
@@ -109,55 +109,59 @@ def _with_newest_files(shard: ShardState) -> str:
     newest = shard.last_primary
     if shard.aof_enabled:
         return max(candidates, key=lambda name: candidates[name].written_at, default=newest)
-    if saves_nothing(shard.settings):
+    if persistence_disabled(shard.settings):
         # Users expect these servers to start empty, so an old snapshot is no reason for a failover.
         return newest
     for name, files in candidates.items():
-        if files.head and _is_later(files.head, shard.files_of(newest).head):
+        if files.header and _is_newer(files.header, shard.files_of(newest).header):
             newest = name
     return newest
 
 
-def _is_later(head: RdbHeader, other: RdbHeader | None) -> bool:
+def _is_newer(header: RdbHeader, other: RdbHeader | None) -> bool:
     # Case 1: the other server has never saved, or its file was deleted. Had it been emptied, it would have saved that.
     if other is None:
-        return head.has_data
+        return header.has_data
     # Case 2: both have the same replication id, so the offsets determine the order.
-    if head.repl_id and head.repl_id == other.repl_id:
-        return head.offset > other.offset
+    if header.repl_id and header.repl_id == other.repl_id:
+        return header.offset > other.offset
     # Case 3: a primary restarted or changed in between. The order is only a guess, so the other snapshot is kept.
-    is_known = other != UNKNOWN_MOMENT
-    return is_known and head.has_data and head.offset > other.offset and head.saved_at > other.saved_at
+    is_known = other != UNKNOWN_HEADER
+    return is_known and header.has_data and header.offset > other.offset and header.saved_at > other.saved_at
 
 
-def _contains(head: RdbHeader | None, repl_id: str, offset: int) -> bool:
+def _covers_offset(header: RdbHeader | None, repl_id: str, offset: int) -> bool:
     """Return whether a snapshot provably has all writes up to a replication offset."""
-    return head is not None and head.repl_id == repl_id != "" and head.offset >= offset
+    return header is not None and header.repl_id == repl_id != "" and header.offset >= offset
 
 
 def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) -> list[str]:
     """Return the servers whose files a full sync will replace, although they may have writes that `primary` lacks."""
-    if saves_nothing(shard.settings):
+    if persistence_disabled(shard.settings):
         return []
     others = {name: files for name, files in shard.files.items() if name != primary and files.has_data}
-    heads = {name: files.head for name, files in others.items() if files.head and not shard.is_up_to_date(name)}
+    headers = {name: files.header for name, files in others.items() if files.header and not shard.is_up_to_date(name)}
 
     # Case 1: the primary has its keys in memory. It may have restarted empty, so that a snapshot is ahead of it.
     if shard.is_up_to_date(primary):
-        offset = shard.answering[primary].offset
-        return [name for name, head in heads.items() if name in starting and head.offset > offset]
+        offset = shard.responding[primary].offset
+        return [name for name, header in headers.items() if name in starting and header.offset > offset]
 
     # Case 2: the primary stays stopped, or has its keys in memory but is unresponsive.
-    if primary in shard.unresponsive or not (primary in starting or primary in shard.answering):
+    if primary in shard.unresponsive or not (primary in starting or primary in shard.responding):
         return []
 
     # Case 3: it loads its snapshot.
     own_files = shard.files_of(primary)
     if not shard.aof_enabled:
-        return [name for name, head in heads.items() if not _contains(own_files.head, head.repl_id, head.offset)]
+        return [
+            name
+            for name, header in headers.items()
+            if not _covers_offset(own_files.header, header.repl_id, header.offset)
+        ]
 
     # Case 4: it loads its AOF. That has no offset, but a power cut can leave it empty.
     if own_files.has_data:
         return []
-    known_empty = {name for name, view in shard.answering.items() if not (view.keys or view.functions)}
+    known_empty = {name for name, view in shard.responding.items() if not (view.keys or view.functions)}
     return [name for name in others if name not in known_empty]

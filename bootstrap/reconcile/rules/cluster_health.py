@@ -17,15 +17,15 @@ from valkey_bootstrap.reconcile.rules.convergence import (
     HealthIssueKind,
     HealthReport,
     check_converged,
-    coverage,
+    check_coverage,
 )
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
-SLOTS_MOVE: tuple[HealthIssueKind, ...] = ("belief", "coverage", "open")
+MIGRATION_ISSUES: tuple[HealthIssueKind, ...] = ("belief", "coverage", "open")
 """The issues that appear while slots migrate between primaries. They are only a problem if they persist."""
 
 
-def judge(
+def evaluate_cluster_health(
     views: Views,
     announced: Mapping[str, Address] | None = None,
     refusals: Mapping[str, str] | None = None,
@@ -39,61 +39,61 @@ def judge(
     `refusals` is the result of `probe_writes`. If `before` holds an earlier poll, slot issues count only if both polls
     show them; otherwise the slots are migrating.
     """
-    agreement = check_converged(views, announced)
-    new_replicas = copying(views)
-    doubts = [
-        doubt
-        for doubt in agreement.doubts
-        if doubt.kind != "hidden" and not (doubt.kind == "replication" and doubt.node in new_replicas)
+    report = check_converged(views, announced)
+    new_replicas = syncing_cluster_replicas(views)
+    issues = [
+        issue
+        for issue in report.doubts
+        if issue.kind != "hidden" and not (issue.kind == "replication" and issue.node in new_replicas)
     ]
     if before:
         nodes = responding_servers(views)
         earlier = responding_servers(before)
-        doubts = [doubt for doubt in doubts if doubt.kind != "coverage" and _lasts(doubt, nodes, earlier)]
-        doubts += coverage(nodes, earlier)
-    doubts += (HealthIssue(name, "refusal", f"refuses writes: {reason}") for name, reason in (refusals or {}).items())
-    return HealthReport(agreement.layout, tuple(doubts))
+        issues = [issue for issue in issues if issue.kind != "coverage" and _is_persistent(issue, nodes, earlier)]
+        issues += check_coverage(nodes, earlier)
+    issues += (HealthIssue(name, "refusal", f"refuses writes: {reason}") for name, reason in (refusals or {}).items())
+    return HealthReport(report.layout, tuple(issues))
 
 
-def _lasts(doubt: HealthIssue, nodes: Mapping[str, NodeView], before: Mapping[str, NodeView]) -> bool:
+def _is_persistent(issue: HealthIssue, nodes: Mapping[str, NodeView], before: Mapping[str, NodeView]) -> bool:
     """Return whether an issue counts: one that slot migration can cause must also appear in the earlier poll."""
-    if doubt.kind not in SLOTS_MOVE:
+    if issue.kind not in MIGRATION_ISSUES:
         return True
-    if not {doubt.node, doubt.about or doubt.node} <= before.keys():
+    if not {issue.node, issue.about or issue.node} <= before.keys():
         return False
-    if doubt.kind == "open":
-        return not set(nodes[doubt.node].myself.open_slots).isdisjoint(before[doubt.node].myself.open_slots)
-    return not _denied(doubt, nodes).isdisjoint(_denied(doubt, before))
+    if issue.kind == "open":
+        return not set(nodes[issue.node].myself.open_slots).isdisjoint(before[issue.node].myself.open_slots)
+    return not _disagreements(issue, nodes).isdisjoint(_disagreements(issue, before))
 
 
-def _denied(doubt: HealthIssue, nodes: Mapping[str, NodeView]) -> frozenset[int | str]:
+def _disagreements(issue: HealthIssue, nodes: Mapping[str, NodeView]) -> frozenset[int | str]:
     """Return the slots on which the two nodes of an issue disagree, and "role" if they disagree on the role."""
-    own = nodes[doubt.about].myself
-    peer = nodes[doubt.node].peers.get(own.id)
+    own = nodes[issue.about].myself
+    peer = nodes[issue.node].peers.get(own.id)
     if peer is None:
         return frozenset()
-    denied: set[int | str] = set(expand(peer.slots) ^ expand(own.slots))
+    disputed: set[int | str] = set(expand(peer.slots) ^ expand(own.slots))
     if (peer.role, peer.primary) != (own.role, own.primary):
-        denied.add("role")
-    return frozenset(denied)
+        disputed.add("role")
+    return frozenset(disputed)
 
 
-def copying(views: Views) -> dict[str, str]:
+def syncing_cluster_replicas(views: Views) -> dict[str, str]:
     """Return the replicas that are connected to their primary but still syncing: replica -> primary."""
     nodes = responding_servers(views)
     names = {view.id: name for name, view in nodes.items()}
     # A primary lists its replicas by address, which NAT may rewrite, and ports alone are not unique. Subtract the ports
     # of the replicas that are already in sync.
     synced = Counter((view.myself.primary, view.myself.address.port) for view in nodes.values() if view.link == "up")
-    found = {}
+    syncing = {}
     for name, view in nodes.items():
         primary = names.get(view.myself.primary or "")
         if view.link != "down" or not primary:
             continue
         port = view.myself.address.port
         if nodes[primary].attached.count(port) > synced[view.myself.primary, port]:
-            found[name] = primary
-    return found
+            syncing[name] = primary
+    return syncing
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,13 +109,16 @@ class RedundancyGap:
         return f"{self.node} {self.text}"
 
 
-def lost_redundancy(views: Views, agreement: HealthReport) -> tuple[RedundancyGap, ...]:
+def find_cluster_gaps(views: Views, report: HealthReport) -> tuple[RedundancyGap, ...]:
     """Find primaries without a replica where others have one, primaries without slots, and syncing replicas."""
-    gaps = [RedundancyGap(name, f"still copies the data of {primary}") for name, primary in copying(views).items()]
+    gaps = [
+        RedundancyGap(name, f"still copies the data of {primary}")
+        for name, primary in syncing_cluster_replicas(views).items()
+    ]
     # Unresponsive nodes may be the missing replicas.
-    if agreement.layout is None or agreement.of("silent", "mode", "unknown", "belief"):
+    if report.layout is None or report.of("silent", "mode", "unknown", "belief"):
         return tuple(gaps)
-    return (*gaps, *missing_replicas(agreement.layout))
+    return (*gaps, *missing_replicas(report.layout))
 
 
 def missing_replicas(layout: Layout) -> Iterator[RedundancyGap]:
@@ -126,12 +129,12 @@ def missing_replicas(layout: Layout) -> Iterator[RedundancyGap]:
     redundant = any(replicas.values())
     for idle in [shard.primary for shard in layout.shards if not shard.slots]:
         primary = min(replicas, key=lambda name: len(replicas[name]))
-        lacking = "" if replicas[primary] else f", and {primary} has no replica"
-        yield RedundancyGap(idle, f"is a primary without slots{lacking}", primary, idle)
+        suffix = "" if replicas[primary] else f", and {primary} has no replica"
+        yield RedundancyGap(idle, f"is a primary without slots{suffix}", primary, idle)
         replicas[primary].append(idle)
-    for primary in [name for name, mine in replicas.items() if redundant and not mine]:
-        richest = max(replicas.values(), key=len)
-        spare = richest.pop() if len(richest) > 1 else ""
+    for primary in [name for name, attached in replicas.items() if redundant and not attached]:
+        largest = max(replicas.values(), key=len)
+        spare = largest.pop() if len(largest) > 1 else ""
         yield RedundancyGap(primary, "has no replica, unlike other primaries", primary, spare)
         if spare:
             replicas[primary].append(spare)

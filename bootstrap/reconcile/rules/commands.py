@@ -17,7 +17,7 @@ COVERAGE = "cluster-require-full-coverage"
 
 def config_set(settings: Mapping[str, str]) -> Command:
     """Return the command that sets all of these values atomically."""
-    return ("CONFIG", "SET", *(word for pair in settings.items() for word in pair))
+    return ("CONFIG", "SET", *(arg for pair in settings.items() for arg in pair))
 
 
 class Step:
@@ -26,13 +26,13 @@ class Step:
     A step with `confirm` is sent only if two consecutive polls call for it; see `confirm_steps`.
     """
 
-    words: ClassVar[str] = ""
+    prefix: ClassVar[str] = ""
     optional: ClassVar[bool] = False  # whether it is only an optimization, which a server may reject
 
-    def __init__(self, node: str, *arguments: str | int, again: bool = False) -> None:
+    def __init__(self, node: str, *arguments: str | int, confirm: bool = False) -> None:
         self.node = node
-        self.command: Command = (*self.words.split(), *map(str, arguments))
-        self.again = again
+        self.command: Command = (*self.prefix.split(), *map(str, arguments))
+        self.confirm = confirm
 
     def __eq__(self, other: object) -> bool:
         return type(self) is type(other) and vars(self) == vars(other)
@@ -47,35 +47,35 @@ class Step:
 class SetEpoch(Step):
     """Sets a node's config epoch. A node that knows another node rejects it."""
 
-    words = "CLUSTER SET-CONFIG-EPOCH"
+    prefix = "CLUSTER SET-CONFIG-EPOCH"
 
 
 class AddSlots(Step):
     """Assigns unowned slots to a primary atomically. `confirm` is set if other nodes still show an owner."""
 
-    words = "CLUSTER ADDSLOTSRANGE"
+    prefix = "CLUSTER ADDSLOTSRANGE"
 
-    def __init__(self, node: str, slots: tuple[SlotRange, ...], *, again: bool = False) -> None:
-        super().__init__(node, *(bound for pair in slots for bound in pair), again=again)
+    def __init__(self, node: str, slots: tuple[SlotRange, ...], *, confirm: bool = False) -> None:
+        super().__init__(node, *(bound for pair in slots for bound in pair), confirm=confirm)
         self.slots = slots
 
 
 class TakeSlot(Step):
     """Assigns a slot to a primary that still attributes it to a node that has released it."""
 
-    words = "CLUSTER SETSLOT"
+    prefix = "CLUSTER SETSLOT"
 
     def __init__(self, node: str, slot: int, own_id: str) -> None:
-        super().__init__(node, slot, "NODE", own_id, again=True)
+        super().__init__(node, slot, "NODE", own_id, confirm=True)
 
 
 class SetSlotOwner(Step):
     """Tells a node who owns a slot that it is importing. The slot stays in the importing state."""
 
-    words = "CLUSTER SETSLOT"
+    prefix = "CLUSTER SETSLOT"
 
     def __init__(self, node: str, slot: int, owner_id: str) -> None:
-        super().__init__(node, slot, "NODE", owner_id, again=True)
+        super().__init__(node, slot, "NODE", owner_id, confirm=True)
 
 
 class Meet(Step):
@@ -84,18 +84,18 @@ class Meet(Step):
     `confirm` is set if `peer` already knows `node`.
     """
 
-    words = "CLUSTER MEET"
+    prefix = "CLUSTER MEET"
 
-    def __init__(self, node: str, peer: str, address: Address, bus_port: int, *, again: bool = False) -> None:
-        unusual_bus = () if bus_port == address.port + BUS_OFFSET else (bus_port,)
-        super().__init__(node, address.host, address.port, *unusual_bus, again=again)
+    def __init__(self, node: str, peer: str, address: Address, bus_port: int, *, confirm: bool = False) -> None:
+        bus_port_args = () if bus_port == address.port + BUS_OFFSET else (bus_port,)
+        super().__init__(node, address.host, address.port, *bus_port_args, confirm=confirm)
         self.peer = peer
 
 
 class Replicate(Step):
     """Makes a node a replica of a primary that it knows."""
 
-    words = "CLUSTER REPLICATE"
+    prefix = "CLUSTER REPLICATE"
 
     def __init__(self, node: str, primary: str, primary_id: str) -> None:
         super().__init__(node, primary_id)
@@ -108,7 +108,7 @@ class Failover(Step):
     `forced` skips the coordination with a primary that is down. The other primaries still have to elect the replica.
     """
 
-    words = "CLUSTER FAILOVER"
+    prefix = "CLUSTER FAILOVER"
 
     def __init__(self, node: str, *, forced: bool = False) -> None:
         options = ("FORCE",) if forced else ()
@@ -121,13 +121,13 @@ class TakeOver(Step):
     This is for a primary that has lost its data, or that is down when too few primaries remain for an election.
     """
 
-    words = "CLUSTER FAILOVER TAKEOVER"
+    prefix = "CLUSTER FAILOVER TAKEOVER"
 
 
 class Reset(Step):
     """Makes a replica an empty primary with a new id, which knows no other node. Its keys are deleted."""
 
-    words = "CLUSTER RESET HARD"
+    prefix = "CLUSTER RESET HARD"
 
 
 class BumpEpoch(Step):
@@ -137,13 +137,13 @@ class BumpEpoch(Step):
     would ignore that it is a replica: see "Config epochs: the trap" in docs/formation.md.
     """
 
-    words = "CLUSTER BUMPEPOCH"
+    prefix = "CLUSTER BUMPEPOCH"
 
 
 class Forget(Step):
     """Removes the id of a dead or leaving node from a node's list. The server refuses to learn it again for 60 s."""
 
-    words = "CLUSTER FORGET"
+    prefix = "CLUSTER FORGET"
 
     def __init__(self, node: str, lost_id: str) -> None:
         super().__init__(node, lost_id)
@@ -159,7 +159,7 @@ class FirstWrite(Step):
     with which replicas are listed up to a second later.
     """
 
-    words = "FUNCTION FLUSH"
+    prefix = "FUNCTION FLUSH"
     optional = True
 
 
@@ -170,19 +170,19 @@ class Transaction(Step):
 class RequireCoverage(Step):
     """Sets `COVERAGE` to ``yes`` or ``no``."""
 
-    words = f"CONFIG SET {COVERAGE}"
+    prefix = f"CONFIG SET {COVERAGE}"
 
 
 class ChangeUser(Step):
     """Changes the permissions of a user by one ACL rule."""
 
-    words = "ACL SETUSER"
+    prefix = "ACL SETUSER"
 
 
 class DropSlot(Step):
     """Makes a node forget the owner of a slot, and re-evaluate the cluster state immediately."""
 
-    words = "CLUSTER DELSLOTS"
+    prefix = "CLUSTER DELSLOTS"
     optional = True
 
 
@@ -193,7 +193,7 @@ class AdvanceOffset(Step):
     (`replicationRequestAckFromReplicas`), and that request is part of the replication stream.
     """
 
-    words = "WAIT 1000 1"
+    prefix = "WAIT 1000 1"
     optional = True
 
 

@@ -21,7 +21,7 @@ from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import (
     HIDDEN,
-    NO_NAME,
+    UNKNOWN_HOST,
     NodeView,
     Peer,
     PollFailure,
@@ -75,20 +75,20 @@ class HealthReport:
     @property
     def told(self) -> tuple[HealthIssue, ...]:
         """The issues to display. "X reports Y as failing" is omitted if Y itself did not respond."""
-        return tuple(doubt for doubt in self.doubts if doubt.kind != "flag" or doubt.about)
+        return tuple(issue for issue in self.doubts if issue.kind != "flag" or issue.about)
 
     def by_node(self) -> dict[str, str]:
         """Return node name -> its issues in one line. Cluster-wide issues are under the key "cluster"."""
-        texts: dict[str, list[str]] = {}
-        for doubt in self.told:
-            texts.setdefault(doubt.node or "cluster", []).append(doubt.text)
-        return {node: "; ".join(lines) for node, lines in texts.items()}
+        messages: dict[str, list[str]] = {}
+        for issue in self.told:
+            messages.setdefault(issue.node or "cluster", []).append(issue.text)
+        return {node: "; ".join(lines) for node, lines in messages.items()}
 
     def of(self, *kinds: HealthIssueKind) -> tuple[HealthIssue, ...]:
-        return tuple(doubt for doubt in self.doubts if doubt.kind in kinds)
+        return tuple(issue for issue in self.doubts if issue.kind in kinds)
 
     def only(self, *kinds: HealthIssueKind) -> bool:
-        return all(doubt.kind in kinds for doubt in self.doubts)
+        return all(issue.kind in kinds for issue in self.doubts)
 
 
 def check_converged(views: Views, announced: Mapping[str, Address] | None = None) -> HealthReport:
@@ -97,150 +97,150 @@ def check_converged(views: Views, announced: Mapping[str, Address] | None = None
     `announced` maps each node to the address that clients should be redirected to, if known.
     """
     nodes = responding_servers(views)
-    doubts = [*_absent(views), *_identity(nodes)]
+    issues = [*_check_responding(views), *_check_unique_ids(nodes)]
     names = {view.id: name for name, view in nodes.items()}
     # CLUSTER SLOTS lists the primaries that own slots, and their replicas.
     serving = {view.id for view in nodes.values() if view.myself.slots}
     replicas = [view.id for view in nodes.values() if view.myself.primary in serving]
     # Identical lines about a node share one object across all views (see `parse_nodes`), so a correct line is compared
     # only once.
-    right: set[int] = set()
+    verified: set[int] = set()
     for name, view in nodes.items():
-        doubts += _membership(name, view, names, complete=len(nodes) == len(views))
-        doubts += _beliefs(name, view, names, nodes, right)
-        doubts += _own_health(name, view)
-        doubts += _hidden(name, view, names, replicas)
-        doubts += _misled(name, view, names, announced or {})
-    return HealthReport(_layout(nodes, names), (*doubts, *coverage(nodes)))
+        issues += _check_membership(name, view, names, complete=len(nodes) == len(views))
+        issues += _check_peer_roles(name, view, names, nodes, verified)
+        issues += _check_own_state(name, view)
+        issues += _check_replicas_listed(name, view, names, replicas)
+        issues += _check_addresses(name, view, names, announced or {})
+    return HealthReport(_layout(nodes, names), (*issues, *check_coverage(nodes)))
 
 
 def announced_address(name: str, nodes: Mapping[str, NodeView]) -> Address | None:
     """Return the address to which other nodes redirect clients of this node, or None if they know no host for it."""
-    for other, witness in nodes.items():
-        where = witness.listed.get(nodes[name].id)
-        if other != name and where is not None and where.host not in ("", NO_NAME):
-            return where
+    for other, view in nodes.items():
+        address = view.listed.get(nodes[name].id)
+        if other != name and address is not None and address.host not in ("", UNKNOWN_HOST):
+            return address
     return None
 
 
-def met_at_loopback(nodes: Mapping[str, NodeView]) -> dict[str, Address]:
+def find_loopback_announcers(nodes: Mapping[str, NodeView]) -> dict[str, Address]:
     """Find nodes that announce a loopback address to clients, each with the address that other nodes know for it.
 
     A server without `cluster-announce-ip` adopts the address at which it receives a MEET (`clusterProcessPacket`).
     ``CLUSTER MEET 127.0.0.1 PORT`` with its own port is enough. `check_converged` accepts this: the cluster works, and
     only clients on other machines are misdirected.
     """
-    found = {}
+    addresses = {}
     for name, view in nodes.items():
         own = view.listed.get(view.id)
         if own is None or not own.loopback:
             continue
         known = announced_address(name, nodes)
         if known and not known.loopback:
-            found[name] = known
-    return found
+            addresses[name] = known
+    return addresses
 
 
-def conforms(layout: Layout, target: Layout) -> tuple[str, ...]:
+def layout_mismatches(layout: Layout, target: Layout) -> tuple[str, ...]:
     """Describe the shards whose nodes or slots differ from the plan, regardless of which node is the primary."""
     planned = {frozenset(shard.nodes): shard.slots for shard in target.shards}
     wanted = {shard.primary: shard for shard in target.shards}
     return tuple(
-        f"{shard.primary} has {_shard_text(shard)}, planned: {_shard_text(wanted.get(shard.primary))}"
+        f"{shard.primary} has {_format_shard(shard)}, planned: {_format_shard(wanted.get(shard.primary))}"
         for shard in layout.shards
         if planned.get(frozenset(shard.nodes)) != shard.slots
     )
 
 
-def same_numbers(layout: Layout, target: Layout) -> bool:
+def has_same_counts(layout: Layout, target: Layout) -> bool:
     """Return whether two layouts have the same numbers of slots, slot-owning primaries, and their replicas."""
-    return _numbers(layout) == _numbers(target)
+    return _layout_counts(layout) == _layout_counts(target)
 
 
-class _Numbers(NamedTuple):
+class _LayoutCounts(NamedTuple):
     slots: int
     primaries: int
     replicas: int
 
 
-def _numbers(layout: Layout) -> _Numbers:
-    shape = _shape(layout)
-    return _Numbers(layout.slots, primaries=shape.total(), replicas=sum(shape.elements()))
+def _layout_counts(layout: Layout) -> _LayoutCounts:
+    histogram = _replica_histogram(layout)
+    return _LayoutCounts(layout.slots, primaries=histogram.total(), replicas=sum(histogram.elements()))
 
 
-def rearranged(layout: Layout, target: Layout) -> str:
+def describe_replica_drift(layout: Layout, target: Layout) -> str:
     """Describe how the replica counts of the primaries differ from the plan, or return "" if they match.
 
     Valkey causes such drift itself: it migrates a replica to a primary that has lost all of its own
     (`cluster-migration-barrier`), and demotes a primary that has lost all slots. Users cause it with `CLUSTER
     REPLICATE`.
     """
-    now, planned = _shape(layout), _shape(target)
-    if now == planned:
+    current, planned = _replica_histogram(layout), _replica_histogram(target)
+    if current == planned:
         return ""
-    bare = [shard.primary for shard in layout.shards if shard.slots and not shard.replicas]
-    if bare and 0 not in planned:
-        verb = "has" if len(bare) == 1 else "have"
-        return f"{listing(bare)} {verb} no replica"
-    return f"the cluster has {_shape_text(now)} instead of {_shape_text(planned)}"
+    unreplicated = [shard.primary for shard in layout.shards if shard.slots and not shard.replicas]
+    if unreplicated and 0 not in planned:
+        verb = "has" if len(unreplicated) == 1 else "have"
+        return f"{listing(unreplicated)} {verb} no replica"
+    return f"the cluster has {_format_histogram(current)} instead of {_format_histogram(planned)}"
 
 
-def taken_over(layout: Layout, target: Layout) -> dict[str, str]:
+def promoted_replicas(layout: Layout, target: Layout) -> dict[str, str]:
     """Return planned primary -> the replica that was promoted in its place, for each shard that has failed over."""
-    leaders = {node: shard.primary for shard in layout.shards for node in shard.nodes}
-    found = {shard.primary: leaders.get(shard.primary, shard.primary) for shard in target.shards}
-    return {planned: leader for planned, leader in found.items() if leader != planned}
+    primary_of = {node: shard.primary for shard in layout.shards for node in shard.nodes}
+    current = {shard.primary: primary_of.get(shard.primary, shard.primary) for shard in target.shards}
+    return {planned: primary for planned, primary in current.items() if primary != planned}
 
 
-def summarize(agreement: HealthReport, total: int) -> str:
+def summarize(report: HealthReport, total: int) -> str:
     """Summarize the remaining issues in one short line for users."""
-    parts = [*_membership_summary(agreement, total), *_readiness_summary(agreement, total)]
+    parts = [*_membership_summary(report, total), *_readiness_summary(report, total)]
     return "; ".join(parts[:SUMMARY_PARTS])
 
 
-def _membership_summary(agreement: HealthReport, total: int) -> Iterator[str]:
+def _membership_summary(report: HealthReport, total: int) -> Iterator[str]:
     """Describe the nodes that are unresponsive, or that have an incorrect view of other nodes."""
-    silent = [doubt.node for doubt in agreement.of("silent", "mode")]
-    if silent:
-        yield f"{listing(silent, 3)} not answering"
+    unresponsive = [issue.node for issue in report.of("silent", "mode")]
+    if unresponsive:
+        yield f"{listing(unresponsive, 3)} not answering"
 
-    unconnected = {doubt.node for doubt in agreement.of("unknown", "link", "identity")}
+    unconnected = {issue.node for issue in report.of("unknown", "link", "identity")}
     if unconnected:
         yield f"{total - len(unconnected)}/{total} nodes know all {total}"
 
-    flagged = [doubt for doubt in agreement.told if doubt.kind in ("flag", "stranger")]
+    flagged = [issue for issue in report.told if issue.kind in ("flag", "stranger")]
     if flagged:
         yield str(flagged[0])
 
-    misjudged = {doubt.about for doubt in agreement.of("belief")}
-    if misjudged:
-        yield f"role of {listing(sorted(misjudged), 3)} not yet known to all nodes"
+    disputed = {issue.about for issue in report.of("belief")}
+    if disputed:
+        yield f"role of {listing(sorted(disputed), 3)} not yet known to all nodes"
 
 
-def _readiness_summary(agreement: HealthReport, total: int) -> Iterator[str]:
+def _readiness_summary(report: HealthReport, total: int) -> Iterator[str]:
     """Describe what keeps clients from using the cluster."""
-    not_ok = agreement.of("state")
+    not_ok = report.of("state")
     if not_ok:
         yield f"{total - len(not_ok)}/{total} nodes say ok"
 
-    unsynced = [doubt.node for doubt in agreement.of("replication")]
+    unsynced = [issue.node for issue in report.of("replication")]
     if unsynced:
         yield f"{listing(unsynced, 3)} link down"
 
-    hidden = {doubt.about for doubt in agreement.of("hidden")}
+    hidden = {issue.about for issue in report.of("hidden")}
     if hidden:
         yield f"{listing(sorted(hidden), 3)} not yet in CLUSTER SLOTS"
 
-    misled = agreement.of("address")
-    if misled:
-        yield str(misled[0])
+    address_issues = report.of("address")
+    if address_issues:
+        yield str(address_issues[0])
 
-    others = agreement.of("coverage", "open", "refusal", "forbidden")
+    others = report.of("coverage", "open", "refusal", "forbidden")
     if others:
         yield str(others[0])
 
 
-def _absent(views: Views) -> Iterator[HealthIssue]:
+def _check_responding(views: Views) -> Iterator[HealthIssue]:
     for name, view in views.items():
         if isinstance(view, PollFailure):
             yield HealthIssue.silent(name, view)
@@ -248,7 +248,7 @@ def _absent(views: Views) -> Iterator[HealthIssue]:
             yield HealthIssue(name, "mode", "is not in cluster mode")
 
 
-def _identity(nodes: Mapping[str, NodeView]) -> Iterator[HealthIssue]:
+def _check_unique_ids(nodes: Mapping[str, NodeView]) -> Iterator[HealthIssue]:
     first_with_id: dict[str, str] = {}
     for name, view in nodes.items():
         other = first_with_id.setdefault(view.id, name)
@@ -256,9 +256,9 @@ def _identity(nodes: Mapping[str, NodeView]) -> Iterator[HealthIssue]:
             yield HealthIssue(name, "identity", f"has the same node id as {other}", other)
 
 
-def _membership(name: str, view: NodeView, names: Mapping[str, str], *, complete: bool) -> Iterator[HealthIssue]:
-    settled = {peer.id for peer in view.peers.values() if not peer.handshake}
-    missing = [other for node_id, other in names.items() if node_id not in settled]
+def _check_membership(name: str, view: NodeView, names: Mapping[str, str], *, complete: bool) -> Iterator[HealthIssue]:
+    known_ids = {peer.id for peer in view.peers.values() if not peer.handshake}
+    missing = [other for node_id, other in names.items() if node_id not in known_ids]
     if missing:
         yield HealthIssue(name, "unknown", f"does not know {listing(missing)}", missing[0])
     # Two nodes that meet each other at the same time have two entries for one handshake.
@@ -271,9 +271,9 @@ def _membership(name: str, view: NodeView, names: Mapping[str, str], *, complete
             continue
         if known_as is None:
             flags = ",".join(sorted(peer.flags))
-            what = f"{peer.id[:8]} {peer.address} {flags}"
+            entry = f"{peer.id[:8]} {peer.address} {flags}"
             if complete:
-                yield HealthIssue(name, "stranger", f"knows a node that is not part of this cluster: {what}")
+                yield HealthIssue(name, "stranger", f"knows a node that is not part of this cluster: {entry}")
             elif peer.faults:
                 # The unknown id most likely belongs to a node that did not respond.
                 yield HealthIssue(
@@ -285,24 +285,24 @@ def _membership(name: str, view: NodeView, names: Mapping[str, str], *, complete
             yield HealthIssue(name, "link", f"has no link to {known_as}", known_as)
 
 
-def _beliefs(
-    name: str, view: NodeView, names: Mapping[str, str], nodes: Mapping[str, NodeView], right: set[int]
+def _check_peer_roles(
+    name: str, view: NodeView, names: Mapping[str, str], nodes: Mapping[str, NodeView], verified: set[int]
 ) -> Iterator[HealthIssue]:
     for peer in view.peers.values():
-        if id(peer) in right:
+        if id(peer) in verified:
             continue
         other = names.get(peer.id)
         if other is None or other == name or peer.handshake:
             continue
         own = nodes[other].myself
         if (peer.role, peer.primary, peer.slots) == (own.role, own.primary, own.slots):
-            right.add(id(peer))
+            verified.add(id(peer))
         else:
-            text = f"shows {other} as {_role_text(peer, names)}, but it is {_role_text(own, names)}"
-            yield HealthIssue(name, "belief", text, other)
+            message = f"shows {other} as {_format_role(peer, names)}, but it is {_format_role(own, names)}"
+            yield HealthIssue(name, "belief", message, other)
 
 
-def _own_health(name: str, view: NodeView) -> Iterator[HealthIssue]:
+def _check_own_state(name: str, view: NodeView) -> Iterator[HealthIssue]:
     if view.state == HIDDEN:
         yield HealthIssue(name, "forbidden", FORBIDDEN_STATE)
     elif view.state != "ok":
@@ -313,21 +313,23 @@ def _own_health(name: str, view: NodeView) -> Iterator[HealthIssue]:
         yield HealthIssue(name, "replication", f"replication link is {view.link or 'down'}")
 
 
-def _hidden(name: str, view: NodeView, names: Mapping[str, str], replicas: Collection[str]) -> Iterator[HealthIssue]:
-    for node_id in (each for each in replicas if each not in view.listed):
+def _check_replicas_listed(
+    name: str, view: NodeView, names: Mapping[str, str], replicas: Collection[str]
+) -> Iterator[HealthIssue]:
+    for node_id in (replica_id for replica_id in replicas if replica_id not in view.listed):
         peer = view.peers.get(node_id)
         if peer is not None and peer.role == "replica":
             other = names[node_id]
             yield HealthIssue(name, "hidden", f"does not list replica {other} in CLUSTER SLOTS", other)
 
 
-def _misled(
+def _check_addresses(
     name: str, view: NodeView, names: Mapping[str, str], announced: Mapping[str, Address]
 ) -> Iterator[HealthIssue]:
     for node_id, listed in view.listed.items():
         other = names.get(node_id, "")
         wanted = announced.get(other)
-        if other and listed.host == NO_NAME:
+        if other and listed.host == UNKNOWN_HOST:
             yield HealthIssue(name, "address", f"knows no host name of {other}, and sends clients to {listed}", other)
         # An empty host tells clients to reuse the address that they are connected to. A node reports this about itself
         # until it learns its address from another node.
@@ -335,18 +337,20 @@ def _misled(
             yield HealthIssue(name, "address", f"sends clients for {other} to {listed} instead of {wanted}", other)
 
 
-def coverage(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> Iterator[HealthIssue]:
+def check_coverage(
+    nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None
+) -> Iterator[HealthIssue]:
     """Find slots that are claimed by no node, or by several. See `uncovered_slots` for the arguments."""
     if is_partition(sorted(pair for view in nodes.values() for pair in view.myself.slots)):
         return
-    for (one, other), slots in claimed_twice(nodes, before).items():
-        yield HealthIssue("", "coverage", f"{one} and {other} both claim {slots_text(slots)}")
-    missing = unowned(nodes, before)
+    for (first, second), slots in conflicting_claims(nodes, before).items():
+        yield HealthIssue("", "coverage", f"{first} and {second} both claim {slots_text(slots)}")
+    missing = uncovered_slots(nodes, before)
     if missing:
         yield HealthIssue("", "coverage", f"no primary has {slots_text(missing)}")
 
 
-def unowned(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> frozenset[int]:
+def uncovered_slots(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> frozenset[int]:
     """Return the slots that no node claims for itself. The result is empty if no node responded.
 
     If `before` holds an earlier poll, a slot must be unclaimed in both polls; otherwise it is migrating.
@@ -356,36 +360,36 @@ def unowned(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None
     claimed = expand({pair for view in nodes.values() for pair in view.myself.slots})
     missing = frozenset(range(SLOTS)) - claimed
     if before:
-        return missing & unowned(before)
+        return missing & uncovered_slots(before)
     return missing
 
 
-def claimed_twice(
+def conflicting_claims(
     nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None
 ) -> dict[tuple[str, str], frozenset[int]]:
     """Return the slots that two nodes claim, keyed by both names. See `uncovered_slots` for the arguments."""
     owners: dict[int, str] = {}
-    found: dict[tuple[str, str], set[int]] = {}
+    conflicts: dict[tuple[str, str], set[int]] = {}
     for name, view in nodes.items():
         for slot in expand(view.myself.slots):
             other = owners.setdefault(slot, name)
             if other != name:
-                found.setdefault((other, name), set()).add(slot)
+                conflicts.setdefault((other, name), set()).add(slot)
     if before:
-        earlier = claimed_twice(before)
-        found = {pair: slots & earlier.get(pair, frozenset()) for pair, slots in found.items()}
-    return {pair: frozenset(slots) for pair, slots in found.items() if slots}
+        earlier = conflicting_claims(before)
+        conflicts = {pair: slots & earlier.get(pair, frozenset()) for pair, slots in conflicts.items()}
+    return {pair: frozenset(slots) for pair, slots in conflicts.items() if slots}
 
 
 def _layout(nodes: Mapping[str, NodeView], names: Mapping[str, str]) -> Layout | None:
     """Return the layout, or None if no node responded, two share an id, or a replica's primary is unknown."""
     if not nodes or len(names) != len(nodes):
         return None
-    found = current_layout(nodes)
-    return found if len(found.nodes) == len(nodes) else None
+    layout = current_layout(nodes)
+    return layout if len(layout.nodes) == len(nodes) else None
 
 
-def _role_text(peer: Peer, names: Mapping[str, str]) -> str:
+def _format_role(peer: Peer, names: Mapping[str, str]) -> str:
     if peer.role == "replica":
         short_id = (peer.primary or "no node")[:8]
         primary = names.get(peer.primary or "", short_id)
@@ -395,24 +399,24 @@ def _role_text(peer: Peer, names: Mapping[str, str]) -> str:
     return "an empty primary"
 
 
-def _shard_text(shard: Shard | None) -> str:
+def _format_shard(shard: Shard | None) -> str:
     if shard is None:
         return "a replica"
     slots = f"slots {format_ranges(shard.slots)}" if shard.slots else "no slots"
     if not shard.replicas:
         return f"{slots} and no replicas"
-    word = "replica" if len(shard.replicas) == 1 else "replicas"
-    return f"{slots} and {word} {listing(shard.replicas)}"
+    noun = "replica" if len(shard.replicas) == 1 else "replicas"
+    return f"{slots} and {noun} {listing(shard.replicas)}"
 
 
-def _shape(layout: Layout) -> Counter[int]:
+def _replica_histogram(layout: Layout) -> Counter[int]:
     """Return how many primaries with slots have no replica, one replica, and so on."""
     return Counter(len(shard.replicas) for shard in layout.shards if shard.slots)
 
 
-def _shape_text(shape: Mapping[int, int]) -> str:
+def _format_histogram(histogram: Mapping[int, int]) -> str:
     parts = (
         f"{plural(count, 'primary', 'primaries')} with {plural(replicas, 'replica')}"
-        for replicas, count in sorted(shape.items())
+        for replicas, count in sorted(histogram.items())
     )
     return " and ".join(parts) or "no primaries"

@@ -10,7 +10,7 @@ from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 class ConvergenceProgress(NamedTuple):
     """Sums over all nodes. Each one grows while a cluster forms, and has an upper bound."""
 
-    answering: int = 0
+    responding: int = 0
     known_peers: int = 0  # whose handshake is complete
     bus_links: int = 0
     known_roles: int = 0  # peers that are known to have slots, or to be replicas
@@ -27,7 +27,7 @@ def measure_convergence(views: Views) -> ConvergenceProgress:
     nodes = responding_servers(views).values()
     peers = [peer for view in nodes for peer in view.peers.values() if not peer.handshake]
     return ConvergenceProgress(
-        answering=len(nodes),
+        responding=len(nodes),
         known_peers=len(peers),
         bus_links=sum(peer.connected for peer in peers),
         known_roles=sum(bool(peer.slots or peer.primary) for peer in peers),

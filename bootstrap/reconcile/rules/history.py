@@ -10,10 +10,10 @@ from valkey_bootstrap.planning.slots import expand
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_nodes
 
-KEPT = 100
+MAX_INCIDENTS = 100
 """How many incidents a history keeps."""
 
-ONE_MOVE_SECONDS = 5.0
+MOVE_GAP_SECONDS = 5.0
 """Slot moves between the same two nodes count as one move unless they are further apart than this."""
 
 
@@ -26,7 +26,7 @@ class Incident:
 
 
 @dataclass(slots=True)
-class _Move:
+class _ObservedMove:
     """The slots that have moved between two nodes so far, and when the last of them arrived."""
 
     incident: Incident
@@ -39,57 +39,57 @@ class History:
     """Collects the incidents that a series of polls shows, the oldest first."""
 
     incidents: list[Incident] = field(default_factory=list)
-    served: str = "all slots are served"
+    serving_message: str = "all slots are served"
     _members: frozenset[str] | None = None
-    _last: dict[str, NodeView] = field(default_factory=dict)
-    _silent: dict[str, Incident] = field(default_factory=dict)
+    _last_views: dict[str, NodeView] = field(default_factory=dict)
+    _outages: dict[str, Incident] = field(default_factory=dict)
     _owners: dict[int, str] = field(default_factory=dict)
-    _moves: dict[tuple[str, str], _Move] = field(default_factory=dict)  # by source and target
+    _moves: dict[tuple[str, str], _ObservedMove] = field(default_factory=dict)  # by source and target
     _unserved_since: float | None = None
 
     def add(self, at: float, views: Views, *, serving: bool) -> None:
         """Record the changes since the previous poll. `at` is when the current poll began."""
         nodes = responding_nodes(views)
         if self._members is not None:
-            self._note_members(at, views, self._members)
-            self._note_serving(at, serving=serving)
+            self._record_members(at, views, self._members)
+            self._record_serving(at, serving=serving)
         for name, view in nodes.items():
-            if name not in self._last or view.slots != self._last[name].slots:
-                self._note_slots(at, name, nodes)
+            if name not in self._last_views or view.slots != self._last_views[name].slots:
+                self._record_slots(at, name, nodes)
         self._members = frozenset(views)
-        self._last = {name: view for name, view in self._last.items() if name in views} | nodes
-        del self.incidents[:-KEPT]
+        self._last_views = {name: view for name, view in self._last_views.items() if name in views} | nodes
+        del self.incidents[:-MAX_INCIDENTS]
 
-    def _tell(self, at: float, text: str) -> Incident:
+    def _add_incident(self, at: float, text: str) -> Incident:
         self.incidents.append(Incident(at, text))
         return self.incidents[-1]
 
-    def _note_members(self, at: float, views: Views, members: frozenset[str]) -> None:
+    def _record_members(self, at: float, views: Views, members: frozenset[str]) -> None:
         nodes = responding_nodes(views)
         for name in sorted(members - views.keys()):
-            self._tell(at, f"{name} left the cluster")
-            self._silent.pop(name, None)
+            self._add_incident(at, f"{name} left the cluster")
+            self._outages.pop(name, None)
         for name in views:
             if name not in nodes:
-                if name in self._last and name not in self._silent:
-                    self._silent[name] = self._tell(at, f"{name} stopped answering")
-            elif name in self._silent:
-                silence = self._silent.pop(name)
-                self._tell(at, f"{name} answers again after {at - silence.at:.1f} s")
-            elif name not in self._last:
-                self._tell(at, f"{name} has started")
-            elif nodes[name].run_id != self._last[name].run_id:
-                self._tell(at, f"{name} has restarted")
+                if name in self._last_views and name not in self._outages:
+                    self._outages[name] = self._add_incident(at, f"{name} stopped answering")
+            elif name in self._outages:
+                outage = self._outages.pop(name)
+                self._add_incident(at, f"{name} answers again after {at - outage.at:.1f} s")
+            elif name not in self._last_views:
+                self._add_incident(at, f"{name} has started")
+            elif nodes[name].run_id != self._last_views[name].run_id:
+                self._add_incident(at, f"{name} has restarted")
 
-    def _note_serving(self, at: float, *, serving: bool) -> None:
+    def _record_serving(self, at: float, *, serving: bool) -> None:
         if not serving and self._unserved_since is None:
             self._unserved_since = at
         elif serving and self._unserved_since is not None:
-            self._tell(at, f"{self.served} again after {at - self._unserved_since:.1f} s")
+            self._add_incident(at, f"{self.serving_message} again after {at - self._unserved_since:.1f} s")
             self._unserved_since = None
 
-    def _note_slots(self, at: float, name: str, nodes: Mapping[str, NodeView]) -> None:
-        before = self._last.get(name)
+    def _record_slots(self, at: float, name: str, nodes: Mapping[str, NodeView]) -> None:
+        before = self._last_views.get(name)
         slots = expand(nodes[name].slots)
         if before is not None:
             # Count only new slots: a source briefly keeps claiming slots that the target already owns.
@@ -101,17 +101,17 @@ class History:
             return
         for source in sorted(sources.keys() - {name}):
             if before is None or before.role == "primary":
-                self._note_move(at, source, name, sources[source])
-            elif source in self._silent:
-                silence = self._silent[source]
-                silence.text += f"; {name} took over after {at - silence.at:.1f} s"
+                self._record_move(at, source, name, sources[source])
+            elif source in self._outages:
+                outage = self._outages[source]
+                outage.text += f"; {name} took over after {at - outage.at:.1f} s"
             else:
-                self._tell(at, f"{source} handed over to {name}")
+                self._add_incident(at, f"{source} handed over to {name}")
 
-    def _note_move(self, at: float, source: str, target: str, slots: int) -> None:
+    def _record_move(self, at: float, source: str, target: str, slots: int) -> None:
         move = self._moves.get((source, target))
-        if move is None or at - move.last_at > ONE_MOVE_SECONDS:
-            move = _Move(self._tell(at, ""), at)
+        if move is None or at - move.last_at > MOVE_GAP_SECONDS:
+            move = _ObservedMove(self._add_incident(at, ""), at)
             self._moves[source, target] = move
         move.slots += slots
         move.last_at = at

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import common
-from valkey_bootstrap.reconcile.rules.topology import LostNode, best_copy
+from valkey_bootstrap.reconcile.rules.topology import LostNode, freshest_replica
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
 
@@ -22,11 +22,11 @@ def best_replica(node: str, views: Views, dead: Mapping[str, LostNode] | None = 
     if lost is None and nodes[node].role == "replica":
         return node
     primary = nodes[node].id if lost is None else lost.id
-    following = [name for name, view in nodes.items() if view.primary == primary and (view.link == "up" or lost)]
-    return best_copy(following, nodes) if following else None
+    replicas = [name for name, view in nodes.items() if view.primary == primary and (view.link == "up" or lost)]
+    return freshest_replica(replicas, nodes) if replicas else None
 
 
-def promoted(layout: Layout, replica: str, *, absent: Collection[str] = ()) -> Layout:
+def layout_after_failover(layout: Layout, replica: str, *, absent: Collection[str] = ()) -> Layout:
     """Return the layout in which this replica and its primary have swapped roles, without the absent nodes."""
     shards = []
     for shard in layout.shards:
@@ -38,7 +38,7 @@ def promoted(layout: Layout, replica: str, *, absent: Collection[str] = ()) -> L
     return make_layout(shards)
 
 
-def owner_of(slot: int, nodes: Mapping[str, NodeView]) -> str:
+def find_slot_owner(slot: int, nodes: Mapping[str, NodeView]) -> str:
     """Return the primary that owns a slot. Raises `Conflict` if it is not among these nodes."""
     for name, view in nodes.items():
         if common(view.slots, [(slot, slot)]):

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from valkey_bootstrap.errors import Conflict, NodeFailed
-from valkey_bootstrap.planning.server_versions import reads_keys_of, release_text
+from valkey_bootstrap.planning.server_versions import can_transfer_keys, format_release
 from valkey_bootstrap.planning.slots import SlotRange, union
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_range
 
-_ENDED = frozenset({"success", "failed", "cancelled"})
+_FINAL_STATES = frozenset({"success", "failed", "cancelled"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,29 +37,29 @@ class Migration:
 
     @property
     def ended(self) -> bool:
-        return self.state in _ENDED
+        return self.state in _FINAL_STATES
 
 
-def read_migrations(reply: Any) -> tuple[Migration, ...]:
+def parse_migrations(reply: Any) -> tuple[Migration, ...]:
     """Parse the reply to `CLUSTER GETSLOTMIGRATIONS`. Raises `ValueError` if it is malformed."""
     if not isinstance(reply, list):
         raise ValueError(f"not a list of slot migrations: {reply!r}")
-    return tuple(_migration(each) for each in reply)
+    return tuple(_parse_migration(entry) for entry in reply)
 
 
-def _migration(fields: Any) -> Migration:
+def _parse_migration(fields: Any) -> Migration:
     if not isinstance(fields, list) or len(fields) % 2:
         raise ValueError(f"not a slot migration: {fields!r}")
-    found = {str(key): value for key, value in zip(fields[::2], fields[1::2], strict=True)}
+    values = {str(key): value for key, value in zip(fields[::2], fields[1::2], strict=True)}
     try:
         return Migration(
-            name=str(found["name"]),
-            slots=union(map(parse_range, str(found["slot_ranges"]).split())),
-            source=str(found.get("source_node", "")),
-            target=str(found.get("target_node", "")),
-            state=str(found["state"]),
-            message=str(found.get("message") or ""),
-            remaining=int(found.get("remaining_repl_size") or 0),
+            name=str(values["name"]),
+            slots=union(map(parse_range, str(values["slot_ranges"]).split())),
+            source=str(values.get("source_node", "")),
+            target=str(values.get("target_node", "")),
+            state=str(values["state"]),
+            message=str(values.get("message") or ""),
+            remaining=int(values.get("remaining_repl_size") or 0),
         )
     except (KeyError, TypeError) as error:
         raise ValueError(f"not a slot migration: {error!r}") from error
@@ -71,34 +71,34 @@ def modules_allow_jobs(info: str) -> bool:
     return all("handle-atomic-slot-migration" in line for line in modules)
 
 
-def lost_keys(source: str, target: str, nodes: Mapping[str, NodeView]) -> Conflict | None:
+def key_migration_conflict(source: str, target: str, nodes: Mapping[str, NodeView]) -> Conflict | None:
     """Return an error if key-by-key migration could not move all keys from the source to the target.
 
     A target that is not among the `nodes` is assumed to run the same server as the source.
     """
-    others = listing(sorted(nodes[source].keys.keys() - {"db0"}))
-    if others:
+    other_dbs = listing(sorted(nodes[source].keys.keys() - {"db0"}))
+    if other_dbs:
         return Conflict(
-            f"{source} has keys in {others}, but only keys in db0 can move to {target}",
+            f"{source} has keys in {other_dbs}, but only keys in db0 can move to {target}",
             code="other-databases",
-            hint=f"move the keys of {others} to db0, or delete them",
+            hint=f"move the keys of {other_dbs} to db0, or delete them",
         )
-    if nodes[source].keys and target in nodes and not reads_keys_of(nodes[source], nodes[target]):
-        own = release_text(nodes[target])
-        needed = release_text(nodes[source])
+    if nodes[source].keys and target in nodes and not can_transfer_keys(nodes[source], nodes[target]):
+        actual = format_release(nodes[target])
+        needed = format_release(nodes[source])
         return Conflict(
-            f"{target} runs {own}, which cannot read the keys of {source}: that runs {needed}",
+            f"{target} runs {actual}, which cannot read the keys of {source}: that runs {needed}",
             code="older-server",
             hint=f"run {target} with {needed} first",
         )
     return None
 
 
-def newest(jobs: Sequence[Migration], known: Collection[str], target: str) -> Migration | None:
+def find_new_job(jobs: Sequence[Migration], known: Collection[str], target: str) -> Migration | None:
     """Return the first job for a target whose name is not `known`. A source lists its newest job first."""
     return next((job for job in jobs if job.name not in known and job.target == target), None)
 
 
-def move_failed(message: str, node: str, words: str) -> NodeFailed:
+def migration_error(message: str, node: str, reason: str) -> NodeFailed:
     """Return the error for a slot move that a node rejected or failed. `reason` is the server's error message."""
-    return NodeFailed(message, code="migration-failed", nodes={node: words})
+    return NodeFailed(message, code="migration-failed", nodes={node: reason})

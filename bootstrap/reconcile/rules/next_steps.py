@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import PlannedNode
-from valkey_bootstrap.planning.scaling import moves_between, successor
+from valkey_bootstrap.planning.scaling import moves_between, primary_after_failover
 from valkey_bootstrap.planning.slots import common, expand, merge
 from valkey_bootstrap.reconcile.rules.commands import (
     AddSlots,
@@ -40,27 +40,27 @@ from valkey_bootstrap.reconcile.rules.commands import (
     TakeSlot,
 )
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
-from valkey_bootstrap.reconcile.rules.open_slots import openings
+from valkey_bootstrap.reconcile.rules.open_slots import find_open_slots
 from valkey_bootstrap.reconcile.rules.placeholder_primary import (
-    follows_placeholder,
     in_transactions,
+    is_placeholder_replica,
     without_placeholder,
 )
 from valkey_bootstrap.reconcile.rules.topology import (
     LostNode,
-    best_copy,
+    complete_layout,
     current_layout,
     dropped_slots,
-    kept_layout,
+    freshest_replica,
+    known_node_ids,
     lost_nodes,
-    still_known,
     trapped_replicas,
     unclaimed_slots,
     unowned_slots,
 )
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
-MESH_UP_TO = 48
+MAX_MESH_NODES = 48
 """Up to this many nodes, every node meets every other one, so that none has to learn of another node from gossip.
 
 In larger clusters, gossip is faster than most of these handshakes.
@@ -78,7 +78,7 @@ class Goal:
     layout: Layout | None = None
     """None uses each poll's topology, completed as planned (`complete_layout`). A fixed one would undo failovers."""
     leaving: Sequence[PlannedNode] = ()
-    given_up: frozenset[str] = frozenset()
+    abandoned: frozenset[str] = frozenset()
     """Leaving nodes whose data the user agreed to lose. If they are unresponsive, their slots are reassigned empty."""
     absent: Sequence[PlannedNode] = ()
     """Dead nodes that will return. Their replicas are promoted by forced failover, and no node forgets them."""
@@ -101,55 +101,55 @@ class NextSteps:
 
 def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one for each case
     """Return what to do next, from what members and leaving nodes reported. The first case that applies decides."""
-    answers = responding_servers(views)
-    nodes = without_placeholder(answers)
+    responding = responding_servers(views)
+    nodes = without_placeholder(responding)
     members = {node.name: nodes[node.name] for node in goal.members if node.name in nodes}
 
     # Case 1: a member does not respond. It may already have the epoch or the slots that another node would get.
-    silent = [node.name for node in goal.members if node.name not in members]
-    if silent:
-        return NextSteps(waiting_for=f"{silent[0]} does not answer")
+    unresponsive = [node.name for node in goal.members if node.name not in members]
+    if unresponsive:
+        return NextSteps(waiting_for=f"{unresponsive[0]} does not answer")
 
     # A leaving node that still owns slots must know the new nodes, so that it can send them its keys.
     sources = [node for node in goal.leaving if node.name in nodes and nodes[node.name].myself.slots]
     connected = [*goal.members, *sources]
-    layout = kept_layout(goal.members, members, goal.holders) if goal.layout is None else goal.layout
-    slots = tuple(_free_slots(goal, layout, {node.name: nodes[node.name] for node in connected}, nodes))
+    layout = complete_layout(goal.members, members, goal.holders) if goal.layout is None else goal.layout
+    slots = tuple(_assign_unowned_slots(goal, layout, {node.name: nodes[node.name] for node in connected}, nodes))
 
     # Case 2: a node has no config epoch. Set one before the node meets another one, since it refuses that afterwards.
-    epochs = tuple(_epochs(connected, nodes))
+    epochs = tuple(_assign_epochs(connected, nodes))
     if epochs:
-        started = [name for name, view in answers.items() if follows_placeholder(view)]
+        started = [name for name, view in responding.items() if is_placeholder_replica(view)]
         # Only on new managed servers: others may have functions that this user is not allowed to list.
         writes = (FirstWrite(step.node) for step in slots if step.node in started)
         return NextSteps(tuple(in_transactions((*epochs, *writes, *slots), started)))
 
     # Case 3: two nodes do not know each other. Introduce them. The later cases need connected nodes, but `additions` do
     # not: they take no slots and no data from any node.
-    leaving_ids = still_known(goal.leaving, views)
-    absent_ids = still_known(goal.absent, views)
+    leaving_ids = known_node_ids(goal.leaving, views)
+    absent_ids = known_node_ids(goal.absent, views)
     additions = (
         *slots,
-        *_dropped_slots(goal, nodes),
-        *_owners_of_imported_slots(nodes),
-        *_replications(layout, nodes, only_empty=True),
-        *_cleanups(goal, nodes, leaving_ids | absent_ids),
-        *_nudges(members),
+        *_reassign_dropped_slots(goal, nodes),
+        *_update_imported_slot_owners(nodes),
+        *_replicate_steps(layout, nodes, only_empty=True),
+        *_forget_stale_ids(goal, nodes, leaving_ids | absent_ids),
+        *_advance_offsets(members),
     )
-    meetings = tuple(_meetings(connected, nodes))
-    if meetings or not _all_connected([nodes[node.name] for node in connected]):
-        waiting_for = "" if meetings or additions else "nodes are being introduced"
-        return NextSteps((*meetings, *additions), waiting_for=waiting_for)
+    meets = tuple(_meet_steps(connected, nodes))
+    if meets or not _all_connected([nodes[node.name] for node in connected]):
+        waiting_for = "" if meets or additions else "nodes are being introduced"
+        return NextSteps((*meets, *additions), waiting_for=waiting_for)
 
     # Case 4: a replica should be a primary. Fail over to it, by force if its primary is dead. No slot has to move.
-    promotions = _promotions(layout, nodes, absent_ids)
+    promotions = _promotion_steps(layout, nodes, absent_ids)
     if additions or promotions.steps:
         return NextSteps((*additions, *promotions.steps))
 
     # Case 5: a leaving node died while it owned slots. No other node can get them before all nodes have forgotten it.
     dead = {name: lost for name, lost in lost_nodes(goal.leaving, views).items() if lost.slots}
     if dead:
-        return _give_up(dead, goal, layout, members, nodes)
+        return _forget_dead_owners(dead, goal, layout, members, nodes)
     if promotions.waiting_for:
         return promotions
 
@@ -160,7 +160,7 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
             return NextSteps(moves=_first_moves(moves))
 
     # Case 7: a replica's primary differs from the goal.
-    changes = _replications(layout, nodes)
+    changes = _replicate_steps(layout, nodes)
     if changes:
         return NextSteps(changes)
 
@@ -169,9 +169,9 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
         return NextSteps(waiting_for="not every node has its new role yet")
 
     # Case 9: a node shows a replica as a primary, and gossip will never correct that.
-    leaders = dict.fromkeys(trapped.leader for trapped in trapped_replicas(members))
-    if leaders:
-        return NextSteps(tuple(map(BumpEpoch, leaders)))
+    primaries = dict.fromkeys(trapped.primary for trapped in trapped_replicas(members))
+    if primaries:
+        return NextSteps(tuple(map(BumpEpoch, primaries)))
 
     # Case 10: the members forget the leaving nodes, if any. These own no slots, and have no replicas among the members.
     forgets = (
@@ -183,63 +183,63 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
     return NextSteps(forgets=tuple(forgets))
 
 
-def successors(empty: Sequence[PlannedNode], views: Views) -> dict[str, TakeOver]:
+def required_takeovers(empty: Sequence[PlannedNode], views: Views) -> dict[str, TakeOver]:
     """Return the takeover that must run before each stopped node that lost its data is restarted.
 
     Otherwise such a node would start empty at its old address. Its replicas would become empty, too, and the last copy
     of the keys would be lost.
     """
     nodes = responding_servers(views)
-    found = {}
-    for name, lost in _unreplaced(empty, views).items():
+    takeovers = {}
+    for name, lost in _unreplaced_primaries(empty, views).items():
         replicas = [replica for replica, view in nodes.items() if view.myself.primary == lost.id]
         if replicas:
-            found[name] = TakeOver(best_copy(replicas, nodes))
-    return found
+            takeovers[name] = TakeOver(freshest_replica(replicas, nodes))
+    return takeovers
 
 
-def silent_copies(empty: Sequence[PlannedNode], others: Sequence[PlannedNode], views: Views) -> tuple[str, ...]:
+def unresponsive_replicas(empty: Sequence[PlannedNode], others: Sequence[PlannedNode], views: Views) -> tuple[str, ...]:
     """Return the unresponsive nodes that may have the last copy of the keys of nodes that lost their data.
 
     `views` must be polled after all `required_takeovers` have run.
     """
     nodes = responding_servers(views)
-    silent = [node for node in others if node.name not in nodes]
+    unresponsive = [node for node in others if node.name not in nodes]
     if not nodes:
         # If no node responds, any of them may be a replica of the lost one.
-        return tuple(node.name for node in silent)
-    lost_ids = {lost.id for lost in _unreplaced(empty, views).values()}
-    known = lost_nodes(silent, views)
-    return tuple(node.name for node in silent if node.name in known and known[node.name].primary in lost_ids)
+        return tuple(node.name for node in unresponsive)
+    lost_ids = {lost.id for lost in _unreplaced_primaries(empty, views).values()}
+    known = lost_nodes(unresponsive, views)
+    return tuple(node.name for node in unresponsive if node.name in known and known[node.name].primary in lost_ids)
 
 
-def _unreplaced(empty: Sequence[PlannedNode], views: Views) -> dict[str, LostNode]:
+def _unreplaced_primaries(empty: Sequence[PlannedNode], views: Views) -> dict[str, LostNode]:
     """Return the lost primaries for which no replica has been promoted yet."""
     # After one replica is promoted, the others may briefly still point to the lost primary.
     unowned = unclaimed_slots(responding_servers(views))
     return {name: lost for name, lost in lost_nodes(empty, views).items() if common(lost.slots, unowned)}
 
 
-def soon(goal: Goal, views: Views) -> tuple[Replicate, ...]:
+def early_replicate_steps(goal: Goal, views: Views) -> tuple[Replicate, ...]:
     """Return the `Replicate` steps that `next_steps` will return once all members know each other.
 
     A replica can be attached as soon as it knows its primary, while other handshakes are still in progress.
     """
     nodes = responding_servers(views)
-    lines = {view.id: replace(view.myself, flags=view.myself.flags - {"myself"}) for view in nodes.values()}
-    met = {name: replace(view, peers={**lines, **view.peers}) for name, view in nodes.items()}
+    peers = {view.id: replace(view.myself, flags=view.myself.flags - {"myself"}) for view in nodes.values()}
+    met = {name: replace(view, peers={**peers, **view.peers}) for name, view in nodes.items()}
     return tuple(step for step in next_steps(goal, {**views, **met}).steps if isinstance(step, Replicate))
 
 
-def confirmed(steps: Sequence[Step], doubtful: Collection[Step]) -> tuple[tuple[Step, ...], frozenset[Step]]:
+def confirm_steps(steps: Sequence[Step], unconfirmed: Collection[Step]) -> tuple[tuple[Step, ...], frozenset[Step]]:
     """Return the steps to run now, and the steps that stay `unconfirmed` until the next poll also calls for them.
 
     Nodes are not polled at the same instant. During a handshake it can therefore seem that only one of two nodes knows
     the other. The MEET must not be repeated then, because meeting a known node opens a new link to it. Likewise, a
     migrating slot can seem to have no owner.
     """
-    waiting = frozenset(step for step in steps if step.again)
-    to_run = tuple(step for step in steps if step not in waiting or step in doubtful)
+    waiting = frozenset(step for step in steps if step.confirm)
+    to_run = tuple(step for step in steps if step not in waiting or step in unconfirmed)
     return to_run, waiting
 
 
@@ -253,7 +253,7 @@ def _first_moves(moves: tuple[SlotMove, ...]) -> tuple[SlotMove, ...]:
     return tuple(move for move in moves if move.source not in targets) or moves[:1]
 
 
-def _free_slots(
+def _assign_unowned_slots(
     goal: Goal, layout: Layout, connected: Mapping[str, NodeView], nodes: Mapping[str, NodeView]
 ) -> Iterator[AddSlots | BumpEpoch]:
     """Yield the steps that assign unowned slots to their primaries in the layout.
@@ -261,7 +261,7 @@ def _free_slots(
     In a cluster with keys, such a primary first gets the highest config epoch. Otherwise it would lose the slots to an
     old owner that comes back.
     """
-    if any(node.name not in nodes and node.name not in goal.given_up for node in goal.leaving):
+    if any(node.name not in nodes and node.name not in goal.abandoned for node in goal.leaving):
         # An unresponsive leaving node may own these slots, and come back with their keys.
         return
     # A leaving node may own slots, although the connected nodes do not know this yet.
@@ -283,7 +283,7 @@ def _highest_epoch(nodes: Mapping[str, NodeView]) -> int:
     return max(peer.epoch for view in nodes.values() for peer in view.peers.values())
 
 
-def _dropped_slots(goal: Goal, nodes: Mapping[str, NodeView]) -> Iterator[AddSlots | TakeSlot]:
+def _reassign_dropped_slots(goal: Goal, nodes: Mapping[str, NodeView]) -> Iterator[AddSlots | TakeSlot]:
     """Yield the steps that give `dropped_slots` an owner again."""
     if len(nodes) < len({node.name for node in (*goal.members, *goal.leaving, *goal.absent)}):
         return
@@ -292,38 +292,38 @@ def _dropped_slots(goal: Goal, nodes: Mapping[str, NodeView]) -> Iterator[AddSlo
         # A primary refuses to add a slot that it shows as another node's.
         busy = slots & expand({pair for peer in view.peers.values() for pair in peer.slots})
         if slots - busy:
-            yield AddSlots(name, merge(slots - busy), again=True)
+            yield AddSlots(name, merge(slots - busy), confirm=True)
         yield from (TakeSlot(name, slot, view.id) for slot in sorted(busy))
 
 
-def _owners_of_imported_slots(nodes: Mapping[str, NodeView]) -> Iterator[SetSlotOwner]:
+def _update_imported_slot_owners(nodes: Mapping[str, NodeView]) -> Iterator[SetSlotOwner]:
     """Yield the steps for nodes that have missed a new owner of a slot that they import.
 
     Before Valkey 8, a node ignores gossip about such a slot. After a failover of the source it would show the slot as
     that of a dead node or of none, and refuse all clients.
     """
-    for opening in openings(nodes):
-        if opening.direction != "importing":
+    for open_slot in find_open_slots(nodes):
+        if open_slot.direction != "importing":
             continue
-        slot = ((opening.slot, opening.slot),)
+        slot = ((open_slot.slot, open_slot.slot),)
         owners = [view for view in nodes.values() if common(view.myself.slots, slot)]
         if len(owners) != 1:
             continue
-        shown = nodes[opening.node].peers.get(owners[0].id)
+        shown = nodes[open_slot.node].peers.get(owners[0].id)
         if shown is not None and shown.role == "primary" and not common(shown.slots, slot):
-            yield SetSlotOwner(opening.node, opening.slot, shown.id)
+            yield SetSlotOwner(open_slot.node, open_slot.slot, shown.id)
 
 
-def _epochs(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -> Iterator[SetEpoch]:
+def _assign_epochs(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -> Iterator[SetEpoch]:
     """Yield a unique config epoch for every node that has none."""
-    lacking = [node for node in connected if nodes[node.name].epoch == 0 and nodes[node.name].alone]
-    if not lacking:
+    without_epoch = [node for node in connected if nodes[node.name].epoch == 0 and nodes[node.name].alone]
+    if not without_epoch:
         return
     # Epochs of lost nodes do not count: the node that replaces a lost one may need the same epoch.
     views = [nodes[node.name] for node in connected]
     ids = {view.id for view in views}
     used = {peer.epoch for view in views for peer in view.peers.values() if peer.id in ids}
-    for node in lacking:
+    for node in without_epoch:
         # Where the planned epoch is in use, a low one is right: replicas need lower epochs than their primaries.
         epoch = _lowest_free_epoch(used) if node.epoch in used else node.epoch
         used.add(epoch)
@@ -337,42 +337,42 @@ def _lowest_free_epoch(used: Collection[int]) -> int:
     return epoch
 
 
-def _meetings(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -> Iterator[Meet]:
+def _meet_steps(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -> Iterator[Meet]:
     """Introduce nodes that do not know each other."""
     ids = {node.name: nodes[node.name].id for node in connected}
-    settled = {name: {peer.id for peer in nodes[name].peers.values() if not peer.handshake} for name in ids}
+    known_ids = {name: {peer.id for peer in nodes[name].peers.values() if not peer.handshake} for name in ids}
     # A failed handshake disappears after the node timeout. Until then it counts as in progress.
     pending = {
         name: {(peer.address.port, peer.bus_port) for peer in nodes[name].peers.values() if peer.handshake}
         for name in ids
     }
 
-    def must_meet(one: PlannedNode, other: PlannedNode) -> bool:
-        meeting = (other.addresses.meet.port, other.addresses.bus_port) in pending[one.name]
-        known = nodes[one.name].peers.get(ids[other.name])
+    def must_meet(node: PlannedNode, other: PlannedNode) -> bool:
+        in_handshake = (other.addresses.meet.port, other.addresses.bus_port) in pending[node.name]
+        known = nodes[node.name].peers.get(ids[other.name])
         # Nodes keep using the old address of a node that has moved until they meet it again.
         moved = known is not None and not known.connected and known.address != other.addresses.meet
-        return not meeting and (moved or ids[other.name] not in settled[one.name])
+        return not in_handshake and (moved or ids[other.name] not in known_ids[node.name])
 
-    for hub, peer in meeting_pairs(connected):
+    for hub, peer in meet_pairs(connected):
         # If only one of the two knows the other, a message was lost, or the handshake is still in progress.
         if must_meet(hub, peer):
-            yield meet_command(hub, peer, again=ids[hub.name] in settled[peer.name])
+            yield meet_command(hub, peer, confirm=ids[hub.name] in known_ids[peer.name])
         # If both have moved, both have to be met: a server learns its own address only from a node that meets it.
-        if ids[peer.name] in settled[hub.name] and must_meet(peer, hub):
-            yield meet_command(peer, hub, again=True)
+        if ids[peer.name] in known_ids[hub.name] and must_meet(peer, hub):
+            yield meet_command(peer, hub, confirm=True)
 
 
-def meeting_pairs(nodes: Sequence[PlannedNode]) -> Iterator[tuple[PlannedNode, PlannedNode]]:
+def meet_pairs(nodes: Sequence[PlannedNode]) -> Iterator[tuple[PlannedNode, PlannedNode]]:
     """Yield the nodes to introduce: all pairs or, in a large cluster, each hub with all others."""
-    hubs = nodes if len(nodes) <= MESH_UP_TO else nodes[:HUBS]
+    hubs = nodes if len(nodes) <= MAX_MESH_NODES else nodes[:HUBS]
     for index, hub in enumerate(hubs):
         for peer in nodes[index + 1 :]:
             yield hub, peer
 
 
-def meet_command(node: PlannedNode, peer: PlannedNode, *, again: bool = False) -> Meet:
-    return Meet(node.name, peer.name, peer.addresses.meet, peer.addresses.bus_port, again=again)
+def meet_command(node: PlannedNode, peer: PlannedNode, *, confirm: bool = False) -> Meet:
+    return Meet(node.name, peer.name, peer.addresses.meet, peer.addresses.bus_port, confirm=confirm)
 
 
 def _all_connected(views: Sequence[NodeView]) -> bool:
@@ -383,34 +383,34 @@ def _all_connected(views: Sequence[NodeView]) -> bool:
     )
 
 
-def _cleanups(goal: Goal, nodes: Mapping[str, NodeView], known: Mapping[str, str]) -> Iterator[Forget]:
+def _forget_stale_ids(goal: Goal, nodes: Mapping[str, NodeView], known: Mapping[str, str]) -> Iterator[Forget]:
     """Forget the ids that members had before they lost their data, once no node needs them any more."""
     ports = {port for node in goal.members for port in (node.addresses.meet.port, node.addresses.host.port)}
     present = {node.name for node in goal.members} | (known.keys() & nodes.keys())
-    living = {nodes[name].id for name in present} | set(known.values())
+    live_ids = {nodes[name].id for name in present} | set(known.values())
     for name, view in nodes.items():
         if name not in present:
             continue
         for peer in view.peers.values():
-            if peer.id in living:
+            if peer.id in live_ids:
                 continue
             dead = "fail" in peer.flags or "noaddr" in peer.flags
             # An id without an address, or at a port of a member, belonged to a member. Other ids are kept.
-            ours = "noaddr" in peer.flags or peer.address.port in ports
+            was_member = "noaddr" in peer.flags or peer.address.port in ports
             # A replica refuses to forget its primary.
             needed = peer.id == view.myself.primary or peer.slots or peer.handshake
-            if dead and ours and not needed:
+            if dead and was_member and not needed:
                 yield Forget(name, peer.id)
 
 
-def _nudges(members: Mapping[str, NodeView]) -> Iterator[AdvanceOffset]:
-    followed = {view.myself.primary for view in members.values() if view.link == "up"}
+def _advance_offsets(members: Mapping[str, NodeView]) -> Iterator[AdvanceOffset]:
+    replicated_ids = {view.myself.primary for view in members.values() if view.link == "up"}
     for name, view in members.items():
-        if view.offset == 0 and view.id in followed and view.myself.role == "primary":
+        if view.offset == 0 and view.id in replicated_ids and view.myself.role == "primary":
             yield AdvanceOffset(name)
 
 
-def _promotions(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[str, str]) -> NextSteps:
+def _promotion_steps(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[str, str]) -> NextSteps:
     """Return the steps that promote replicas that are primaries in the layout, or the reason to wait.
 
     A shard's successor gets a failover. Any other replica is reset, and becomes a primary without slots. `absent` holds
@@ -420,54 +420,54 @@ def _promotions(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapping[s
     owners = {peer.id for view in nodes.values() for peer in view.peers.values() if peer.slots}
     shards = {shard.primary: shard for shard in current_layout(nodes).shards}
     resets: list[Step] = []
-    for leader in sorted(shard.primary for shard in layout.shards):
-        view = nodes[leader]
+    for candidate in sorted(shard.primary for shard in layout.shards):
+        view = nodes[candidate]
         if view.myself.role == "primary":
             continue
-        primary = view.myself.primary or ""
-        if primary in absent.values() and primary not in names:
-            return _promotion_by_force(leader, primary, nodes)
-        if primary in owners - names.keys():
-            return NextSteps(waiting_for=f"the primary of {leader} does not answer")
-        followed = names.get(primary, "")
-        if followed and nodes[followed].myself.role == "replica":
+        primary_id = view.myself.primary or ""
+        if primary_id in absent.values() and primary_id not in names:
+            return _force_promotion(candidate, primary_id, nodes)
+        if primary_id in owners - names.keys():
+            return NextSteps(waiting_for=f"the primary of {candidate} does not answer")
+        primary = names.get(primary_id, "")
+        if primary and nodes[primary].myself.role == "replica":
             # The two were polled at different stages of a failover. `candidate` may now own slots and keys.
-            return NextSteps(waiting_for=f"{leader} follows {followed}, which is a replica itself")
-        shard = shards.get(followed)
-        if shard is None or not shard.slots or successor(shard, layout) != leader:
-            resets.append(Reset(leader))
+            return NextSteps(waiting_for=f"{candidate} follows {primary}, which is a replica itself")
+        shard = shards.get(primary)
+        if shard is None or not shard.slots or primary_after_failover(shard, layout) != candidate:
+            resets.append(Reset(candidate))
             continue
         # One failover at a time: concurrent elections compete for votes.
         if view.link == "up":
-            return NextSteps((Failover(leader),))
-        return NextSteps(waiting_for=f"{leader} is not in sync with {followed} yet")
+            return NextSteps((Failover(candidate),))
+        return NextSteps(waiting_for=f"{candidate} is not in sync with {primary} yet")
     return NextSteps(tuple(resets))
 
 
-def _promotion_by_force(replica: str, dead: str, nodes: Mapping[str, NodeView]) -> NextSteps:
+def _force_promotion(replica: str, dead: str, nodes: Mapping[str, NodeView]) -> NextSteps:
     """Return the step that promotes a replica of the primary with the id `dead`, or the reason to wait.
 
     The other primaries elect the replica. TAKEOVER, which skips the election, is used only if no majority of the
     primaries is alive.
     """
     view = nodes[replica]
-    ids = {each.id for each in nodes.values()}
+    ids = {node.id for node in nodes.values()}
     dead_slots = view.peers[dead].slots
     # A node that joined later shows the dead primary without slots, so look for a new owner instead.
-    shown = [peer.slots for each in nodes.values() for peer in each.peers.values() if peer.id in ids]
+    shown = [peer.slots for node in nodes.values() for peer in node.peers.values() if peer.id in ids]
     if not dead_slots or any(common(dead_slots, slots) for slots in shown):
         return NextSteps(waiting_for=f"another node took over from the primary of {replica}, which has not noticed yet")
-    if not all(each.peers[dead].faults for each in nodes.values() if dead in each.peers):
+    if not all(node.peers[dead].faults for node in nodes.values() if dead in node.peers):
         # The primary may be alive, and unreachable only for this tool. It would continue to accept writes.
         return NextSteps(waiting_for=f"not every node has noticed that the primary of {replica} is gone")
     voters = {peer.id for peer in view.peers.values() if peer.slots}
-    living = voters & ids
-    if 2 * len(living) > len(voters):
+    live_voters = voters & ids
+    if 2 * len(live_voters) > len(voters):
         return NextSteps((Failover(replica, forced=True),))
     return NextSteps((TakeOver(replica),))
 
 
-def _give_up(
+def _forget_dead_owners(
     dead: Mapping[str, LostNode],
     goal: Goal,
     layout: Layout,
@@ -476,69 +476,69 @@ def _give_up(
 ) -> NextSteps:
     """Make every node forget dead slot owners, provided that the user accepted the loss of their data."""
     for name, lost in dead.items():
-        if name not in goal.given_up:
+        if name not in goal.abandoned:
             return NextSteps(waiting_for=f"{name} does not answer, and no other node has its keys")
         if not all(view.peers[lost.id].faults for view in nodes.values() if lost.id in view.peers):
             return NextSteps(waiting_for=f"not every node has noticed that {name} is gone")
     ids = {lost.id for lost in dead.values()}
     # A replica refuses to forget its primary, so members are reassigned first. Leaving replicas keep their primary.
     orphans = {name for name, view in members.items() if view.myself.primary in ids}
-    changes = _replications(layout, nodes, given_up=ids)
+    changes = _replicate_steps(layout, nodes, abandoned=ids)
     steps = tuple(step for step in changes if step.node in orphans or isinstance(step, BumpEpoch))
     if steps:
         return NextSteps(steps)
     if orphans:
         return NextSteps(waiting_for=f"{min(orphans)} still follows a node that is gone")
-    able = {name: view for name, view in nodes.items() if view.myself.primary not in ids}
+    eligible = {name: view for name, view in nodes.items() if view.myself.primary not in ids}
     return NextSteps(
-        tuple(Forget(name, lost) for name, view in able.items() for lost in sorted(ids & view.peers.keys()))
+        tuple(Forget(name, lost) for name, view in eligible.items() for lost in sorted(ids & view.peers.keys()))
     )
 
 
-def _replications(
-    layout: Layout, nodes: Mapping[str, NodeView], *, only_empty: bool = False, given_up: Collection[str] = ()
+def _replicate_steps(
+    layout: Layout, nodes: Mapping[str, NodeView], *, only_empty: bool = False, abandoned: Collection[str] = ()
 ) -> tuple[Replicate | BumpEpoch, ...]:
     """Attach replicas to their primary in the layout, as soon as they know it.
 
     `only_empty` skips nodes that currently replicate another primary. `abandoned` holds ids of dead nodes.
     """
-    found: list[Replicate] = []
-    overtaken: dict[str, BumpEpoch] = {}
+    steps: list[Replicate] = []
+    epoch_bumps: dict[str, BumpEpoch] = {}
     ids = {view.id for view in nodes.values()}
-    leaders = {name: shard.primary for shard in layout.shards for name in shard.replicas}
-    for name in [name for name in nodes if name in leaders]:
+    primary_of = {name: shard.primary for shard in layout.shards for name in shard.replicas}
+    for name in [name for name in nodes if name in primary_of]:
         view = nodes[name]
-        leader_name = leaders[name]
-        leader = nodes[leader_name]
-        known = view.peers.get(leader.id)
-        followed = view.peers.get(view.myself.primary or "")
-        ready = known is not None and not known.handshake and known.role == leader.myself.role == "primary"
-        if not ready or followed is known:
+        primary_name = primary_of[name]
+        primary = nodes[primary_name]
+        known = view.peers.get(primary.id)
+        current = view.peers.get(view.myself.primary or "")
+        ready = known is not None and not known.handshake and known.role == primary.myself.role == "primary"
+        if not ready or current is known:
             continue
-        if followed is None:
-            able = not view.myself.slots and not view.keys
+        if current is None:
+            eligible = not view.myself.slots and not view.keys
         else:
             # It may have the last copy of a dead primary's keys.
-            last_copy = bool(followed.slots) and followed.id not in ids and followed.id not in given_up
-            able = not (only_empty or last_copy)
-        if able:
-            found.append(Replicate(name, leader_name, leader.id))
-            if view.myself.role == "primary" and view.epoch > leader.epoch:
-                overtaken[leader_name] = BumpEpoch(leader_name)
+            last_copy = bool(current.slots) and current.id not in ids and current.id not in abandoned
+            eligible = not (only_empty or last_copy)
+        if eligible:
+            steps.append(Replicate(name, primary_name, primary.id))
+            if view.myself.role == "primary" and view.epoch > primary.epoch:
+                epoch_bumps[primary_name] = BumpEpoch(primary_name)
     # The other nodes know the replica's own epoch, and would ignore that it replicates a primary with a lower one.
-    return (*overtaken.values(), *(step for step in found if step.primary not in overtaken))
+    return (*epoch_bumps.values(), *(step for step in steps if step.primary not in epoch_bumps))
 
 
-def may_move_slots(agreement: HealthReport) -> bool:
+def may_move_slots(report: HealthReport) -> bool:
     """Return whether all nodes agree well enough for slots to move.
 
     Replicas may still be missing in CLUSTER SLOTS. They appear there later, and only clients that read from replicas
     need them.
     """
-    return agreement.only("hidden")
+    return report.only("hidden")
 
 
-def may_part(goal: Goal, agreement: HealthReport, views: Views) -> bool:
+def may_forget_leaving(goal: Goal, report: HealthReport, views: Views) -> bool:
     """Return whether the members may forget the leaving nodes now.
 
     The members must agree about everything else. But if a leaving node is lost, the cluster cannot be healthy until
@@ -546,8 +546,8 @@ def may_part(goal: Goal, agreement: HealthReport, views: Views) -> bool:
     """
     leaving = {node.name for node in goal.leaving}
     # A primary that has lost its last slot replicates the new owner. There is no need to wait for that sync.
-    doubts = tuple(doubt for doubt in agreement.doubts if doubt.node not in leaving and doubt.about not in leaving)
-    others = HealthReport(agreement.layout, doubts)
+    issues = tuple(issue for issue in report.doubts if issue.node not in leaving and issue.about not in leaving)
+    others = HealthReport(report.layout, issues)
     if lost_nodes(goal.leaving, views):
         return not others.of("silent", "mode", "identity", "unknown")
     return may_move_slots(others)

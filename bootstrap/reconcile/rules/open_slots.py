@@ -23,13 +23,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from valkey_bootstrap.planning.server_versions import reads_keys_of
+from valkey_bootstrap.planning.server_versions import can_transfer_keys
 from valkey_bootstrap.planning.slots import SLOTS, expand
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, Views, responding_servers
 
-_OPEN = re.compile(r"\[(?P<slot>[0-9]{1,5})-(?P<arrow>[<>])-(?P<other>[0-9a-f]{40})\]")
+_OPEN_SLOT = re.compile(r"\[(?P<slot>[0-9]{1,5})-(?P<arrow>[<>])-(?P<other>[0-9a-f]{40})\]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class StuckSlot:
     slot: int
     node: str
     reason: str
-    needs_silent: bool = False
+    needs_unresponsive: bool = False
 
 
 SlotRepair = FinishMigration | ClaimSlot | MarkStable | MoveKeysToOwner | StuckSlot
@@ -100,19 +100,19 @@ SlotKeyCounts = Mapping[tuple[str, int], int]
 """(node, slot) -> how many keys of the slot the node has."""
 
 
-def read_opening(node: str, text: str) -> OpenSlot:
+def parse_open_slot(node: str, text: str) -> OpenSlot:
     """Parse an open slot of CLUSTER NODES: ``[5->-ID]`` while it migrates to a node, ``[5-<-ID]`` while it is imported.
 
     Raises:
         ValueError: the text is not in that form.
     """
-    found = _OPEN.fullmatch(text)
-    if found is None or int(found["slot"]) >= SLOTS:
+    match = _OPEN_SLOT.fullmatch(text)
+    if match is None or int(match["slot"]) >= SLOTS:
         raise ValueError(f"not an open slot: {text[:80]!r}")
-    return OpenSlot(int(found["slot"]), node, "migrating" if found["arrow"] == ">" else "importing", found["other"])
+    return OpenSlot(int(match["slot"]), node, "migrating" if match["arrow"] == ">" else "importing", match["other"])
 
 
-def openings(views: Views) -> tuple[OpenSlot, ...]:
+def find_open_slots(views: Views) -> tuple[OpenSlot, ...]:
     """Return the open slots of all responding primaries.
 
     A replica mirrors the open slots of its primary, but may miss that they were closed (valkey-io/valkey issue 998).
@@ -124,113 +124,115 @@ def openings(views: Views) -> tuple[OpenSlot, ...]:
     for view in nodes.values():
         if view.link == "down":
             continue
-        leader = names.get(view.myself.primary or view.id)
-        if leader:
-            reported += [(leader, text) for text in view.myself.open_slots]
-    return tuple(read_opening(leader, text) for leader, text in dict.fromkeys(reported))
+        primary = names.get(view.myself.primary or view.id)
+        if primary:
+            reported += [(primary, text) for text in view.myself.open_slots]
+    return tuple(parse_open_slot(primary, text) for primary, text in dict.fromkeys(reported))
 
 
-def to_count(views: Views) -> tuple[tuple[str, int], ...]:
+def slots_to_count(views: Views) -> tuple[tuple[str, int], ...]:
     """Return the (node, slot) pairs whose key counts `plan_slot_repairs` needs."""
-    situation = _Situation(views)
-    found: dict[tuple[str, int], None] = {}
-    for opening in openings(views):
-        nodes = (opening.node, situation.owner(opening.slot), situation.leader(opening.other))
-        found.update(dict.fromkeys((node, opening.slot) for node in nodes if node))
-    return tuple(found)
+    owners = _SlotOwnership(views)
+    pairs: dict[tuple[str, int], None] = {}
+    for open_slot in find_open_slots(views):
+        nodes = (open_slot.node, owners.owner(open_slot.slot), owners.primary_of(open_slot.other))
+        pairs.update(dict.fromkeys((node, open_slot.slot) for node in nodes if node))
+    return tuple(pairs)
 
 
-def repair(views: Views, keys: SlotKeyCounts) -> tuple[SlotRepair, ...]:
+def plan_slot_repairs(views: Views, keys: SlotKeyCounts) -> tuple[SlotRepair, ...]:
     """Return the repairs for all open slots, in execution order.
 
     `keys` must contain the pairs that `slots_to_count` returns.
     """
     by_slot: dict[int, list[OpenSlot]] = {}
-    for opening in openings(views):
-        by_slot.setdefault(opening.slot, []).append(opening)
-    situation = _Situation(views)
-    return tuple(each for slot in sorted(by_slot) for each in _repair_slot(situation, by_slot[slot], keys))
+    for open_slot in find_open_slots(views):
+        by_slot.setdefault(open_slot.slot, []).append(open_slot)
+    owners = _SlotOwnership(views)
+    return tuple(action for slot in sorted(by_slot) for action in _repair_slot(owners, by_slot[slot], keys))
 
 
-def _repair_slot(situation: _Situation, found: list[OpenSlot], keys: SlotKeyCounts) -> Iterator[SlotRepair]:
-    slot = found[0].slot
-    owner = situation.owner(slot)
+def _repair_slot(owners: _SlotOwnership, entries: list[OpenSlot], keys: SlotKeyCounts) -> Iterator[SlotRepair]:
+    slot = entries[0].slot
+    owner = owners.owner(slot)
     if owner is None:
-        yield _inherit(situation, found)
+        yield _repair_unowned(owners, entries)
         return
-    leaving = next((each for each in found if each.node == owner and each.direction == "migrating"), None)
-    ending = _end(situation, leaving, found, keys) if leaving else None
-    if isinstance(ending, MarkStable):
+    migrating = next((entry for entry in entries if entry.node == owner and entry.direction == "migrating"), None)
+    owner_repair = _repair_migrating(owners, migrating, entries, keys) if migrating else None
+    if isinstance(owner_repair, MarkStable):
         # The owner comes first: until it has closed the slot, clients may write new keys at the target. The other nodes
         # follow after the next poll.
-        yield ending
+        yield owner_repair
         return
-    for node in dict.fromkeys(each.node for each in found):
-        if isinstance(ending, FinishMigration) and node in (ending.source, ending.target):
+    for node in dict.fromkeys(entry.node for entry in entries):
+        if isinstance(owner_repair, FinishMigration) and node in (owner_repair.source, owner_repair.target):
             continue
-        if isinstance(ending, StuckSlot) and node == owner:
+        if isinstance(owner_repair, StuckSlot) and node == owner:
             continue
-        action = _leave(situation, slot, node, owner, keys)
+        action = _repair_stray(owners, slot, node, owner, keys)
         # An owner that is migrating the slot takes no new keys. Other nodes send theirs to the new owner, after the
         # next poll.
-        if not (isinstance(ending, FinishMigration) and isinstance(action, MoveKeysToOwner)):
+        if not (isinstance(owner_repair, FinishMigration) and isinstance(action, MoveKeysToOwner)):
             yield action
-    if ending is not None:
-        yield ending
+    if owner_repair is not None:
+        yield owner_repair
 
 
-def _inherit(situation: _Situation, found: list[OpenSlot]) -> SlotRepair:
+def _repair_unowned(owners: _SlotOwnership, entries: list[OpenSlot]) -> SlotRepair:
     """Choose the repair for a slot whose owner is not among the responding nodes."""
-    slot = found[0].slot
-    node = found[0].node
-    if situation.silent or slot not in situation.unowned:
-        why = f"has the half moved slot {slot}, but no node that answers owns it{situation.silence()}"
-        return StuckSlot(slot, node, why, needs_silent=bool(situation.silent))
-    target = next((each.node for each in found if each.direction == "importing"), None)
+    slot = entries[0].slot
+    node = entries[0].node
+    if owners.unresponsive or slot not in owners.unowned:
+        reason = f"has the half moved slot {slot}, but no node that answers owns it{owners.unresponsive_suffix()}"
+        return StuckSlot(slot, node, reason, needs_unresponsive=bool(owners.unresponsive))
+    target = next((entry.node for entry in entries if entry.direction == "importing"), None)
     if target:
         return ClaimSlot(slot, target)
     # Without a target, the owner died after the move, and the source has no key of the slot any more.
     return MarkStable(slot, node, node)
 
 
-def _end(situation: _Situation, leaving: OpenSlot, found: list[OpenSlot], keys: SlotKeyCounts) -> SlotRepair:
+def _repair_migrating(
+    owners: _SlotOwnership, migrating: OpenSlot, entries: list[OpenSlot], keys: SlotKeyCounts
+) -> SlotRepair:
     """Choose the repair for a slot that its owner is migrating."""
-    slot = leaving.slot
-    owner = leaving.node
-    target = situation.leader(leaving.other)
+    slot = migrating.slot
+    owner = migrating.node
+    target = owners.primary_of(migrating.other)
     if target == owner:
         # The target has become a replica of the source, so it has no key that the source lacks.
         return MarkStable(slot, owner, owner)
     if target is not None:
-        importing = any(each.node == target and each.direction == "importing" for each in found)
+        importing = any(entry.node == target and entry.direction == "importing" for entry in entries)
         # A target that is not importing redirects clients, so no new key was written there.
-        able = importing and reads_keys_of(situation.nodes[owner], situation.nodes[target])
-        if able or keys.get((target, slot)):
+        can_finish = importing and can_transfer_keys(owners.nodes[owner], owners.nodes[target])
+        if can_finish or keys.get((target, slot)):
             return FinishMigration(slot, owner, target)
         return MarkStable(slot, owner, owner)
-    if situation.silent:
-        why = f"is moving slot {slot} to a node that does not answer{situation.silence()}"
-        return StuckSlot(slot, owner, why, needs_silent=True)
+    if owners.unresponsive:
+        reason = f"is moving slot {slot} to a node that does not answer{owners.unresponsive_suffix()}"
+        return StuckSlot(slot, owner, reason, needs_unresponsive=True)
     # Every node responds, and none is the target, so the target lost its data and has a new id, or was removed.
     return MarkStable(slot, owner, owner)
 
 
-def _leave(situation: _Situation, slot: int, node: str, owner: str, keys: SlotKeyCounts) -> SlotRepair:
+def _repair_stray(owners: _SlotOwnership, slot: int, node: str, owner: str, keys: SlotKeyCounts) -> SlotRepair:
     """Choose the repair for a node that has a slot open, but is not part of a migration that can be finished."""
     if node == owner or not keys.get((node, slot)):
         return MarkStable(slot, node, owner)
-    if situation.claims(node, slot):
+    if owners.claims(node, slot):
         return StuckSlot(slot, node, f"has keys of slot {slot} and claims to own it, but {owner} owns it")
     return MoveKeysToOwner(slot, node, owner)
 
 
-class _Situation:
+class _SlotOwnership:
     """Finds the owner of a slot and the primary that has a node's data, from what the nodes report about themselves."""
 
     def __init__(self, views: Views) -> None:
         self.nodes = responding_servers(views)
         self._names = {view.id: name for name, view in self.nodes.items()}
-        self.silent = tuple(name for name, view in views.items() if isinstance(view, PollFailure))
+        self.unresponsive = tuple(name for name, view in views.items() if isinstance(view, PollFailure))
         self.unowned = expand(unowned_slots(self.nodes))
 
     def owner(self, slot: int) -> str | None:
@@ -242,10 +244,10 @@ class _Situation:
         return max(claiming, key=lambda name: self.nodes[name].myself.epoch, default=None)
 
     def claims(self, node: str, slot: int) -> bool:
-        mine = self.nodes[node].myself
-        return mine.role == "primary" and any(first <= slot <= last for first, last in mine.slots)
+        myself = self.nodes[node].myself
+        return myself.role == "primary" and any(first <= slot <= last for first, last in myself.slots)
 
-    def leader(self, node_id: str) -> str | None:
+    def primary_of(self, node_id: str) -> str | None:
         """Return the primary that has a node's data now: the node itself or, if it is a replica, its primary.
 
         The result is None if the node or its primary does not respond.
@@ -260,6 +262,6 @@ class _Situation:
             node_id = view.myself.primary or ""
         return None
 
-    def silence(self) -> str:
+    def unresponsive_suffix(self) -> str:
         """Return a message suffix that lists the unresponsive nodes, or "" if all respond."""
-        return f" ({listing(self.silent, 3)} cannot be asked)" if self.silent else ""
+        return f" ({listing(self.unresponsive, 3)} cannot be asked)" if self.unresponsive else ""

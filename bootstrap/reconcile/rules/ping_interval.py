@@ -21,22 +21,22 @@ from typing import NamedTuple
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
-BRISK_UP_TO = 48
+MAX_FAST_NODES = 48
 """Measured on two cores: 48 nodes still form within a second, and 100 flag each other as failing."""
 
-BRISK_IN_CONTAINERS_UP_TO = 24
+MAX_FAST_CONTAINERS = 24
 """Container traffic passes through a bridge and NAT. Measured: 36 nodes already flag each other as failing."""
 
 SLOW_SECONDS = 0.25
 """A round trip that takes longer means that the machine is overloaded."""
 
-STRAGGLERS = 0.1
+MAX_STRAGGLER_RATIO = 0.1
 """The fraction of nodes that may still be connecting when others are told to ping."""
 
-SPEAKERS_AT_ONCE = 8
+CONCURRENT_PINGERS = 8
 """Measured with 100 nodes: the pings of this many keep one core busy."""
 
-SPEAKING_ROUNDS = 25
+PING_ROUNDS = 25
 """Clusters of over 200 nodes get more concurrent pingers instead of more rounds. They run on many cores."""
 
 
@@ -51,25 +51,25 @@ class GossipTiming(NamedTuple):
     timeout: int
 
 
-BRISK = GossipTiming(100, 500)
-CALM = GossipTiming(4000, 15000)
+FAST_GOSSIP = GossipTiming(100, 500)
+SLOW_GOSSIP = GossipTiming(4000, 15000)
 
 TIMEOUTS = (500, 1000, 2000, 4000, 5000, 8000, 15000)
 """Every node timeout that this tool sets while a cluster forms, in milliseconds."""
 
-MOVING_TIMEOUT = 60000
+MIGRATION_NODE_TIMEOUT = 60000
 """The node timeout in milliseconds during key-by-key migration: a server blocks while it sends a large value."""
 
-_SET: Mapping[str, frozenset[str]] = {
+_TEMPORARY_VALUES: Mapping[str, frozenset[str]] = {
     # Every temporary value that this tool sets. They identify the overrides that an interrupted command left behind.
-    "cluster-node-timeout": frozenset(map(str, (*TIMEOUTS, MOVING_TIMEOUT))),
-    "cluster-ping-interval": frozenset({str(BRISK.ping), str(CALM.ping)}),
+    "cluster-node-timeout": frozenset(map(str, (*TIMEOUTS, MIGRATION_NODE_TIMEOUT))),
+    "cluster-ping-interval": frozenset({str(FAST_GOSSIP.ping), str(SLOW_GOSSIP.ping)}),
     "repl-diskless-sync-delay": frozenset({"0"}),
     "repl-diskless-load": frozenset({"on-empty-db"}),
 }
 
 
-def left_open(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[str, str]:
+def leftover_overrides(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[str, str]:
     """Return the settings that an interrupted formation left on a node, with their original values.
 
     A value that formation never sets is omitted: the user has changed it since.
@@ -77,49 +77,49 @@ def left_open(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[s
     return {
         key: originals[key]
         for key, value in values.items()
-        if key in originals and value != originals[key] and value in _SET.get(key, ())
+        if key in originals and value != originals[key] and value in _TEMPORARY_VALUES.get(key, ())
     }
 
 
-def left_by_command(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[str, str]:
+def confirmed_leftovers(values: Mapping[str, str], originals: Mapping[str, str]) -> dict[str, str]:
     """Return `leftover_overrides`, unless the ping interval suggests that a user chose the values.
 
     Every command that overrides settings also sets the ping interval to one of `_TEMPORARY_VALUES`. Redis 7.0 has no
     such setting.
     """
     ping = values.get("cluster-ping-interval")
-    if ping is not None and ping not in _SET["cluster-ping-interval"]:
+    if ping is not None and ping not in _TEMPORARY_VALUES["cluster-ping-interval"]:
         return {}
-    return left_open(values, originals)
+    return leftover_overrides(values, originals)
 
 
-def pace_for(nodes: int, *, pings: bool = True, containers: bool = False) -> GossipTiming:
+def initial_timing(nodes: int, *, has_ping_interval: bool = True, containers: bool = False) -> GossipTiming:
     """Return the gossip timing with which a formation begins.
 
     `has_ping_interval` is false for servers without `cluster-ping-interval`, such as Redis 7.0. They ping after half
     the node timeout, so the timeout determines both values.
     """
-    brisk_up_to = BRISK_IN_CONTAINERS_UP_TO if containers or not pings else BRISK_UP_TO
-    if nodes > brisk_up_to:
-        return CALM
-    shortest_timeout_up_to = BRISK_UP_TO / 2 if pings else BRISK_UP_TO / 4
-    if nodes > shortest_timeout_up_to:
+    max_fast_nodes = MAX_FAST_CONTAINERS if containers or not has_ping_interval else MAX_FAST_NODES
+    if nodes > max_fast_nodes:
+        return SLOW_GOSSIP
+    max_short_timeout_nodes = MAX_FAST_NODES / 2 if has_ping_interval else MAX_FAST_NODES / 4
+    if nodes > max_short_timeout_nodes:
         # With more nodes, some occasionally respond late. The longer timeout keeps them from being flagged as failing.
-        return GossipTiming(BRISK.ping, 2 * BRISK.timeout)
-    return BRISK
+        return GossipTiming(FAST_GOSSIP.ping, 2 * FAST_GOSSIP.timeout)
+    return FAST_GOSSIP
 
 
-def strained(agreement: HealthReport, round_trip: float) -> bool:
+def is_overloaded(report: HealthReport, round_trip: float) -> bool:
     """Return whether the machine is overloaded: nodes respond slowly, or suspect others of having failed."""
-    return round_trip > SLOW_SECONDS or _has_suspicions(agreement)
+    return round_trip > SLOW_SECONDS or _has_pfail(report)
 
 
-def _has_suspicions(agreement: HealthReport) -> bool:
+def _has_pfail(report: HealthReport) -> bool:
     """Return whether a node flags another one as PFAIL (``fail?``), which no majority has confirmed."""
-    return any(doubt.peer and "fail?" in doubt.peer.flags for doubt in agreement.of("flag"))
+    return any(issue.peer and "fail?" in issue.peer.flags for issue in report.of("flag"))
 
 
-def speakers(views: Views, agreement: HealthReport) -> tuple[str, ...]:
+def select_pingers(views: Views, report: HealthReport) -> tuple[str, ...]:
     """Return the nodes that should ping all others now, in a cluster with slow gossip.
 
     - Nodes whose role, slots, address or replication offset another node does not know yet.
@@ -129,40 +129,40 @@ def speakers(views: Views, agreement: HealthReport) -> tuple[str, ...]:
     connection no ping can be sent, and connecting keeps the machine busy enough.
     """
     nodes = responding_servers(views)
-    linking = {doubt.node for doubt in agreement.of("link")}
-    if agreement.of("silent", "mode", "identity") or len(linking) > len(nodes) * STRAGGLERS:
+    connecting = {issue.node for issue in report.of("link")}
+    if report.of("silent", "mode", "identity") or len(connecting) > len(nodes) * MAX_STRAGGLER_RATIO:
         return ()
-    named = {doubt.about for doubt in agreement.of("belief", "address")}
-    named |= {doubt.node for doubt in agreement.of("unknown", "flag")}
+    selected = {issue.about for issue in report.of("belief", "address")}
+    selected |= {issue.node for issue in report.of("unknown", "flag")}
     # A replica has no replication offset to report before the link to its primary is up.
-    named |= {doubt.about for doubt in agreement.of("hidden") if nodes[doubt.about].link == "up"}
+    selected |= {issue.about for issue in report.of("hidden") if nodes[issue.about].link == "up"}
     # Replicas whose offset is still 0 come last: their primaries have just been told to raise it (`AdvanceOffset`).
     in_order = sorted(nodes, key=lambda name: nodes[name].link == "up" and nodes[name].offset == 0)
-    return tuple(name for name in in_order if name in named)
+    return tuple(name for name in in_order if name in selected)
 
 
-def speakers_at_once(nodes: int) -> int:
+def max_concurrent_pingers(nodes: int) -> int:
     """Return how many nodes from `select_pingers` may have the low ping interval concurrently.
 
     A node keeps pinging until its interval is restored. If too many do, they delay that command for each other.
     """
-    return max(SPEAKERS_AT_ONCE, nodes // SPEAKING_ROUNDS)
+    return max(CONCURRENT_PINGERS, nodes // PING_ROUNDS)
 
 
-def ready_to_settle(views: Views, agreement: HealthReport) -> tuple[str, ...]:
+def nodes_awaiting_timeout(views: Views, report: HealthReport) -> tuple[str, ...]:
     """Return the nodes that are only waiting out a delay that a lower node timeout would shorten.
 
     There are two such delays: primaries wait before they report ok, and a node that has flagged a primary with slots as
     failed keeps the flag for twice its timeout, even if that primary responds again (`clearNodeFailureIfNeeded`).
     """
-    if agreement.of("silent", "mode", "identity", "link", "unknown", "coverage") or _has_suspicions(agreement):
+    if report.of("silent", "mode", "identity", "link", "unknown", "coverage") or _has_pfail(report):
         return ()
-    flagging = {doubt.node for doubt in agreement.of("flag")}
+    flagging = {issue.node for issue in report.of("flag")}
     if flagging:
         return tuple(name for name in responding_servers(views) if name in flagging)
-    if agreement.of("belief"):
+    if report.of("belief"):
         return ()
-    lacking = {doubt.node for doubt in agreement.of("state")}
+    not_ok = {issue.node for issue in report.of("state")}
     return tuple(
-        name for name, view in responding_servers(views).items() if name in lacking and view.myself.role == "primary"
+        name for name, view in responding_servers(views).items() if name in not_ok and view.myself.role == "primary"
     )

@@ -39,7 +39,7 @@ PLACEHOLDER = "0" * 40
 _HIDING_RULE = "-cluster|info"
 
 
-def first_nodes_file(node_id: str, address: Address, bus_port: int) -> bytes:
+def initial_nodes_conf(node_id: str, address: Address, bus_port: int) -> bytes:
     """Return the `nodes.conf` of a primary that has never run.
 
     The transaction replaces its id. Only the port of its address is written: a server learns its host from other nodes.
@@ -78,7 +78,7 @@ def show_state(node: PlannedNode, user: str | None) -> tuple[Step, ...]:
     )
 
 
-def follows_placeholder(view: NodeView) -> bool:
+def is_placeholder_replica(view: NodeView) -> bool:
     """Return whether a server is in its initial state: it knows only itself and the placeholder, and has no data."""
     return (
         view.peers.keys() == {view.id, PLACEHOLDER}
@@ -87,17 +87,17 @@ def follows_placeholder(view: NodeView) -> bool:
     )
 
 
-def never_met(views: Views) -> bool:
+def is_unformed(views: Views) -> bool:
     """Return whether the creation of a cluster with these nodes was interrupted before they converged."""
     nodes = responding_servers(views)
-    started = [view for view in nodes.values() if follows_placeholder(view) or view.state == HIDDEN]
-    alone = [view for view in nodes.values() if follows_placeholder(view) or view.alone]
+    started = [view for view in nodes.values() if is_placeholder_replica(view) or view.state == HIDDEN]
+    alone = [view for view in nodes.values() if is_placeholder_replica(view) or view.alone]
     return bool(started) or (len(views) > 1 and 0 < len(nodes) == len(alone))
 
 
 def without_placeholder(nodes: Mapping[str, NodeView]) -> dict[str, NodeView]:
     """Return the views with each placeholder replica shown as it will be after a reset."""
-    return {name: _after_reset(view) if follows_placeholder(view) else view for name, view in nodes.items()}
+    return {name: _after_reset(view) if is_placeholder_replica(view) else view for name, view in nodes.items()}
 
 
 def _after_reset(view: NodeView) -> NodeView:
@@ -109,10 +109,10 @@ def in_transactions(steps: Sequence[Step], names: Collection[str]) -> Iterator[S
     """Yield the steps. Each of the named servers is reset first, and runs its own steps in the same transaction."""
     yield from (step for step in steps if step.node not in names)
     for name in names:
-        mine = [step for step in steps if step.node == name]
+        node_steps = [step for step in steps if step.node == name]
         yield Transaction(name, "MULTI")
         yield Reset(name)
-        yield from (step for step in mine if not isinstance(step, FirstWrite))
+        yield from (step for step in node_steps if not isinstance(step, FirstWrite))
         yield Transaction(name, "EXEC")
         # Before the end of the transaction the server is a replica, and refuses writes.
-        yield from (step for step in mine if isinstance(step, FirstWrite))
+        yield from (step for step in node_steps if isinstance(step, FirstWrite))

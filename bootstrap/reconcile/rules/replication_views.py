@@ -23,7 +23,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     version_of,
 )
 
-Identify = Callable[[Address], str]
+NodeNameResolver = Callable[[Address], str]
 """Returns the name of the node at an address, or the address as a string if it is unknown."""
 
 
@@ -115,15 +115,15 @@ class SentinelView(NodeView):
         return self.leader.name if self.leader else None
 
 
-def servers_of(views: Views) -> dict[str, ServerView]:
+def server_views(views: Views) -> dict[str, ServerView]:
     return {name: view for name, view in views.items() if isinstance(view, ServerView)}
 
 
-def sentinels_of(views: Views) -> dict[str, SentinelView]:
+def sentinel_views(views: Views) -> dict[str, SentinelView]:
     return {name: view for name, view in views.items() if isinstance(view, SentinelView)}
 
 
-def make_server_view(name: str, info: Mapping[str, str], libraries: object, identify: Identify) -> ServerView:
+def make_server_view(name: str, info: Mapping[str, str], libraries: object, identify: NodeNameResolver) -> ServerView:
     """Build a view from the fields of INFO, and the reply to FUNCTION LIST."""
     view = ServerView(
         id=name,
@@ -156,7 +156,7 @@ def make_server_view(name: str, info: Mapping[str, str], libraries: object, iden
 
 
 def make_sentinel_view(
-    name: str, info: Mapping[str, str], watched: Sequence[object], identify: Identify
+    name: str, info: Mapping[str, str], replies: Sequence[object], identify: NodeNameResolver
 ) -> SentinelView:
     """Build a view from the fields of INFO, and the replies to `SENTINEL MASTER`, `REPLICAS` and `SENTINELS`."""
     view = SentinelView(
@@ -166,56 +166,57 @@ def make_sentinel_view(
         cluster_mode=False,
         run_id=info.get("run_id", ""),
         tilt=info.get("sentinel_tilt") == "1",
-        monitored=_number(info, "sentinel_masters"),
+        monitored=_int_field(info, "sentinel_masters"),
     )
-    leader, replicas, others = watched
-    if not (isinstance(leader, list) and isinstance(replicas, list) and isinstance(others, list)):
+    primary, replicas, others = replies
+    if not (isinstance(primary, list) and isinstance(replicas, list) and isinstance(others, list)):
         return view
-    fields = as_map(leader)
+    fields = as_map(primary)
     return replace(
         view,
-        epoch=_number(fields, "config-epoch"),
-        quorum=_number(fields, "quorum"),
+        epoch=_int_field(fields, "config-epoch"),
+        quorum=_int_field(fields, "quorum"),
         options={key: str(fields[key]) for key in _OPTIONS if key in fields},
-        leader=_watched(fields, identify),
-        replicas=_by_name(replicas, identify),
-        listed_servers=tuple(_watched(as_map(entry), identify).name for entry in (leader, *replicas)),
-        others=_by_name(others, identify),
+        leader=_parse_instance(fields, identify),
+        replicas=_instances_by_name(replicas, identify),
+        listed_servers=tuple(_parse_instance(as_map(entry), identify).name for entry in (primary, *replicas)),
+        others=_instances_by_name(others, identify),
     )
 
 
 _OPTIONS = ("down-after-milliseconds", "failover-timeout", "parallel-syncs")
 
-_NO_FAULTS = ("master", "primary", "slave", "replica", "sentinel", "master_down", "primary_down")
+_BENIGN_FLAGS = ("master", "primary", "slave", "replica", "sentinel", "master_down", "primary_down")
 """Role flags, and a peer's last vote on the primary, which may persist long after the failover."""
 
 _SAME_REPLY_MILLISECONDS = 100
 """The tolerance between two ages of the same reply: a Sentinel reads its clock again for each field."""
 
 
-def _by_name(entries: Sequence[object], identify: Identify) -> dict[str, MonitoredInstance]:
-    found = (_watched(as_map(entry), identify) for entry in entries)
-    return {each.name: each for each in found}
+def _instances_by_name(entries: Sequence[object], identify: NodeNameResolver) -> dict[str, MonitoredInstance]:
+    instances = (_parse_instance(as_map(entry), identify) for entry in entries)
+    return {instance.name: instance for instance in instances}
 
 
-def _watched(fields: Mapping[str, object], identify: Identify) -> MonitoredInstance:
-    address = Address(str(fields.get("ip", "")), _number(fields, "port"))
+def _parse_instance(fields: Mapping[str, object], identify: NodeNameResolver) -> MonitoredInstance:
+    address = Address(str(fields.get("ip", "")), _int_field(fields, "port"))
     # Until the first reply of a replica, this port is 0, and its link counts as up.
-    followed = Address(str(fields.get("master-host", "")), _number(fields, "master-port"))
+    primary = Address(str(fields.get("master-host", "")), _int_field(fields, "master-port"))
     return MonitoredInstance(
         name=identify(address),
         address=address,
-        faults=tuple(flag for flag in str(fields.get("flags", "")).split(",") if flag not in _NO_FAULTS),
+        faults=tuple(flag for flag in str(fields.get("flags", "")).split(",") if flag not in _BENIGN_FLAGS),
         run=str(fields.get("runid", "")),
-        follows=identify(followed) if followed.port else None,
+        follows=identify(primary) if primary.port else None,
         linked=fields.get("master-link-status") == "ok",
-        pinged=_number(fields, "last-ping-sent") > 0,
-        refused=_number(fields, "last-ok-ping-reply") - _number(fields, "last-ping-reply") > _SAME_REPLY_MILLISECONDS,
-        ping_age=_number(fields, "last-ping-sent") / 1000,
-        report_age=_number(fields, "info-refresh") / 1000,
-        down_age=_number(fields, "s-down-time") / 1000,
+        pinged=_int_field(fields, "last-ping-sent") > 0,
+        refused=_int_field(fields, "last-ok-ping-reply") - _int_field(fields, "last-ping-reply")
+        > _SAME_REPLY_MILLISECONDS,
+        ping_age=_int_field(fields, "last-ping-sent") / 1000,
+        report_age=_int_field(fields, "info-refresh") / 1000,
+        down_age=_int_field(fields, "s-down-time") / 1000,
     )
 
 
-def _number(fields: Mapping[str, object], name: str) -> int:
+def _int_field(fields: Mapping[str, object], name: str) -> int:
     return int(str(fields.get(name, 0)))

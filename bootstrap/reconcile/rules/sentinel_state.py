@@ -9,48 +9,48 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState
-from valkey_bootstrap.reconcile.rules.replication_views import SentinelView, ServerView, sentinels_of, servers_of
+from valkey_bootstrap.reconcile.rules.replication_views import SentinelView, ServerView, sentinel_views, server_views
 from valkey_bootstrap.reconcile.rules.views import Views
 
 
-def last_primary(noted: str, answering: Mapping[str, ServerView]) -> str:
+def last_primary(recorded: str, responding: Mapping[str, ServerView]) -> str:
     """Return the last primary. `recorded` has the highest epoch in the Sentinels' files and this tool's records."""
-    primaries = [name for name, view in answering.items() if view.follows is None]
-    if noted in primaries:
-        return noted
+    primaries = [name for name, view in responding.items() if view.follows is None]
+    if recorded in primaries:
+        return recorded
     # Another server may have been promoted, by an unfinished election or by a user. A primary that was merely started
     # manually has neither a history as a replica nor replicas of its own.
-    followed = {view.follows for view in answering.values() if view.link == "up"}
-    successors = [name for name in primaries if answering[name].was_replica or name in followed]
-    return max(successors, key=lambda name: (name in followed, answering[name].offset), default=noted)
+    with_replicas = {view.follows for view in responding.values() if view.link == "up"}
+    successors = [name for name in primaries if responding[name].was_replica or name in with_replicas]
+    return max(successors, key=lambda name: (name in with_replicas, responding[name].offset), default=recorded)
 
 
-def unproven_replicas(primary: str, shard: ShardState, starting: Collection[str]) -> list[str]:
+def unsynced_replicas(primary: str, shard: ShardState, starting: Collection[str]) -> list[str]:
     """Return the servers that would run without their primary, and were not in sync with it when it was lost.
 
     Sentinels promote such a replica, even an empty one, and prefer it to one whose link broke long ago. `starting` are
     the servers that are being started or resumed.
     """
-    if primary in shard.answering or primary in starting:
+    if primary in shard.responding or primary in starting:
         return []
-    unsynced = [name for name, view in shard.answering.items() if not view.synced]
-    return [*unsynced, *(name for name in starting if name not in shard.answering)]
+    unsynced = [name for name, view in shard.responding.items() if not view.synced]
+    return [*unsynced, *(name for name in starting if name not in shard.responding)]
 
 
-def sentinels_are_calm(primary: str, views: Views, running: Collection[str]) -> bool:
+def are_sentinels_stable(primary: str, views: Views, running: Collection[str]) -> bool:
     """Return whether a server is acting as the primary, and all `running` Sentinels consider it healthy.
 
     Otherwise they may start a failover at any moment, or have one in progress.
     """
-    server = servers_of(views).get(primary)
+    server = server_views(views).get(primary)
     if server is None or server.follows is not None:
         return False
-    sentinels = sentinels_of(views)
-    return all(name in sentinels and _watches_calmly(sentinels[name], server) for name in running)
+    sentinels = sentinel_views(views)
+    return all(name in sentinels and _sees_healthy_primary(sentinels[name], server) for name in running)
 
 
-def _watches_calmly(sentinel: SentinelView, primary: ServerView) -> bool:
-    leader = sentinel.leader
-    if leader is None or sentinel.tilt:
+def _sees_healthy_primary(sentinel: SentinelView, primary: ServerView) -> bool:
+    monitored = sentinel.leader
+    if monitored is None or sentinel.tilt:
         return False
-    return (leader.name, leader.run) == (primary.id, primary.run_id) and not leader.faults
+    return (monitored.name, monitored.run) == (primary.id, primary.run_id) and not monitored.faults

@@ -23,31 +23,31 @@ class SlotClaim:
     primary_bus_port: int | None = None  # of a replica's primary; with TLS, the file has 0 as its data port
 
 
-def read_claim(nodes_file: bytes) -> SlotClaim | None:
+def parse_claim(nodes_file: bytes) -> SlotClaim | None:
     """Return the claim in a `nodes.conf`, or None if the file is missing or corrupt, which the server reports."""
     lines = nodes_file.decode(errors="replace").splitlines()
     try:
         peers = parse_nodes("\n".join(line for line in lines if not line.startswith("vars ")))
     except ValueError:
         return None
-    return claim_in(peers)
+    return claim_from_peers(peers)
 
 
-def claim_in(peers: Mapping[str, Peer]) -> SlotClaim | None:
+def claim_from_peers(peers: Mapping[str, Peer]) -> SlotClaim | None:
     """Return the claim of the node that knows these peers."""
     for own in peers.values():
         if "myself" in own.flags:
-            leader = peers.get(own.primary or own.id)
-            slots = leader.slots if leader else ()
+            primary = peers.get(own.primary or own.id)
+            slots = primary.slots if primary else ()
             epoch = own.epoch if own.role == "primary" else 0
-            primary_bus_port = leader.bus_port if leader and own.primary else None
+            primary_bus_port = primary.bus_port if primary and own.primary else None
             return SlotClaim(slots, epoch, primary_bus_port)
     return None
 
 
-def cluster_shards(claims: Mapping[str, SlotClaim], answering: Collection[str]) -> dict[str, list[str]]:
+def cluster_shards(claims: Mapping[str, SlotClaim], responding: Collection[str]) -> dict[str, list[str]]:
     """Return the last primary of each shard -> all its nodes. A responding primary wins, then the highest epoch."""
-    rank = {name: (name in answering, claim.epoch) for name, claim in claims.items() if claim.epoch and claim.slots}
+    rank = {name: (name in responding, claim.epoch) for name, claim in claims.items() if claim.epoch and claim.slots}
     shards = {}
     for primary, own_rank in rank.items():
         members = [name for name, claim in claims.items() if common(claim.slots, claims[primary].slots)]
@@ -56,29 +56,31 @@ def cluster_shards(claims: Mapping[str, SlotClaim], answering: Collection[str]) 
     return shards
 
 
-def kept_elsewhere(claim: SlotClaim | None, nodes: Mapping[str, NodeView]) -> bool:
+def is_owned_elsewhere(claim: SlotClaim | None, nodes: Mapping[str, NodeView]) -> bool:
     """Return whether other nodes own the slots of a claim, and therefore have its keys."""
     unowned = gaps(pair for view in nodes.values() for pair in view.myself.slots)
     return claim is not None and not common(claim.slots, unowned)
 
 
-def outranking(claims: Collection[SlotClaim], layout: Layout, nodes: Mapping[str, NodeView]) -> tuple[BumpEpoch, ...]:
+def epoch_bump_steps(
+    claims: Collection[SlotClaim], layout: Layout, nodes: Mapping[str, NodeView]
+) -> tuple[BumpEpoch, ...]:
     """Return the next steps that raise the config epochs of new owners above the claims of absent nodes.
 
     The higher epoch wins, whenever the old owner comes back. It would take its slots back, and the new owners would
     delete what was written meanwhile.
     """
-    low = [
+    outranked = [
         shard.primary
         for shard in layout.shards
         if any(common(shard.slots, claim.slots) and nodes[shard.primary].epoch <= claim.epoch for claim in claims)
     ]
-    if not low:
+    if not outranked:
         return ()
     highest = max((peer.epoch for view in nodes.values() for peer in view.peers.values()), default=0)
-    able = [name for name in low if nodes[name].epoch < highest]
-    if able:
-        return tuple(map(BumpEpoch, able))
+    can_bump = [name for name in outranked if nodes[name].epoch < highest]
+    if can_bump:
+        return tuple(map(BumpEpoch, can_bump))
     # A node that has the highest epoch cannot raise it. So another one has to exceed it first.
-    others = sorted((name for name in nodes if name not in low), key=lambda name: nodes[name].myself.role)
+    others = sorted((name for name in nodes if name not in outranked), key=lambda name: nodes[name].myself.role)
     return tuple(map(BumpEpoch, others[:1]))

@@ -25,9 +25,9 @@ class LostNode(NamedTuple):
 class TrappedReplica(NamedTuple):
     """A replica that another node permanently shows as a primary; see `trapped_replicas`."""
 
-    holder: str  # the node that shows it as a primary
+    observer: str  # the node that shows it as a primary
     replica: str
-    leader: str  # the replica's primary
+    primary: str  # the replica's primary
 
 
 def current_layout(nodes: Mapping[str, NodeView], lost: Mapping[str, LostNode] | None = None) -> Layout:
@@ -46,7 +46,7 @@ def current_layout(nodes: Mapping[str, NodeView], lost: Mapping[str, LostNode] |
     )
 
 
-def kept_layout(
+def complete_layout(
     members: Sequence[PlannedNode], nodes: Mapping[str, NodeView], holders: Mapping[int, str] | None = None
 ) -> Layout:
     """Return the current topology of the members, completed according to the plan.
@@ -57,23 +57,25 @@ def kept_layout(
 
     `holders` maps each unowned slot that still contains keys to the primary that has them.
     """
-    now = current_layout(nodes)
-    slots = {shard.primary: shard.slots for shard in now.shards}
-    replicas = {shard.primary: list(shard.replicas) for shard in now.shards}
-    for name, found in _new_owners(members, nodes, holders or {}).items():
+    current = current_layout(nodes)
+    slots = {shard.primary: shard.slots for shard in current.shards}
+    replicas = {shard.primary: list(shard.replicas) for shard in current.shards}
+    for name, new_slots in _new_owners(members, nodes, holders or {}).items():
         if name in slots:
-            slots[name] = union([*slots[name], *found])
+            slots[name] = union([*slots[name], *new_slots])
     planned = {node.name: node for node in members}
     for node in members:
         owns_slots = bool(slots.get(node.name))
         is_replica = node.name not in slots
         if owns_slots or (is_replica and not is_orphan(nodes[node.name], nodes)):
             continue
-        home = planned.get(node.primary or node.name, node)
-        leader = next((name for name, view in nodes.items() if common(view.myself.slots, home.slots)), node.primary)
-        if leader in slots and leader != node.name:
+        planned_primary = planned.get(node.primary or node.name, node)
+        primary = next(
+            (name for name, view in nodes.items() if common(view.myself.slots, planned_primary.slots)), node.primary
+        )
+        if primary in slots and primary != node.name:
             slots.pop(node.name, None)
-            replicas[leader] += [node.name, *replicas.pop(node.name, ())]
+            replicas[primary] += [node.name, *replicas.pop(node.name, ())]
     return make_layout(Shard(name, ranges, tuple(replicas[name])) for name, ranges in slots.items())
 
 
@@ -82,18 +84,18 @@ def _new_owners(
 ) -> dict[str, list[SlotRange]]:
     """Return the nodes that should receive the unowned slots; see `complete_layout`."""
     free = unowned_slots(nodes)
-    found: dict[str, list[SlotRange]] = {}
+    assignments: dict[str, list[SlotRange]] = {}
     if holders:
         for slot in expand(free) & holders.keys():
-            found.setdefault(holders[slot], []).append((slot, slot))
+            assignments.setdefault(holders[slot], []).append((slot, slot))
     free = common(free, gaps((slot, slot) for slot in holders))
     if not free:
-        return found
+        return assignments
     names = {view.id: name for name, view in nodes.items()}
     for node in members:
-        leader = names.get(nodes[node.name].myself.primary or "", node.name)
-        found.setdefault(leader, []).extend(common(node.slots, free))
-    return found
+        primary = names.get(nodes[node.name].myself.primary or "", node.name)
+        assignments.setdefault(primary, []).extend(common(node.slots, free))
+    return assignments
 
 
 def dropped_slots(nodes: Mapping[str, NodeView], holders: Mapping[int, str]) -> dict[str, frozenset[int]]:
@@ -106,14 +108,14 @@ def dropped_slots(nodes: Mapping[str, NodeView], holders: Mapping[int, str]) -> 
     if not free:
         return {}
     primaries = {view.id: name for name, view in nodes.items() if view.myself.role == "primary"}
-    found: dict[str, set[int]] = {}
+    assignments: dict[str, set[int]] = {}
     for slot, owners in _shown_owners(nodes, free).items():
         # An unresponsive owner may come back with its data.
         if owners.keys() <= primaries.keys():
             least_shown, _ = owners.most_common()[-1]
             new_owner = holders.get(slot, primaries[least_shown])
-            found.setdefault(new_owner, set()).add(slot)
-    return {name: frozenset(slots) for name, slots in found.items()}
+            assignments.setdefault(new_owner, set()).add(slot)
+    return {name: frozenset(slots) for name, slots in assignments.items()}
 
 
 def _shown_owners(nodes: Mapping[str, NodeView], slots: Sequence[SlotRange]) -> dict[int, Counter[str]]:
@@ -136,13 +138,13 @@ def trapped_replicas(nodes: Mapping[str, NodeView]) -> Iterator[TrappedReplica]:
     """
     names = {view.id: name for name, view in nodes.items()}
     for replica, own in nodes.items():
-        leader = names.get(own.myself.primary or "")
-        if leader is None:
+        primary = names.get(own.myself.primary or "")
+        if primary is None:
             continue
-        for holder, view in nodes.items():
-            line = view.peers.get(own.id)
-            if line and line.role == "primary" and line.epoch > nodes[leader].epoch:
-                yield TrappedReplica(holder, replica, leader)
+        for observer, view in nodes.items():
+            peer = view.peers.get(own.id)
+            if peer and peer.role == "primary" and peer.epoch > nodes[primary].epoch:
+                yield TrappedReplica(observer, replica, primary)
 
 
 def unclaimed_slots(nodes: Mapping[str, NodeView]) -> tuple[SlotRange, ...]:
@@ -166,7 +168,7 @@ def is_orphan(view: NodeView, nodes: Mapping[str, NodeView]) -> bool:
     return all(primary.id != other.id for other in nodes.values())
 
 
-def best_copy(replicas: Collection[str], nodes: Mapping[str, NodeView]) -> str:
+def freshest_replica(replicas: Collection[str], nodes: Mapping[str, NodeView]) -> str:
     """Return the replica that has received the most writes from its primary.
 
     A replica that restarted while its primary was down has only the data that it loaded at startup. It may have more
@@ -175,11 +177,11 @@ def best_copy(replicas: Collection[str], nodes: Mapping[str, NodeView]) -> str:
     return max(replicas, key=lambda name: (nodes[name].synced, nodes[name].offset, sum(nodes[name].keys.values())))
 
 
-def members_of(leaving: Sequence[PlannedNode], views: Views) -> Views:
+def member_views(leaving: Sequence[PlannedNode], views: Views) -> Views:
     """Return the views that must converge, excluding leaving and absent nodes that are already out of the cluster."""
-    known = still_known(leaving, views)
+    known = known_node_ids(leaving, views)
     nodes = responding_servers(views)
-    answering = {view.id for view in nodes.values()}
+    responding_ids = {view.id for view in nodes.values()}
     leaving_names = {node.name for node in leaving}
     staying = [view for name, view in nodes.items() if name not in leaving_names]
 
@@ -189,17 +191,17 @@ def members_of(leaving: Sequence[PlannedNode], views: Views) -> Views:
             return True
         # Case 2: its primary does not respond.
         own = nodes[name].myself
-        if own.primary is not None and own.primary not in answering:
+        if own.primary is not None and own.primary not in responding_ids:
             return True
         # Case 3: it has no slots, and a staying node has forgotten it. A command may have been killed then.
         return not own.slots and any(nodes[name].id not in view.peers for view in staying)
 
-    return without([node for node in leaving if is_out(node.name)], views)
+    return exclude_nodes([node for node in leaving if is_out(node.name)], views)
 
 
-def without(nodes: Sequence[PlannedNode], views: Views) -> Views:
+def exclude_nodes(nodes: Sequence[PlannedNode], views: Views) -> Views:
     """Return the views without some nodes, and without what the others report about them."""
-    ids = set(still_known(nodes, views).values())
+    ids = set(known_node_ids(nodes, views).values())
     names = {node.name for node in nodes}
     return {name: _without_peers(view, ids) for name, view in views.items() if name not in names}
 
@@ -210,7 +212,7 @@ def _without_peers(view: View, ids: Collection[str]) -> View:
     return replace(view, peers={node_id: peer for node_id, peer in view.peers.items() if node_id not in ids})
 
 
-def still_known(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
+def known_node_ids(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
     """Return name -> node id for the leaving nodes, responsive or not, that other nodes still know."""
     if not leaving:
         return {}
@@ -219,35 +221,35 @@ def still_known(leaving: Sequence[PlannedNode], views: Views) -> dict[str, str]:
     known = {peer.id: peer for name, view in nodes.items() if name not in leaving_names for peer in view.peers.values()}
     # A leaving node with slots must forget a dead one, too. Before that, no other node can get the dead node's slots.
     owners = (view for name, view in nodes.items() if name in leaving_names and view.myself.slots)
-    lines = known | {peer.id: peer for view in owners for peer in view.peers.values()}
-    answering = {view.id for view in nodes.values()}
-    silent = [peer for peer in lines.values() if peer.id not in answering]
-    found = {}
+    peers = known | {peer.id: peer for view in owners for peer in view.peers.values()}
+    responding_ids = {view.id for view in nodes.values()}
+    unresponsive = [peer for peer in peers.values() if peer.id not in responding_ids]
+    ids_by_name = {}
     for node in leaving:
         # A responding node is identified by its id, any other by its address.
         if node.name not in nodes:
-            ids = [peer.id for peer in silent if is_at(peer, node.addresses)]
+            ids = [peer.id for peer in unresponsive if is_peer_at(peer, node.addresses)]
             if ids:
-                found[node.name] = ids[0]
+                ids_by_name[node.name] = ids[0]
         elif nodes[node.name].id in known:
-            found[node.name] = nodes[node.name].id
-    return found
+            ids_by_name[node.name] = nodes[node.name].id
+    return ids_by_name
 
 
 def lost_nodes(leaving: Sequence[PlannedNode], views: Views) -> dict[str, LostNode]:
     """Return name -> what the other nodes report about it, for each unresponsive leaving node."""
     nodes = responding_servers(views)
-    found: dict[str, LostNode] = {}
-    for name, node_id in still_known(leaving, views).items():
+    lost: dict[str, LostNode] = {}
+    for name, node_id in known_node_ids(leaving, views).items():
         if name in nodes:
             continue
-        lines = [view.peers[node_id] for view in nodes.values() if node_id in view.peers]
-        slots = union({pair for line in lines for pair in line.slots})
-        found[name] = LostNode(node_id, slots, lines[0].primary)
-    return found
+        peers = [view.peers[node_id] for view in nodes.values() if node_id in view.peers]
+        slots = union({pair for peer in peers for pair in peer.slots})
+        lost[name] = LostNode(node_id, slots, peers[0].primary)
+    return lost
 
 
-def not_joined(nodes: Sequence[PlannedNode], views: Views) -> list[PlannedNode]:
+def unjoined_nodes(nodes: Sequence[PlannedNode], views: Views) -> list[PlannedNode]:
     """Return the nodes that are not running, or that neither know a member nor are known to one.
 
     Such nodes may know each other: a command may have been killed while it introduced them.
@@ -258,30 +260,32 @@ def not_joined(nodes: Sequence[PlannedNode], views: Views) -> list[PlannedNode]:
         empty = {name for name, view in running.items() if view.myself.role == "primary" and not view.myself.slots}
     else:
         empty = {name for name, view in running.items() if view.blank}
-    apart = {node.name: node for node in nodes if node.name not in running or node.name in empty}
+    unjoined = {node.name: node for node in nodes if node.name not in running or node.name in empty}
 
-    def is_apart(peer: Peer) -> bool:
+    def is_unjoined(peer: Peer) -> bool:
         if peer.id in names:
-            return names[peer.id] in apart
-        return any(is_at(peer, node.addresses) for node in apart.values())
+            return names[peer.id] in unjoined
+        return any(is_peer_at(peer, node.addresses) for node in unjoined.values())
 
     def has_joined(node: PlannedNode) -> bool:
-        members = (view for name, view in running.items() if name not in apart)
+        members = (view for name, view in running.items() if name not in unjoined)
         if any(_knows(member, node, views.get(node.name)) for member in members):
             return True
-        return node.name in running and not all(map(is_apart, _known_peers(running[node.name])))
+        return node.name in running and not all(map(is_unjoined, _known_peers(running[node.name])))
 
     # When a node has joined, the nodes that it knows have joined, too.
-    while joined := [name for name, node in apart.items() if has_joined(node)]:
+    while joined := [name for name, node in unjoined.items() if has_joined(node)]:
         for name in joined:
-            del apart[name]
-    return list(apart.values())
+            del unjoined[name]
+    return list(unjoined.values())
 
 
-def is_at(peer: Peer, where: NodeAddresses) -> bool:
+def is_peer_at(peer: Peer, addresses: NodeAddresses) -> bool:
     """Return whether a line of CLUSTER NODES is about a node. Others may know it by any of its hosts and ports."""
-    hosts = {address.host for address in (where.meet, where.host, where.network, where.announced) if address}
-    ports = {address.port for address in (where.meet, where.host, where.announced) if address}
+    hosts = {
+        address.host for address in (addresses.meet, addresses.host, addresses.network, addresses.announced) if address
+    }
+    ports = {address.port for address in (addresses.meet, addresses.host, addresses.announced) if address}
     return not peer.handshake and peer.address.port in ports and (peer.address.host in hosts or not peer.address.host)
 
 
@@ -292,4 +296,4 @@ def _known_peers(view: NodeView) -> list[Peer]:
 def _knows(other: NodeView, node: PlannedNode, view: View | None) -> bool:
     if isinstance(view, NodeView):
         return view.id in other.peers
-    return any(is_at(peer, node.addresses) for peer in other.peers.values())
+    return any(is_peer_at(peer, node.addresses) for peer in other.peers.values())

@@ -18,7 +18,7 @@ from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
 
-NO_NAME = "?"
+UNKNOWN_HOST = "?"
 """The host to which a node sends clients if it prefers host names, and knows none. Clients cannot connect to it."""
 
 
@@ -181,7 +181,7 @@ class PollFailure:
 STOPPED = PollFailure("stopped", stopped=True)
 """The view of a node whose server is not running."""
 
-LATE = ("no-connection", "no-answer")
+TIMEOUT_CODES = ("no-connection", "no-answer")
 """The failure codes that are retried: the node may only be busy, or packets may have been lost."""
 
 View = NodeView | PollFailure
@@ -198,16 +198,18 @@ def responding_nodes(views: Views) -> dict[str, NodeView]:
     return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.is_member}
 
 
-def nameless(nodes: Mapping[str, NodeView]) -> list[str]:
+def nodes_without_hostname(nodes: Mapping[str, NodeView]) -> list[str]:
     """Return the nodes for which some node redirects clients to `UNKNOWN_HOST`."""
-    ids = {node_id for view in nodes.values() for node_id, where in view.listed.items() if where.host == NO_NAME}
+    ids = {
+        node_id for view in nodes.values() for node_id, address in view.listed.items() if address.host == UNKNOWN_HOST
+    }
     return [name for name, view in nodes.items() if view.id in ids]
 
 
-def only_loading(views: Views) -> bool:
+def is_only_loading(views: Views) -> bool:
     """Return whether some polls failed, and all of them because the server is still loading its data."""
-    silent = [view for view in views.values() if isinstance(view, PollFailure)]
-    return bool(silent) and all(view.loading for view in silent)
+    failures = [view for view in views.values() if isinstance(view, PollFailure)]
+    return bool(failures) and all(view.loading for view in failures)
 
 
 def parse_info(text: str) -> dict[str, str]:
@@ -241,14 +243,14 @@ def _parse_peer(line: str) -> Peer:
 @lru_cache(maxsize=4096)
 def _make_peer(fields: tuple[str, ...]) -> Peer:
     """Build one shared object for identical lines, since the line count is quadratic in the number of nodes."""
-    node_id, where, flags, primary, epoch, link, *owned = fields
+    node_id, endpoint, flags, primary, epoch, link, *owned = fields
     # The host name and further properties of the node follow after commas.
-    where, hostname, *_ = [*where.split(","), ""]
-    address, _, bus = where.partition("@")
+    endpoint, hostname, *_ = [*endpoint.split(","), ""]
+    address, _, bus = endpoint.partition("@")
     host, _, port = address.rpartition(":")
     return Peer(
         id=node_id,
-        address=_address(host.strip("[]"), int(port)),
+        address=_cached_address(host.strip("[]"), int(port)),
         bus_port=int(bus or 0),
         flags=frozenset(flags.split(",")),
         primary=None if primary == "-" else primary,
@@ -261,7 +263,7 @@ def _make_peer(fields: tuple[str, ...]) -> Peer:
 
 
 @lru_cache(maxsize=4096)
-def _address(host: str, port: int) -> Address:
+def _cached_address(host: str, port: int) -> Address:
     return Address(host, port)
 
 
@@ -276,14 +278,14 @@ def parse_range(text: str) -> SlotRange:
     return first, last
 
 
-def parse_listed(reply: object) -> dict[str, Address]:
+def parse_cluster_slots(reply: object) -> dict[str, Address]:
     """Parse CLUSTER SLOTS: node id -> the address to which clients are sent.
 
     The reply has the form ``[[first, last, [host, port, id, ...], ...], ...]``.
     """
     if not isinstance(reply, list):
         raise ValueError(f"CLUSTER SLOTS gave {type(reply).__name__}")
-    found: dict[str, Address] = {}
+    addresses: dict[str, Address] = {}
     for entry in reply:
         if not isinstance(entry, list) or len(entry) < 3:
             raise ValueError(f"CLUSTER SLOTS entry {str(entry)[:80]!r}")
@@ -292,8 +294,8 @@ def parse_listed(reply: object) -> dict[str, Address]:
                 raise ValueError(f"CLUSTER SLOTS node {str(node)[:80]!r}")
             host, port, node_id = node[0], node[1], node[2]
             # Intern the ids, since their count is quadratic in the number of nodes.
-            found[sys.intern(str(node_id))] = _address(str(host or ""), int(port))
-    return found
+            addresses[sys.intern(str(node_id))] = _cached_address(str(host or ""), int(port))
+    return addresses
 
 
 def parse_functions(reply: object) -> tuple[str, ...]:
@@ -319,7 +321,7 @@ def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, li
     if len(own) != 1:
         raise ValueError(f"CLUSTER NODES has {len(own)} lines flagged myself")
     own_id = own[0]
-    if _heard_of_none(info, nodes):
+    if _is_isolated_since_restart(info, nodes):
         peers = {peer.id: replace(peer, connected="myself" in peer.flags) for peer in peers.values()}
     if info.get("role") == "slave":
         offset = info.get("slave_repl_offset")
@@ -339,7 +341,7 @@ def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, li
         repl_id=info.get("master_replid", ""),
         synced=info.get("master_link_down_since_seconds") != "-1",
         attached=tuple(sorted(attached_ports(info))),
-        listed=parse_listed(slots),
+        listed=parse_cluster_slots(slots),
         keys=dict(keys_by_database(info)),
         functions=parse_functions(libraries),
         zone=info.get("availability_zone", ""),
@@ -347,7 +349,7 @@ def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, li
     )
 
 
-def _heard_of_none(info: Mapping[str, str], nodes: str) -> bool:
+def _is_isolated_since_restart(info: Mapping[str, str], nodes: str) -> bool:
     """Return whether a restarted node has not heard from any other node yet.
 
     Such a node reports links as connected while it is still trying the others' old addresses. The last pong times

@@ -10,10 +10,10 @@ from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 PROBE_KEY = "valkey-bootstrap:probe"
 
-NO_ANSWER = "no answer in time"
+PROBE_TIMED_OUT = "no answer in time"
 """The probe result for a server that responds to other commands but blocks writes, as after `CLIENT PAUSE`."""
 
-_NO_REFUSAL = (
+_BENIGN_ERRORS = (
     # The slot has moved since the last poll.
     "MOVED",
     "ASK",
@@ -39,12 +39,12 @@ def write_probes(views: Views) -> dict[str, Command]:
     }
 
 
-def refusals(errors: Mapping[str, str]) -> dict[str, str]:
+def filter_refusals(errors: Mapping[str, str]) -> dict[str, str]:
     """Return the probe errors that mean that a primary rejects client writes, by node."""
-    return {name: text for name, text in errors.items() if not text.startswith(_NO_REFUSAL)}
+    return {name: message for name, message in errors.items() if not message.startswith(_BENIGN_ERRORS)}
 
 
-def only_reads(refusals: Mapping[str, str], views: Views, user: str) -> bool:
+def is_read_only_user(refusals: Mapping[str, str], views: Views, user: str) -> bool:
     """Return whether this user may not write to any primary. That indicates a monitoring user, not a problem.
 
     If only some primaries reject the user's writes, their ACLs differ by mistake. `user` is "" for the user that

@@ -14,7 +14,7 @@ SERVER_UID = 999
 """The UID that servers run as. It matches the server's user in the official images."""
 
 
-def pack(folder: str, files: Mapping[str, bytes]) -> bytes:
+def pack_files(directory: str, files: Mapping[str, bytes]) -> bytes:
     """Return an archive of a directory and its files, accessible only to the server's user.
 
     Args:
@@ -22,19 +22,19 @@ def pack(folder: str, files: Mapping[str, bytes]) -> bytes:
     """
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
-        *above, _ = PurePosixPath(folder).parts
-        for depth in range(len(above)):
-            entry = tarfile.TarInfo("/".join(above[: depth + 1]))
+        *parents, _ = PurePosixPath(directory).parts
+        for depth in range(len(parents)):
+            entry = tarfile.TarInfo("/".join(parents[: depth + 1]))
             entry.type = tarfile.DIRTYPE
             entry.mode = 0o755
             archive.addfile(entry)
-        top = tarfile.TarInfo(folder)
-        top.type = tarfile.DIRTYPE
-        top.mode = 0o700
-        top.uid = top.gid = SERVER_UID
-        archive.addfile(top)
+        directory_entry = tarfile.TarInfo(directory)
+        directory_entry.type = tarfile.DIRTYPE
+        directory_entry.mode = 0o700
+        directory_entry.uid = directory_entry.gid = SERVER_UID
+        archive.addfile(directory_entry)
         for name, content in files.items():
-            entry = tarfile.TarInfo(f"{folder}/{name}")
+            entry = tarfile.TarInfo(f"{directory}/{name}")
             entry.size = len(content)
             # The server must be able to write its node state file, and the data files, which are in a subdirectory.
             entry.mode = 0o600 if name in (NODES_FILE, SENTINEL_FILE) or "/" in name else 0o400
@@ -43,7 +43,7 @@ def pack(folder: str, files: Mapping[str, bytes]) -> bytes:
     return buffer.getvalue()
 
 
-def unpack_one(chunks: Iterable[bytes]) -> bytes:
+def unpack_file(chunks: Iterable[bytes]) -> bytes:
     """Return the content of the first file in an archive.
 
     Raises:
@@ -57,7 +57,7 @@ def unpack_one(chunks: Iterable[bytes]) -> bytes:
     raise ValueError("the archive holds no file")
 
 
-def unpack_beginning(stream: Any, size: int) -> bytes:
+def unpack_file_head(stream: Any, size: int) -> bytes:
     """Return the first bytes of the first file in an archive, without reading the rest of the stream."""
     with tarfile.open(fileobj=stream, mode="r|") as archive:
         entry = archive.next()

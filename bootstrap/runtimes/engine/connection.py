@@ -17,30 +17,30 @@ from valkey_bootstrap.planning.addressing import Address
 if TYPE_CHECKING:
     from docker import APIClient
 
-CONTACT_SECONDS = 5
+CONNECT_SECONDS = 5
 """The timeout for the engine's first response. Even a busy engine needs only a fraction of a second."""
 
-_SOCKET = "unix:///var/run/docker.sock"
+_DEFAULT_HOST = "unix:///var/run/docker.sock"
 
 
-def _settings() -> Mapping[str, str]:
+def _docker_environment() -> Mapping[str, str]:
     """Return ``DOCKER_HOST`` and the TLS variables, from the environment or else from the Docker context.
 
     The SDK also reads contexts, but falls back to the default engine if the context or ``config.json`` is missing.
     """
     if os.environ.get("DOCKER_HOST"):
         return os.environ
-    folder = Path(os.environ.get("DOCKER_CONFIG") or "~/.docker").expanduser()
-    name = os.environ.get("DOCKER_CONTEXT") or _configured(folder / "config.json")
+    config_dir = Path(os.environ.get("DOCKER_CONFIG") or "~/.docker").expanduser()
+    name = os.environ.get("DOCKER_CONTEXT") or _current_context(config_dir / "config.json")
     if name == "default":
-        return {**os.environ, "DOCKER_HOST": _SOCKET}
-    stored = sha256(name.encode()).hexdigest()
+        return {**os.environ, "DOCKER_HOST": _DEFAULT_HOST}
+    digest = sha256(name.encode()).hexdigest()
     try:
-        engine = json.loads((folder / "contexts/meta" / stored / "meta.json").read_text())["Endpoints"]["docker"]
-        certificates = folder / "contexts/tls" / stored / "docker"
+        engine = json.loads((config_dir / "contexts/meta" / digest / "meta.json").read_text())["Endpoints"]["docker"]
+        tls_dir = config_dir / "contexts/tls" / digest / "docker"
         settings = {"DOCKER_HOST": engine["Host"], "DOCKER_TLS_VERIFY": ""}
-        if certificates.is_dir():
-            settings["DOCKER_CERT_PATH"] = str(certificates)
+        if tls_dir.is_dir():
+            settings["DOCKER_CERT_PATH"] = str(tls_dir)
             if not engine.get("SkipTLSVerify"):
                 settings["DOCKER_TLS_VERIFY"] = "1"
     except (OSError, ValueError, KeyError) as error:
@@ -53,7 +53,7 @@ def _settings() -> Mapping[str, str]:
     return settings
 
 
-def _configured(file: Path) -> str:
+def _current_context(file: Path) -> str:
     """Return the context that ``docker context use`` has stored."""
     try:
         return json.loads(file.read_text()).get("currentContext") or "default"
@@ -61,24 +61,24 @@ def _configured(file: Path) -> str:
         return "default"
 
 
-def endpoint() -> str:
-    return _settings()["DOCKER_HOST"]
+def engine_endpoint() -> str:
+    return _docker_environment()["DOCKER_HOST"]
 
 
-def machine_of(host: str) -> str:
+def engine_hostname(host: str) -> str:
     """Return the host in an engine's address, or the name of this machine if the address is a socket or a pipe."""
     return urlsplit(host).hostname or socket.gethostname()
 
 
 def socket_path() -> str:
     """Return the path of the engine's Unix socket, "" if the engine is reached in another way."""
-    scheme, _, path = endpoint().rpartition("unix://")
+    scheme, _, path = engine_endpoint().rpartition("unix://")
     if scheme in ("", "http+") and path.startswith("/"):
         return path
     return ""
 
 
-def knock(seconds: float) -> None:
+def check_socket(timeout: float) -> None:
     """Connect to the engine's Unix socket once, if it has one. Raises `OSError` if the engine cannot be reached.
 
     The SDK is not used for this, because it does not close its socket when the connection fails.
@@ -86,7 +86,7 @@ def knock(seconds: float) -> None:
     path = socket_path()
     if path:
         with socket.socket(socket.AF_UNIX) as probe:
-            probe.settimeout(seconds)
+            probe.settimeout(timeout)
             probe.connect(path)
 
 
@@ -99,29 +99,29 @@ def connect(*, timeout: int, max_pool_size: int) -> APIClient:
         """Bypasses proxies for a local engine, as the Docker CLI does (`http.ProxyFromEnvironment` in Go)."""
 
         def merge_environment_settings(self, url: Any, *args: Any, **kwargs: Any) -> Any:
-            self.trust_env = not _is_here(url)
+            self.trust_env = not _is_loopback(url)
             return super().merge_environment_settings(url, *args, **kwargs)
 
-    return Client(timeout=timeout, max_pool_size=max_pool_size, **kwargs_from_env(_settings()))
+    return Client(timeout=timeout, max_pool_size=max_pool_size, **kwargs_from_env(_docker_environment()))
 
 
-def no_engine() -> RuntimeUnavailable:
-    start = "start Docker"
+def no_engine_error() -> RuntimeUnavailable:
+    advice = "start Docker"
     if os.environ.get("DOCKER_HOST"):
-        start = "correct DOCKER_HOST, or start Docker there"
-    hint = f"{start}, or use --runtime process"
-    return RuntimeUnavailable(f"no Docker Engine answers at {endpoint()}", code="no-engine", hint=hint)
+        advice = "correct DOCKER_HOST, or start Docker there"
+    hint = f"{advice}, or use --runtime process"
+    return RuntimeUnavailable(f"no Docker Engine answers at {engine_endpoint()}", code="no-engine", hint=hint)
 
 
-def silent_engine(seconds: int) -> RuntimeUnavailable:
+def engine_timeout_error(seconds: int) -> RuntimeUnavailable:
     return RuntimeUnavailable(
-        f"the Docker Engine at {endpoint()} did not answer within {seconds} s",
+        f"the Docker Engine at {engine_endpoint()} did not answer within {seconds} s",
         code="engine-silent",
         hint="see whether `docker info` answers, and restart Docker if it does not, or use --runtime process",
     )
 
 
-def _is_here(url: str) -> bool:
+def _is_loopback(url: str) -> bool:
     return Address(urlsplit(url).hostname or "", 0).loopback
 
 
@@ -129,9 +129,9 @@ def uses_proxy() -> bool:
     """Return whether the environment configures a proxy for the engine's address."""
     from requests.utils import get_environ_proxies, select_proxy
 
-    settings = _settings()
+    settings = _docker_environment()
     scheme, _, rest = settings["DOCKER_HOST"].partition("://")
-    if scheme != "tcp" or _is_here(settings["DOCKER_HOST"]):
+    if scheme != "tcp" or _is_loopback(settings["DOCKER_HOST"]):
         return False
     encrypted = settings.get("DOCKER_CERT_PATH") or settings.get("DOCKER_TLS_VERIFY")
     url = f"https://{rest}" if encrypted else f"http://{rest}"

@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.runtimes.engine.connection import CONTACT_SECONDS, no_engine, silent_engine, socket_path
+from valkey_bootstrap.runtimes.engine.connection import (
+    CONNECT_SECONDS,
+    engine_timeout_error,
+    no_engine_error,
+    socket_path,
+)
 from valkey_bootstrap.runtimes.engine.labels import CLUSTER
 
 if TYPE_CHECKING:
@@ -40,7 +45,7 @@ class DeferredEngine:
         return EngineRuntime(self._spec.state_root, image=self._spec.image, pull=self._spec.pull, owner=self._owner)
 
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
-        if "_loaded" not in vars(self) and await in_thread(_surely_has_no_cluster, name):
+        if "_loaded" not in vars(self) and await in_thread(_is_cluster_absent, name):
             return ()
         return await self._loaded.inventory(name)
 
@@ -48,7 +53,7 @@ class DeferredEngine:
         return getattr(self._loaded, name)
 
 
-def _surely_has_no_cluster(name: str | None) -> bool:
+def _is_cluster_absent(name: str | None) -> bool:
     """Return whether the engine confirms that no resource has the cluster's label.
 
     Any unclear result returns False, so that the query is repeated with the SDK.
@@ -60,32 +65,32 @@ def _surely_has_no_cluster(name: str | None) -> bool:
     if not path:
         return False
     label = CLUSTER if name is None else f"{CLUSTER}={name}"
-    wanted = quote(json.dumps({"label": [label]}))
-    lists = (f"/networks?filters={wanted}", f"/containers/json?all=1&filters={wanted}", f"/volumes?filters={wanted}")
-    answered = False
+    query = quote(json.dumps({"label": [label]}))
+    targets = (f"/networks?filters={query}", f"/containers/json?all=1&filters={query}", f"/volumes?filters={query}")
+    responded = False
     try:
-        answered = bool(_get(path, "/_ping"))
-        networks, containers, volumes = map(json.loads, _get(path, *lists))
+        responded = bool(_http_get(path, "/_ping"))
+        networks, containers, volumes = map(json.loads, _http_get(path, *targets))
         return networks == containers == [] and not volumes["Volumes"]
     except (FileNotFoundError, ConnectionRefusedError) as error:
-        raise no_engine() from error
+        raise no_engine_error() from error
     except TimeoutError as error:
-        if not answered:
-            raise silent_engine(CONTACT_SECONDS) from error
+        if not responded:
+            raise engine_timeout_error(CONNECT_SECONDS) from error
     except (OSError, ValueError, LookupError, TypeError):
         pass
     return False
 
 
-def _get(path: str, *targets: str) -> list[bytes]:
+def _http_get(path: str, *targets: str) -> list[bytes]:
     """Send GET requests concurrently, and return the bodies. In HTTP/1.0, a body ends when its connection closes."""
     with ExitStack() as stack:
         connections = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in targets]
         for connection, target in zip(connections, targets, strict=True):
-            connection.settimeout(CONTACT_SECONDS)
+            connection.settimeout(CONNECT_SECONDS)
             connection.connect(path)
             connection.sendall(f"GET {target} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
-        answers = [stack.enter_context(connection.makefile("rb")).read() for connection in connections]
-    if any(answer.split(maxsplit=2)[1:2] != [b"200"] for answer in answers):
+        responses = [stack.enter_context(connection.makefile("rb")).read() for connection in connections]
+    if any(response.split(maxsplit=2)[1:2] != [b"200"] for response in responses):
         raise ValueError("a request was refused")
-    return [answer.partition(b"\r\n\r\n")[2] for answer in answers]
+    return [response.partition(b"\r\n\r\n")[2] for response in responses]

@@ -14,21 +14,21 @@ from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.site import EngineLocation
 from valkey_bootstrap.runtimes import listening
 from valkey_bootstrap.runtimes.engine import labels
-from valkey_bootstrap.runtimes.engine.connection import endpoint, machine_of
+from valkey_bootstrap.runtimes.engine.connection import engine_endpoint, engine_hostname
 from valkey_bootstrap.runtimes.servers import Server, ServerState
 
 _SHORT_ID_DIGITS = 12
-_CONTAINER_NAME = re.compile("[0-9a-f]{12}")
+_CONTAINER_HOSTNAME = re.compile("[0-9a-f]{12}")
 """The default host name of a container: the first 12 digits of its id."""
 
 
-_CONTAINED = ("/.dockerenv", "/run/.containerenv")
+_CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")
 """Files that Docker and Podman create in every container."""
 _MOUNTS = Path("/proc/self/mountinfo")
-_OWN_FILE = re.compile(r"containers/([0-9a-f]{64})/\S+ /etc/(?:hostname|hosts|resolv\.conf) ")
+_CONTAINER_ID_MOUNT = re.compile(r"containers/([0-9a-f]{64})/\S+ /etc/(?:hostname|hosts|resolv\.conf) ")
 """Matches a container's id in its mount table: the engine keeps these files in a directory named after the id."""
 
-OPENS_PORTS_HERE: frozenset[EngineLocation] = frozenset({"local", "rootless", "desktop"})
+PUBLISHES_LOCALLY: frozenset[EngineLocation] = frozenset({"local", "rootless", "desktop"})
 """The engine locations for which published ports are opened on this machine."""
 
 
@@ -36,7 +36,7 @@ def is_docker_desktop(info: Mapping[str, Any]) -> bool:
     return "Docker Desktop" in str(info.get("OperatingSystem"))
 
 
-def engine_place(
+def classify_location(
     host: str, info: Mapping[str, Any], containers: Collection[str], *, machine: str, system: str, container: str
 ) -> EngineLocation:
     """Return where an engine runs relative to this process. `planning.site.Engine` describes the locations.
@@ -48,15 +48,15 @@ def engine_place(
         system: the platform of this process, as in `sys.platform`.
         container: the id or id prefix of the container that this process runs in, or "" if there is none.
     """
-    nested = bool(container) and any(each.startswith(container) for each in containers)
+    nested = bool(container) and any(container_id.startswith(container) for container_id in containers)
     # Check for Docker Desktop first: even with a TCP address, it publishes ports on this machine.
     if is_docker_desktop(info):
         return "nested" if nested else "desktop"
     name = str(info.get("Name"))
     if not host.startswith(("unix://", "npipe://", "/")) and name != machine:
-        both_contained = container and _CONTAINER_NAME.fullmatch(name)
-        if not both_contained or machine_of(host) not in ("localhost", LOOPBACK):
-            return "dind" if both_contained else "remote"
+        both_in_containers = container and _CONTAINER_HOSTNAME.fullmatch(name)
+        if not both_in_containers or engine_hostname(host) not in ("localhost", LOOPBACK):
+            return "dind" if both_in_containers else "remote"
         # The engine's container and this one share a network. So this process reaches the networks that the engine
         # creates, as it would on any Linux machine.
     if system != "linux":
@@ -68,39 +68,41 @@ def engine_place(
     return "local"
 
 
-def find_place(info: Mapping[str, Any], containers: Sequence[Mapping[str, Any]]) -> EngineLocation:
+def detect_location(info: Mapping[str, Any], containers: Sequence[Mapping[str, Any]]) -> EngineLocation:
     """Detect where the engine runs relative to this process.
 
     Args:
         containers: the engine's containers. A container on the host network can reach everything that the host can, so
             a process in it is not `nested`.
     """
-    own_network = [each["Id"] for each in containers if (each.get("HostConfig") or {}).get("NetworkMode") != "host"]
+    isolated_ids = [entry["Id"] for entry in containers if (entry.get("HostConfig") or {}).get("NetworkMode") != "host"]
     machine = socket.gethostname()
     container = ""
-    if any(Path(each).exists() for each in _CONTAINED):
-        container = own_container(_MOUNTS.read_text(), machine)
-    return engine_place(endpoint(), info, own_network, machine=machine, system=sys.platform, container=container)
+    if any(Path(entry).exists() for entry in _CONTAINER_MARKERS):
+        container = own_container_id(_MOUNTS.read_text(), machine)
+    return classify_location(
+        engine_endpoint(), info, isolated_ids, machine=machine, system=sys.platform, container=container
+    )
 
 
-def own_container(mounts: str, machine: str) -> str:
+def own_container_id(mounts: str, machine: str) -> str:
     """Return the id of this process's container, or else the host name, which is a prefix of the id by default."""
-    found = _OWN_FILE.search(mounts)
-    return found[1] if found else machine
+    match = _CONTAINER_ID_MOUNT.search(mounts)
+    return match[1] if match else machine
 
 
-def taken_ports(containers: Sequence[Mapping[str, Any]], place: EngineLocation) -> dict[int, str]:
+def taken_ports(containers: Sequence[Mapping[str, Any]], location: EngineLocation) -> dict[int, str]:
     """Return the TCP ports in use on the engine's host, with a description of each holder.
 
     Args:
         location: where the engine runs. If it publishes ports on this machine, ports of local processes are included.
     """
     taken: dict[int, str] = {}
-    if place in OPENS_PORTS_HERE:
+    if location in PUBLISHES_LOCALLY:
         taken = listening.taken_ports()
-    for each in containers:
-        holder = _holder_name(each)
-        ports = [port for port in each["Ports"] or () if port.get("Type", "tcp") == "tcp"]
+    for container in containers:
+        holder = _holder_name(container)
+        ports = [port for port in container["Ports"] or () if port.get("Type", "tcp") == "tcp"]
         taken |= {int(port["PublicPort"]): holder for port in ports if port.get("PublicPort")}
     return taken
 
@@ -112,24 +114,26 @@ def _holder_name(container: Mapping[str, Any]) -> str:
     return f"the container {container['Names'][0].lstrip('/')}"
 
 
-def subnets(networks: Sequence[Mapping[str, Any]]) -> set[str]:
-    configs = [config for each in networks for config in each["IPAM"]["Config"] or ()]
+def network_subnets(networks: Sequence[Mapping[str, Any]]) -> set[str]:
+    configs = [config for entry in networks for config in entry["IPAM"]["Config"] or ()]
     # Engines before version 25 accept a subnet with host bits set, and report it unchanged.
-    return {str(ipaddress.ip_network(each["Subnet"], strict=False)) for each in configs if each.get("Subnet")}
+    return {str(ipaddress.ip_network(entry["Subnet"], strict=False)) for entry in configs if entry.get("Subnet")}
 
 
-def server_of(inspected: Mapping[str, Any], log: str) -> Server:
+def server_from_inspect(inspected: Mapping[str, Any], log: str) -> Server:
     """Build a server's state from its container's `inspect` data and its log."""
     settings = inspected["NetworkSettings"]
-    bindings = {int(port.partition("/")[0]): places for port, places in (settings.get("Ports") or {}).items()}
+    bindings = {
+        int(port.partition("/")[0]): host_bindings for port, host_bindings in (settings.get("Ports") or {}).items()
+    }
     return Server(
         state=_server_state(inspected),
         detail=_server_detail(inspected),
         container=inspected["Name"].lstrip("/"),
-        addresses=tuple(each["IPAddress"] for each in settings["Networks"].values() if each.get("IPAddress")),
+        addresses=tuple(network["IPAddress"] for network in settings["Networks"].values() if network.get("IPAddress")),
         published={
-            port: tuple(Address(place["HostIp"], int(place["HostPort"])) for place in places or ())
-            for port, places in bindings.items()
+            port: tuple(Address(binding["HostIp"], int(binding["HostPort"])) for binding in host_bindings or ())
+            for port, host_bindings in bindings.items()
         },
         log=log,
         memory=inspected["HostConfig"].get("Memory") or 0,
@@ -152,17 +156,17 @@ def _server_detail(inspected: Mapping[str, Any]) -> str:
     return f"exited with {inspected['State'].get('ExitCode')}"
 
 
-def leads_to(listed: Mapping[str, Any], address: Address, *, here: bool) -> bool:
+def is_reachable_at(container: Mapping[str, Any], address: Address, *, on_engine_host: bool) -> bool:
     """Return whether an address is a container's own address or one of its published ports.
 
     Args:
         container: an entry of the engine's container list.
         on_engine_host: whether the address belongs to the engine's host, so that ports published on ``0.0.0.0`` match.
     """
-    networks = (listed.get("NetworkSettings") or {}).get("Networks") or {}
-    if address.host in {each.get("IPAddress") for each in networks.values()}:
+    networks = (container.get("NetworkSettings") or {}).get("Networks") or {}
+    if address.host in {network.get("IPAddress") for network in networks.values()}:
         return True
-    published = [address.host]
-    if here:
-        published.append("0.0.0.0")  # noqa: S104
-    return any(port.get("PublicPort") == address.port and port.get("IP") in published for port in listed["Ports"] or ())
+    hosts = [address.host]
+    if on_engine_host:
+        hosts.append("0.0.0.0")  # noqa: S104
+    return any(port.get("PublicPort") == address.port and port.get("IP") in hosts for port in container["Ports"] or ())

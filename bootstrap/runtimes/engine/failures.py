@@ -18,23 +18,29 @@ from valkey_bootstrap.planning.plan import Container, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.runtimes import listening
-from valkey_bootstrap.runtimes.engine.connection import endpoint, machine_of, no_engine, silent_engine, uses_proxy
+from valkey_bootstrap.runtimes.engine.connection import (
+    engine_endpoint,
+    engine_hostname,
+    engine_timeout_error,
+    no_engine_error,
+    uses_proxy,
+)
 
 API_SECONDS = 30
 """The timeout for one engine API call. Even on a busy machine, a container starts in far less time."""
 
-_SHOWN_NAMES = 4
-_REMOVERS = {"network": "network rm", "container": "rm", "volume": "volume rm"}
+_MAX_LISTED_NAMES = 4
+_REMOVE_COMMANDS = {"network": "network rm", "container": "rm", "volume": "volume rm"}
 _SDK_PREFIX = "Error while fetching server API version: "
 _GROUP_HINT = "let your user use Docker (`sudo usermod -aG docker $USER`, then log in again), or use --runtime process"
 
 
 @contextmanager
 def engine_errors(
-    what: str,
+    action: str,
     *,
-    mapped: Callable[[APIError], BootstrapError | None] | None = None,
-    seconds: int = API_SECONDS,
+    map_error: Callable[[APIError], BootstrapError | None] | None = None,
+    timeout: int = API_SECONDS,
 ) -> Iterator[None]:
     """Translate SDK errors raised in the block into this package's errors.
 
@@ -46,73 +52,73 @@ def engine_errors(
     try:
         yield
     except APIError as error:
-        known = mapped(error) if mapped else None
-        raise known or _refused(what, error) from error
+        mapped_error = map_error(error) if map_error else None
+        raise mapped_error or _refused_error(action, error) from error
     # The SDK raises one of these when it cannot reach the engine. Errors from `requests` are OSErrors, and `urllib3`
     # errors occur when a stream is interrupted.
     except (DockerException, OSError, HTTPError) as error:
-        raise unavailable(error, seconds) from error
+        raise unavailable_error(error, timeout) from error
 
 
-def said_by(error: APIError) -> str:
+def engine_message(error: APIError) -> str:
     """Return the engine's own explanation of an error."""
     return str(error.explanation or error).strip()
 
 
-def _refused(what: str, error: APIError) -> BootstrapError:
-    said = said_by(error)
-    if no_space(said):
-        return _full(what)
+def _refused_error(action: str, error: APIError) -> BootstrapError:
+    message = engine_message(error)
+    if is_disk_full(message):
+        return _disk_full_error(action)
     return RuntimeUnavailable(
-        f"Docker refused to {what}: {said}",
+        f"Docker refused to {action}: {message}",
         code="engine-refused",
         hint="see the log of Docker, for example with `journalctl -u docker`",
     )
 
 
-def no_space(said: str) -> bool:
-    return "no space left" in said.lower()
+def is_disk_full(message: str) -> bool:
+    return "no space left" in message.lower()
 
 
-def _full(what: str) -> RuntimeUnavailable:
+def _disk_full_error(action: str) -> RuntimeUnavailable:
     return RuntimeUnavailable(
-        f"Docker has no space left to {what}",
+        f"Docker has no space left to {action}",
         code="no-space",
         hint="free some space: `docker system df` shows what uses it",
     )
 
 
-def unavailable(error: BaseException, seconds: int) -> RuntimeUnavailable:
+def unavailable_error(error: BaseException, timeout: int) -> RuntimeUnavailable:
     """Return an error that explains why the engine is unavailable. Its code is ``no-engine`` if there is none."""
-    where = endpoint()
-    causes = list(_causes(error))
+    url = engine_endpoint()
+    causes = list(_iter_causes(error))
     if _has_cause(causes, PermissionError):
         return RuntimeUnavailable(
-            f"no permission to use the Docker Engine at {where}", code="engine-permission", hint=_GROUP_HINT
+            f"no permission to use the Docker Engine at {url}", code="engine-permission", hint=_GROUP_HINT
         )
-    obstacle = _obstacle(where, _reason(error, causes), causes)
-    if obstacle:
-        return obstacle
+    client_error = _client_side_error(url, _failure_reason(error, causes), causes)
+    if client_error:
+        return client_error
     if _has_cause(causes, FileNotFoundError, ConnectionRefusedError) or "Connection refused" in str(error):
-        return no_engine()
+        return no_engine_error()
     if _has_cause(causes, TimeoutError) or "timed out" in str(error).lower():
-        return silent_engine(seconds)
+        return engine_timeout_error(timeout)
     if _has_cause(causes, ConnectionError, IncompleteRead):
         return RuntimeUnavailable(
-            f"the Docker Engine at {where} ended the connection",
+            f"the Docker Engine at {url} ended the connection",
             code="engine-gone",
             hint="see whether Docker still runs, then run the same command again",
         )
     return RuntimeUnavailable(
-        f"the Docker Engine at {where} cannot be used: {_reason(error, causes)}",
+        f"the Docker Engine at {url} cannot be used: {_failure_reason(error, causes)}",
         code="engine-gone",
-        hint=no_engine().hint,
+        hint=no_engine_error().hint,
     )
 
 
-def _obstacle(where: str, reason: str, causes: Sequence[BaseException]) -> RuntimeUnavailable | None:
+def _client_side_error(url: str, reason: str, causes: Sequence[BaseException]) -> RuntimeUnavailable | None:
     """Return an error if a credential helper or a proxy failed, rather than the engine itself."""
-    store_error = next((each for each in causes if isinstance(each, StoreError)), None)
+    store_error = next((cause for cause in causes if isinstance(cause, StoreError)), None)
     if store_error:
         return RuntimeUnavailable(
             f"Docker's credentials for registries cannot be read: {store_error}",
@@ -121,110 +127,110 @@ def _obstacle(where: str, reason: str, causes: Sequence[BaseException]) -> Runti
         )
     if _has_cause(causes, OSError) and uses_proxy():
         return RuntimeUnavailable(
-            f"the Docker Engine at {where} cannot be reached through a proxy: {reason}",
+            f"the Docker Engine at {url} cannot be reached through a proxy: {reason}",
             code="engine-gone",
-            hint=f"if it needs no proxy, run `export NO_PROXY=$NO_PROXY,{machine_of(where)}`",
+            hint=f"if it needs no proxy, run `export NO_PROXY=$NO_PROXY,{engine_hostname(url)}`",
         )
     return None
 
 
 def _has_cause(causes: Iterable[BaseException], *kinds: type[BaseException]) -> bool:
-    return any(isinstance(each, kinds) for each in causes)
+    return any(isinstance(cause, kinds) for cause in causes)
 
 
-def _causes(error: BaseException) -> Iterator[BaseException]:
+def _iter_causes(error: BaseException) -> Iterator[BaseException]:
     """Yield an error and all its causes, which the SDK's dependencies store in several different attributes."""
     pending = [error]
     seen: set[int] = set()
     while pending:
-        each = pending.pop()
-        if id(each) in seen:
+        current = pending.pop()
+        if id(current) in seen:
             continue
-        seen.add(id(each))
-        yield each
-        inner = (each.__cause__, each.__context__, getattr(each, "reason", None), *each.args)
+        seen.add(id(current))
+        yield current
+        inner = (current.__cause__, current.__context__, getattr(current, "reason", None), *current.args)
         pending += [cause for cause in inner if isinstance(cause, BaseException)]
 
 
-def _reason(error: BaseException, causes: Iterable[BaseException]) -> str:
+def _failure_reason(error: BaseException, causes: Iterable[BaseException]) -> str:
     """Return the operating system's message if there is one, otherwise the first sentence of the SDK's message."""
-    words = [each.strerror for each in causes if isinstance(each, OSError) and each.strerror]
-    if words:
-        text = words[-1]
+    os_messages = [cause.strerror for cause in causes if isinstance(cause, OSError) and cause.strerror]
+    if os_messages:
+        message = os_messages[-1]
     else:
-        text, _, _ = str(error).removeprefix(_SDK_PREFIX).partition(". ")
-    return text[:1].lower() + text[1:].rstrip(".")
+        message, _, _ = str(error).removeprefix(_SDK_PREFIX).partition(". ")
+    return message[:1].lower() + message[1:].rstrip(".")
 
 
-def no_image(message: str, hint: str) -> RuntimeUnavailable:
+def no_image_error(message: str, hint: str) -> RuntimeUnavailable:
     return RuntimeUnavailable(message, code="no-image", hint=hint)
 
 
-def bad_name(image: str, error: APIError) -> BootstrapError | None:
+def image_name_error(image: str, error: APIError) -> BootstrapError | None:
     """Return the error for a malformed image name, or None if the request failed for another reason."""
-    _, mark, why = said_by(error).rpartition("invalid reference format")
-    if not mark:
+    _, separator, detail = engine_message(error).rpartition("invalid reference format")
+    if not separator:
         return None
     return UsageError(
-        f"{image} is not the name of an image{why}",
+        f"{image} is not the name of an image{detail}",
         code="invalid-image",
         hint=f"use a name such as {DEFAULT_IMAGE}, in lower case",
     )
 
 
-def no_server(image: str, said: str = "") -> RuntimeUnavailable:
+def no_server_error(image: str, output: str = "") -> RuntimeUnavailable:
     """Return the error for an image without a server, or with a server that does not report its version.
 
     Args:
         output: what the server printed instead of its version, or "" if the image has no server.
     """
-    if said:
-        message = f"the server of the image {image} does not tell its version: {said.splitlines()[0]}"
+    if output:
+        message = f"the server of the image {image} does not tell its version: {output.splitlines()[0]}"
     else:
         message = f"the image {image} has neither valkey-server nor redis-server on its PATH"
     return RuntimeUnavailable(message, code="no-server-in-image", hint=f"use --image {DEFAULT_IMAGE}")
 
 
 def pull_error(image: str, error: APIError) -> BootstrapError:
-    return bad_name(image, error) or not_pulled(image, said_by(error))
+    return image_name_error(image, error) or pull_failed_error(image, engine_message(error))
 
 
-def not_pulled(image: str, reason: str) -> BootstrapError:
-    if no_space(reason):
-        return _full(f"pull {image}")
-    return no_image(
+def pull_failed_error(image: str, reason: str) -> BootstrapError:
+    if is_disk_full(reason):
+        return _disk_full_error(f"pull {image}")
+    return no_image_error(
         f"{image} could not be pulled: {reason}",
         "check the name and the connection to the registry; or load the image with `docker load`, "
         "or use --runtime process",
     )
 
 
-def silent_pull(image: str, seconds: float) -> RuntimeUnavailable:
-    return no_image(
+def pull_stalled_error(image: str, seconds: float) -> RuntimeUnavailable:
+    return no_image_error(
         f"{image} could not be pulled: no data arrived for {seconds:g} s",
         f"see whether `docker pull {image}` works, or load the image with `docker load`",
     )
 
 
-def lacks_program(error: APIError) -> bool:
+def is_binary_missing(error: APIError) -> bool:
     """Return whether a container failed to start because its image does not contain the binary."""
-    return _NO_PROGRAM.search(said_by(error)) is not None
+    return _BINARY_MISSING.search(engine_message(error)) is not None
 
 
-def gone(error: APIError) -> bool:
+def is_container_gone(error: APIError) -> bool:
     """Return whether a container was removed after it was listed, or is being removed now."""
-    return isinstance(error, NotFound) or "marked for removal" in said_by(error)
+    return isinstance(error, NotFound) or "marked for removal" in engine_message(error)
 
 
 def control_error(cluster: str, node: str, error: APIError) -> BootstrapError | None:
     """Return the error for stopping, killing or pausing a node that is not running, or None for other failures."""
     # Podman reports "container state improper".
-    if gone(error) or re.search("is not running|state improper", said_by(error)):
-        return not_running(cluster, node)
+    if is_container_gone(error) or re.search("is not running|state improper", engine_message(error)):
+        return not_running_error(cluster, node)
     return None
 
 
-def not_running(cluster: str, node: str) -> NodeFailed:
+def not_running_error(cluster: str, node: str) -> NodeFailed:
     return NodeFailed(
         f"{node} is not running", code="not-running", hint=f"start it: `valkey-bootstrap start {cluster}`"
     )
@@ -232,43 +238,43 @@ def not_running(cluster: str, node: str) -> NodeFailed:
 
 def start_error(node: PlannedNode, error: APIError) -> BootstrapError | None:
     """Return the error for a container that could not be created or started, or None if the cause is unknown."""
-    said = said_by(error)
+    message = engine_message(error)
     assert node.container is not None
-    for pattern, failure in _START_FAILURES:
-        if pattern.search(said):
-            return failure(node, node.container, said)
+    for pattern, make_error in _START_FAILURES:
+        if pattern.search(message):
+            return make_error(node, node.container, message)
     if isinstance(error, ImageNotFound):
-        return no_image(
+        return no_image_error(
             f"the image {node.container.image} was removed meanwhile", "run the same command again: it pulls the image"
         )
     if error.status_code == HTTPStatus.CONFLICT:
-        return name_taken("container", [node.name])
+        return name_taken_error("container", [node.name])
     return None
 
 
-def name_taken(kind: str, names: Sequence[str]) -> Conflict:
+def name_taken_error(kind: str, names: Sequence[str]) -> Conflict:
     """Return the error for networks, containers or volumes that have planned names but belong to something else."""
     if len(names) > 1:
-        they = f"{kind}s {listing(names, _SHOWN_NAMES)} exist and do"
+        subject = f"{kind}s {listing(names, _MAX_LISTED_NAMES)} exist and do"
     else:
-        they = f"{kind} {names[0]} exists and does"
-    removal = f"docker {_REMOVERS[kind]} {' '.join(names[:_SHOWN_NAMES])}"
+        subject = f"{kind} {names[0]} exists and does"
+    command = f"docker {_REMOVE_COMMANDS[kind]} {' '.join(names[:_MAX_LISTED_NAMES])}"
     return Conflict(
-        f"the {they} not belong to this cluster",
+        f"the {subject} not belong to this cluster",
         code=f"{kind}-taken",
-        hint=f"choose another --name, or remove what you do not need: `{removal}`",
+        hint=f"choose another --name, or remove what you do not need: `{command}`",
     )
 
 
-def _port_taken(node: PlannedNode, _container: Container, said: str) -> BootstrapError:
-    match = _PUBLISHED.search(said)
+def _port_taken_error(node: PlannedNode, _container: Container, message: str) -> BootstrapError:
+    match = _PUBLISHED_ADDRESS.search(message)
     port = int(match["port"]) if match else node.addresses.host.port
-    holder = listening.holders([port])[port]
+    holder = listening.describe_holders([port])[port]
     return PortTaken(f"port {port} of {node.name} was taken by {holder}", ports={port: holder})
 
 
-def _bad_publish(_node: PlannedNode, container: Container, said: str) -> BootstrapError:
-    match = _PUBLISHED.search(said)
+def _publish_error(_node: PlannedNode, container: Container, message: str) -> BootstrapError:
+    match = _PUBLISHED_ADDRESS.search(message)
     host = match["host"] if match else container.published[-1].host
     return RuntimeUnavailable(
         f"ports cannot be published at {host}: the machine that runs Docker does not have this address",
@@ -277,7 +283,7 @@ def _bad_publish(_node: PlannedNode, container: Container, said: str) -> Bootstr
     )
 
 
-def _address_taken(node: PlannedNode, container: Container, _said: str) -> BootstrapError:
+def _address_taken_error(node: PlannedNode, container: Container, _message: str) -> BootstrapError:
     return Conflict(
         f"another container has the address {container.address} of {node.name}",
         code="address-taken",
@@ -286,18 +292,18 @@ def _address_taken(node: PlannedNode, container: Container, _said: str) -> Boots
     )
 
 
-def _no_server_to_start(_node: PlannedNode, container: Container, _said: str) -> BootstrapError:
-    return no_server(container.image)
+def _binary_missing_error(_node: PlannedNode, container: Container, _message: str) -> BootstrapError:
+    return no_server_error(container.image)
 
 
 # In messages about ports, the first address is the one on the engine's host. Others may follow.
-_PUBLISHED = re.compile(r"(?P<host>\d+(?:\.\d+){3}|\]):(?P<port>\d+)")
-_NO_PROGRAM = re.compile(r"executable file .*not found|exec: .*no such file or directory", re.IGNORECASE)
+_PUBLISHED_ADDRESS = re.compile(r"(?P<host>\d+(?:\.\d+){3}|\]):(?P<port>\d+)")
+_BINARY_MISSING = re.compile(r"executable file .*not found|exec: .*no such file or directory", re.IGNORECASE)
 _START_FAILURES: tuple[tuple[re.Pattern[str], Callable[[PlannedNode, Container, str], BootstrapError]], ...] = (
     # Maps engine messages, across versions and platforms, to errors. Case matters: "Address already in use" refers to
     # an IP address on the network, and "address already in use" to a port.
-    (re.compile("assign requested address"), _bad_publish),
-    (re.compile("already allocated|address already in use|orts are not available"), _port_taken),
-    (re.compile("Address already in use"), _address_taken),
-    (_NO_PROGRAM, _no_server_to_start),
+    (re.compile("assign requested address"), _publish_error),
+    (re.compile("already allocated|address already in use|orts are not available"), _port_taken_error),
+    (re.compile("Address already in use"), _address_taken_error),
+    (_BINARY_MISSING, _binary_missing_error),
 )

@@ -49,10 +49,10 @@ def network_labels(plan: Plan, *, created_at: str, owner: dict[str, Any]) -> dic
 
 def record_labels(cluster: str, record: str) -> dict[str, str]:
     """Return the labels that hold a whole record. A record volume additionally needs `GENERATION`."""
-    return {CLUSTER: cluster, RECORD: _compact(json.loads(record))}
+    return {CLUSTER: cluster, RECORD: _compact_json(json.loads(record))}
 
 
-def renewal_name(cluster: str, generation: int) -> str:
+def record_volume_name(cluster: str, generation: int) -> str:
     """Return the name of a record volume. It cannot collide with the name of a node's volume."""
     return f"valkey-bootstrap.record.{cluster}.{generation}"
 
@@ -69,12 +69,12 @@ def generation_of(labels: Labels) -> int:
 def node_labels(network: Labels, node: PlannedNode) -> dict[str, str]:
     document = json.loads(network[RECORD])
     del document["nodes"]
-    member = _compact(node_document(node))
-    return {CLUSTER: network[CLUSTER], NODE: node.name, MEMBER: member, RECORD: _compact(document)}
+    member = _compact_json(node_document(node))
+    return {CLUSTER: network[CLUSTER], NODE: node.name, MEMBER: member, RECORD: _compact_json(document)}
 
 
 def read_record(
-    network: Labels | None, members: Sequence[Labels], *, runtime: str, renewals: Sequence[Labels] = ()
+    network: Labels | None, members: Sequence[Labels], *, runtime: str, record_volumes: Sequence[Labels] = ()
 ) -> Record:
     """Read the record of a cluster from labels.
 
@@ -88,86 +88,86 @@ def read_record(
     Raises:
         ValueError: this version cannot read the labels.
     """
-    if renewals:
-        text = max(renewals, key=generation_of).get(RECORD, "")
-        found = load_record(text, runtime=runtime, folder="")
+    if record_volumes:
+        text = max(record_volumes, key=generation_of).get(RECORD, "")
+        record = load_record(text, runtime=runtime, directory="")
     elif network is not None:
-        found = _with_newcomers(network.get(RECORD, ""), members, runtime)
+        record = _record_with_added_nodes(network.get(RECORD, ""), members, runtime)
     else:
-        found = _of_members(members, runtime)
-    return replace(found, orphan=daemons.owner_gone(found.owner))
+        record = _record_from_members(members, runtime)
+    return replace(record, orphan=daemons.has_owner_exited(record.owner))
 
 
-def _with_newcomers(text: str, members: Sequence[Labels], runtime: str) -> Record:
+def _record_with_added_nodes(text: str, members: Sequence[Labels], runtime: str) -> Record:
     """Return the network's record, extended with the nodes that were added later.
 
     The record volume is gone, so only the labels of these nodes show that they belong to the cluster.
     """
-    record = load_record(text, runtime=runtime, folder="")
+    record = load_record(text, runtime=runtime, directory="")
     known = {node.name for node in record.nodes}
-    new = [_member(labels) for labels in members if MEMBER in labels and labels.get(NODE) not in known]
-    if not new:
+    added = [_parse_member(labels) for labels in members if MEMBER in labels and labels.get(NODE) not in known]
+    if not added:
         return record
     document = json.loads(text)
-    return _counted(document, [*document["nodes"], *new], runtime)
+    return _recounted_record(document, [*document["nodes"], *added], runtime)
 
 
-def _of_members(members: Sequence[Labels], runtime: str) -> Record:
+def _record_from_members(members: Sequence[Labels], runtime: str) -> Record:
     document = json.loads(members[0].get(RECORD, "null"))
     if not isinstance(document, dict):
         raise ValueError("its labels contain no record")
-    nodes = [_member(labels) for labels in members]
-    counted = None
+    nodes = [_parse_member(labels) for labels in members]
+    node_count = None
     if isinstance(document.get("spec"), dict):
-        counted = document["spec"]["nodes"]
-    if isinstance(counted, int) and any(_index_of(node) >= counted for node in nodes if not node.get("sentinel")):
-        return _counted(document, nodes, runtime)
+        node_count = document["spec"]["nodes"]
+    if isinstance(node_count, int) and any(_index_of(node) >= node_count for node in nodes if not node.get("sentinel")):
+        return _recounted_record(document, nodes, runtime)
     # Some nodes may be missing, since their containers and volumes were pruned. They are planned again.
-    return _of_parts(document, nodes, runtime)
+    return _merge_node_entries(document, nodes, runtime)
 
 
-def _counted(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runtime: str) -> Record:
+def _recounted_record(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runtime: str) -> Record:
     """Reconstruct the record of a cluster whose nodes changed after creation, recounting nodes and replicas."""
-    record = _of_parts({**document, "spec": {**document["spec"], "nodes": len(nodes)}}, nodes, runtime)
+    record = _merge_node_entries({**document, "spec": {**document["spec"], "nodes": len(nodes)}}, nodes, runtime)
     replicas = fewest_replicas({node.name: node.primary for node in record.nodes})
-    asked = record.spec.get("replicas")
-    if isinstance(asked, int):
-        replicas = min(asked, replicas)
+    requested = record.spec.get("replicas")
+    if isinstance(requested, int):
+        replicas = min(requested, replicas)
     return replace(record, spec={**record.spec, "replicas": replicas, "extra_replica_of": []})
 
 
-def _of_parts(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runtime: str) -> Record:
+def _merge_node_entries(document: Mapping[str, Any], nodes: Sequence[dict[str, Any]], runtime: str) -> Record:
     """Build a record from node entries, which were written at different times and may conflict.
 
     If two nodes claim a slot, the one with the higher index keeps it, because it is usually newer. A replica is
     reassigned if its primary is recorded as a replica or was removed. Nodes with data keep their actual slots and
     primaries when they start, regardless of the record.
     """
-    record = load_record(json.dumps({**document, "nodes": _by_index(nodes)}), runtime=runtime, folder="")
+    record = load_record(json.dumps({**document, "nodes": _sort_by_index(nodes)}), runtime=runtime, directory="")
     primaries = [node.name for node in record.nodes if node.role == "primary"]
-    wrong = {node.primary for node in record.nodes} - {None, *primaries}
-    counted = record.spec.get("nodes")
-    if isinstance(counted, int) and sum(not node.sentinel for node in record.nodes) < counted:
-        wrong &= {node.name for node in record.nodes}  # a primary that is missing will be planned again
-    found: list[PlannedNode] = []
-    free = gaps(())
+    invalid_primaries = {node.primary for node in record.nodes} - {None, *primaries}
+    node_count = record.spec.get("nodes")
+    if isinstance(node_count, int) and sum(not node.sentinel for node in record.nodes) < node_count:
+        invalid_primaries &= {node.name for node in record.nodes}  # a primary that is missing will be planned again
+    merged: list[PlannedNode] = []
+    free_slots = gaps(())
     for node in reversed(record.nodes):
         primary = node.primary
-        if primary in wrong and primaries:
+        if primary in invalid_primaries and primaries:
             primary = primaries[0]
-        found.insert(0, replace(node, slots=common(node.slots, free), primary=primary))
-        free = common(free, gaps(node.slots))
-    return replace(record, nodes=tuple(found))
+        merged.insert(0, replace(node, slots=common(node.slots, free_slots), primary=primary))
+        free_slots = common(free_slots, gaps(node.slots))
+    return replace(record, nodes=tuple(merged))
 
 
-def _member(labels: Labels) -> dict[str, Any]:
+def _parse_member(labels: Labels) -> dict[str, Any]:
     node = json.loads(labels.get(MEMBER, "null"))
     if not isinstance(node, dict):
         raise ValueError("its labels contain no record")
     return node
 
 
-def _by_index(nodes: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def _sort_by_index(nodes: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     return sorted(nodes, key=_index_of)
 
 
@@ -176,5 +176,5 @@ def _index_of(node: Mapping[str, Any]) -> int:
     return index if isinstance(index, int) else 0
 
 
-def _compact(document: Any) -> str:
+def _compact_json(document: Any) -> str:
     return json.dumps(document, separators=(",", ":"))

@@ -22,79 +22,79 @@ from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.engine.failures import engine_errors
 
-MARK = "valkey-bootstrap.claim"
-OWNER = "valkey-bootstrap.owner"
+LOCK_ID_LABEL = "valkey-bootstrap.claim"
+OWNER_LABEL = "valkey-bootstrap.owner"
 
-_held: set[str] = set()
+_held_tokens: set[str] = set()
 
 
-def take(api: APIClient, name: str) -> str:
+def acquire(api: APIClient, name: str) -> str:
     """Acquire the lock, and return the token to pass to `release`.
 
     Raises:
         Conflict: another command holds the lock.
     """
-    mark = secrets.token_hex(8)
-    owner = json.dumps(daemons.owner())
+    token = secrets.token_hex(8)
+    owner = json.dumps(daemons.owner_info())
     with engine_errors(f"lock the cluster {name}"):
         for _ in range(2):
-            api.create_volume(volume_of(name), labels={MARK: mark, OWNER: owner})
+            api.create_volume(lock_volume_name(name), labels={LOCK_ID_LABEL: token, OWNER_LABEL: owner})
             # Inspect the volume, because the reply above has no labels if the volume predates the last engine restart.
-            found = _inspect(api, name)
-            if found is None:
+            volume = _inspect_lock(api, name)
+            if volume is None:
                 continue  # released just now
-            if _mark_of(found) == mark:
-                _held.add(mark)
-                return mark
-            if not _is_abandoned(found):
+            if _token_of(volume) == token:
+                _held_tokens.add(token)
+                return token
+            if not _is_abandoned(volume):
                 break
-            _remove_abandoned(api, name, _mark_of(found))
+            _remove_abandoned(api, name, _token_of(volume))
     raise Conflict(
         f'another command is working on the cluster "{name}"',
         code="busy",
         hint="run the same command again when the other one has ended; "
-        f"if no other command is running, remove the lock: `docker volume rm {volume_of(name)}`",
+        f"if no other command is running, remove the lock: `docker volume rm {lock_volume_name(name)}`",
     )
 
 
-def _remove_abandoned(api: APIClient, name: str, mark: str) -> None:
+def _remove_abandoned(api: APIClient, name: str, token: str) -> None:
     """Remove an abandoned lock, unless another command is doing so concurrently.
 
     That command may already hold a new lock, which must not be removed. Rechecking the token and removing the lock are
     therefore guarded by a second lock, named after the old token.
     """
     with suppress(Conflict):
-        own = take(api, f"{name}.{mark}")
-        let_go(api, name, mark)
-        let_go(api, f"{name}.{mark}", own)
+        guard_token = acquire(api, f"{name}.{token}")
+        release(api, name, token)
+        release(api, f"{name}.{token}", guard_token)
 
 
-def let_go(api: APIClient, name: str, mark: str) -> None:
+def release(api: APIClient, name: str, token: str) -> None:
     """Release the lock, unless another command has acquired it in the meantime."""
-    _held.discard(mark)
+    _held_tokens.discard(token)
     # If the engine is unreachable, the volume remains, but the lock is treated as abandoned: by this process because
     # the token is no longer in `_held_tokens`, and by others once this process exits.
     with suppress(BootstrapError), engine_errors(f"unlock the cluster {name}"), suppress(NotFound):
-        found = _inspect(api, name)
-        if found is not None and _mark_of(found) == mark:
-            api.remove_volume(volume_of(name))
+        volume = _inspect_lock(api, name)
+        if volume is not None and _token_of(volume) == token:
+            api.remove_volume(lock_volume_name(name))
 
 
-def volume_of(name: str) -> str:
+def lock_volume_name(name: str) -> str:
     """Return the name of the lock volume. It cannot collide with the name of a node's volume."""
     return f"valkey-bootstrap.claim.{name}"
 
 
-def _inspect(api: APIClient, name: str) -> dict[str, Any] | None:
+def _inspect_lock(api: APIClient, name: str) -> dict[str, Any] | None:
     try:
-        found: dict[str, Any] = api.inspect_volume(volume_of(name))
+        volume: dict[str, Any] = api.inspect_volume(lock_volume_name(name))
     except NotFound:
         return None
-    return found
+    return volume
 
 
-def _mark_of(volume: dict[str, Any]) -> str:
-    return str((volume.get("Labels") or {}).get(MARK, ""))
+def _token_of(volume: dict[str, Any]) -> str:
+    return str((volume.get("Labels") or {}).get(LOCK_ID_LABEL, ""))
 
 
 def _is_abandoned(volume: dict[str, Any]) -> bool:
@@ -103,11 +103,15 @@ def _is_abandoned(volume: dict[str, Any]) -> bool:
     There are three cases: its owner has exited, its owner is on another machine and the lock is older than
     `daemons.STALE_SECONDS`, or this process released it while the engine was unreachable.
     """
-    mark = _mark_of(volume)
+    token = _token_of(volume)
     try:
-        owner = json.loads((volume.get("Labels") or {}).get(OWNER, "null"))
-        mine = {**daemons.owner(), "started": None} == {**owner, "started": None}
-        return (mine and mark not in _held) or daemons.owner_gone(owner) or daemons.outdated(owner, volume["CreatedAt"])
+        owner = json.loads((volume.get("Labels") or {}).get(OWNER_LABEL, "null"))
+        is_ours = {**daemons.owner_info(), "started": None} == {**owner, "started": None}
+        return (
+            (is_ours and token not in _held_tokens)
+            or daemons.has_owner_exited(owner)
+            or daemons.is_stale(owner, volume["CreatedAt"])
+        )
     except (TypeError, ValueError, KeyError, AttributeError):
         # This version cannot read these labels, so the lock stays valid until the user removes the volume.
         return False

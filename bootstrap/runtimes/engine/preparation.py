@@ -16,17 +16,17 @@ from docker.types import IPAMConfig, IPAMPool
 
 from valkey_bootstrap.errors import Taken
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues, fill_symbols
-from valkey_bootstrap.planning.ports import taken_error
+from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine import labels
-from valkey_bootstrap.runtimes.engine.facts import find_place, taken_ports
-from valkey_bootstrap.runtimes.engine.failures import engine_errors, name_taken, said_by
+from valkey_bootstrap.runtimes.engine.facts import detect_location, taken_ports
+from valkey_bootstrap.runtimes.engine.failures import engine_errors, engine_message, name_taken_error
 from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import find_network, list_records
-from valkey_bootstrap.runtimes.file_locks import deleted_meanwhile
-from valkey_bootstrap.runtimes.records import amended_record, newcomers, record_text
+from valkey_bootstrap.runtimes.file_locks import cluster_deleted_error
+from valkey_bootstrap.runtimes.records import dump_amended_record, record_to_json, unrecorded_nodes
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
 
@@ -34,8 +34,8 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
     """Create the network of a cluster, whose labels hold the record."""
     assert plan.network is not None, "containers are planned with a network"
     existing = find_network(api, plan.name)
-    _refuse_foreign_objects(api, plan)
-    facts = _facts(images, plan)
+    _check_names_free(api, plan)
+    symbols = _resolve_symbols(images, plan)
     if existing is None:
         created_at = datetime.now(UTC).isoformat()
         sources = plan.sources
@@ -44,98 +44,102 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
             created_at = record.created_at
             owner = None
             sources = record.sources
-        recorded = replace(fill_symbols(plan, facts), sources=sources)
+        recorded = replace(fill_symbols(plan, symbols), sources=sources)
         with engine_errors(f"create the network {plan.network.name}"):
-            _make_network(api, plan.network, recorded, created_at, owner)
-    return facts
+            _create_network(api, plan.network, recorded, created_at, owner)
+    return symbols
 
 
 def replace_record(api: APIClient, images: Images, plan: Plan) -> None:
     """Record the nodes and the specification of a plan."""
-    existing = _existing_record(api, plan.name)
-    _refuse_foreign_objects(api, plan)
-    _refuse_taken(api, newcomers(plan, existing))
-    bound = fill_symbols(plan, _facts(images, plan))
-    _renew_record(api, plan.name, amended_record(bound, existing))
+    existing = _require_record(api, plan.name)
+    _check_names_free(api, plan)
+    _check_ports_free(api, unrecorded_nodes(plan, existing))
+    resolved = fill_symbols(plan, _resolve_symbols(images, plan))
+    _write_record(api, plan.name, dump_amended_record(resolved, existing))
 
 
 def replace_state(api: APIClient, name: str, state: StoredState) -> None:
-    _renew_record(api, name, record_text(replace(_existing_record(api, name), state=state)))
+    _write_record(api, name, record_to_json(replace(_require_record(api, name), state=state)))
 
 
-def _existing_record(api: APIClient, name: str) -> Record:
+def _require_record(api: APIClient, name: str) -> Record:
     for record in list_records(api, name):
         return record
-    raise deleted_meanwhile(name)
+    raise cluster_deleted_error(name)
 
 
-def _renew_record(api: APIClient, name: str, record: str) -> None:
+def _write_record(api: APIClient, name: str, record: str) -> None:
     """Store a record in the labels of a new volume, and remove older ones."""
-    wanted = labels.record_labels(name, record)
+    record_labels = labels.record_labels(name, record)
     with engine_errors(f"store the record of {name}"):
-        found = api.volumes(filters={"label": f"{labels.CLUSTER}={name}"}).get("Volumes") or ()
-        stored = {labels.generation_of(each["Labels"]): each for each in found if labels.GENERATION in each["Labels"]}
+        volumes = api.volumes(filters={"label": f"{labels.CLUSTER}={name}"}).get("Volumes") or ()
+        stored = {
+            labels.generation_of(volume["Labels"]): volume
+            for volume in volumes
+            if labels.GENERATION in volume["Labels"]
+        }
         latest = max(stored, default=0)
-        if not stored or stored[latest]["Labels"].get(labels.RECORD) != wanted[labels.RECORD]:
-            _store_record(api, name, latest + 1, wanted)
+        if not stored or stored[latest]["Labels"].get(labels.RECORD) != record_labels[labels.RECORD]:
+            _create_record_volume(api, name, latest + 1, record_labels)
             latest += 1
         # Remove older record volumes, including any left by a command that was killed at this point.
-        for each in (stored[number] for number in stored if number < latest):
+        for volume in (stored[number] for number in stored if number < latest):
             with suppress(NotFound):
-                api.remove_volume(each["Name"])
+                api.remove_volume(volume["Name"])
 
 
-def _store_record(api: APIClient, name: str, generation: int, wanted: Mapping[str, str]) -> None:
-    volume = labels.renewal_name(name, generation)
-    api.create_volume(volume, labels={**wanted, labels.GENERATION: str(generation)})
+def _create_record_volume(api: APIClient, name: str, generation: int, record_labels: Mapping[str, str]) -> None:
+    volume = labels.record_volume_name(name, generation)
+    api.create_volume(volume, labels={**record_labels, labels.GENERATION: str(generation)})
     # If the volume existed already, the engine returned it with its old labels.
-    made = api.inspect_volume(volume)
-    if (made.get("Labels") or {}).get(labels.RECORD) != wanted[labels.RECORD]:
-        raise name_taken("volume", [volume])
+    inspected = api.inspect_volume(volume)
+    if (inspected.get("Labels") or {}).get(labels.RECORD) != record_labels[labels.RECORD]:
+        raise name_taken_error("volume", [volume])
 
 
-def _refuse_taken(api: APIClient, nodes: Sequence[PlannedNode]) -> None:
+def _check_ports_free(api: APIClient, nodes: Sequence[PlannedNode]) -> None:
     """Raise `PortTaken` if a port that these nodes publish is in use."""
-    wanted = {each.port for node in nodes if node.container for each in node.container.published}
-    if not wanted:
+    ports = {address.port for node in nodes if node.container for address in node.container.published}
+    if not ports:
         return
     with engine_errors("list the ports in use"):
         containers = api.containers(all=True)
-        place = find_place(api.info(), containers)
-    taken = taken_ports(containers, place)
-    found = {port: taken[port] for port in wanted if port in taken}
-    if found:
-        raise taken_error(found)
+        location = detect_location(api.info(), containers)
+    taken = taken_ports(containers, location)
+    conflicts = {port: taken[port] for port in ports if port in taken}
+    if conflicts:
+        raise port_taken_error(conflicts)
 
 
-def _facts(images: Images, plan: Plan) -> SymbolValues:
+def _resolve_symbols(images: Images, plan: Plan) -> SymbolValues:
     mapped = {address for node in plan.nodes if node.container for _, address in node.container.hosts}
     if "host-gateway" not in mapped:
         return SymbolValues({})
     return SymbolValues({"host_gateway": images.host_gateway(plan.server)})
 
 
-def _refuse_foreign_objects(api: APIClient, plan: Plan) -> None:
+def _check_names_free(api: APIClient, plan: Plan) -> None:
     """Raise `Conflict` if a resource with a planned name exists and does not belong to the cluster."""
     assert plan.network is not None
     containers = {node.name for node in plan.nodes}
     volumes = {node.container.volume for node in plan.nodes if node.container and node.container.volume}
     with engine_errors("list networks, containers and volumes"):
-        found = [
-            *(("network", each["Name"], each) for each in api.networks(names=[plan.network.name])),
-            *(("container", each["Names"][0].lstrip("/"), each) for each in api.containers(all=True)),
-            *(("volume", each["Name"], each) for each in api.volumes().get("Volumes") or ()),
+        resources = [
+            *(("network", resource["Name"], resource) for resource in api.networks(names=[plan.network.name])),
+            *(("container", resource["Names"][0].lstrip("/"), resource) for resource in api.containers(all=True)),
+            *(("volume", resource["Name"], resource) for resource in api.volumes().get("Volumes") or ()),
         ]
     planned = {"network": {plan.network.name}, "container": containers, "volume": volumes}
     foreign: dict[str, list[str]] = {}
-    for kind, name, each in found:
-        if name in planned[kind] and (each.get("Labels") or {}).get(labels.CLUSTER) != plan.name:
+    for kind, name, resource in resources:
+        if name in planned[kind] and (resource.get("Labels") or {}).get(labels.CLUSTER) != plan.name:
             foreign.setdefault(kind, []).append(name)
     for kind, names in foreign.items():
-        raise name_taken(kind, sorted(names))
+        raise name_taken_error(kind, sorted(names))
 
 
-def _make_network(api: APIClient, network: Network, plan: Plan, created_at: str, owner: int | None) -> None:
+def _create_network(api: APIClient, network: Network, plan: Plan, created_at: str, owner: int | None) -> None:
     try:
         api.create_network(
             network.name,
@@ -143,11 +147,11 @@ def _make_network(api: APIClient, network: Network, plan: Plan, created_at: str,
             ipam=IPAMConfig(
                 pool_configs=[IPAMPool(subnet=network.subnet, iprange=network.clients, gateway=network.gateway)]
             ),
-            labels=labels.network_labels(plan, created_at=created_at, owner=daemons.owner(owner) if owner else {}),
+            labels=labels.network_labels(plan, created_at=created_at, owner=daemons.owner_info(owner) if owner else {}),
             check_duplicate=True,
         )
     except APIError as error:
-        if "overlap" in said_by(error):
+        if "overlap" in engine_message(error):
             raise Taken(
                 f"another network has just taken the subnet {network.subnet}",
                 code="subnet-taken",

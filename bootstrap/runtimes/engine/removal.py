@@ -14,9 +14,9 @@ from docker.errors import APIError, NotFound
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.runtimes.engine import labels
-from valkey_bootstrap.runtimes.engine.failures import API_SECONDS, engine_errors, no_space, said_by
+from valkey_bootstrap.runtimes.engine.failures import API_SECONDS, engine_errors, engine_message, is_disk_full
 from valkey_bootstrap.runtimes.engine.inventory import list_containers
-from valkey_bootstrap.runtimes.engine.sidecar import PROBE
+from valkey_bootstrap.runtimes.engine.sidecar import PROBE_LABEL
 
 ENDPOINT_SECONDS = 5.0
 """Seconds that an engine may take to release the address of an exited container."""
@@ -32,36 +32,36 @@ class OwnedResource:
     node: str = ""
 
 
-def owned_by(api: APIClient, name: str, nodes: Collection[str] | None) -> list[OwnedResource]:
+def list_owned_resources(api: APIClient, name: str, nodes: Collection[str] | None) -> list[OwnedResource]:
     """Return everything that belongs to a cluster, or only what belongs to some of its nodes."""
-    wanted = {"label": f"{labels.CLUSTER}={name}"}
+    filters = {"label": f"{labels.CLUSTER}={name}"}
     # A killed `doctor` may have left probe containers behind.
-    probes = {"label": f"{PROBE}={name}"}
+    probe_filters = {"label": f"{PROBE_LABEL}={name}"}
     with engine_errors(f"list the containers, volumes and networks of {name}"):
         containers = [
-            OwnedResource("container", each["Id"], each["Names"][0].lstrip("/"), each["Labels"].get(labels.NODE, ""))
-            for each in (*list_containers(api, wanted), *api.containers(all=True, filters=probes))
+            OwnedResource("container", item["Id"], item["Names"][0].lstrip("/"), item["Labels"].get(labels.NODE, ""))
+            for item in (*list_containers(api, filters), *api.containers(all=True, filters=probe_filters))
         ]
         volumes = [
-            OwnedResource("volume", each["Name"], each["Name"], (each.get("Labels") or {}).get(labels.NODE, ""))
-            for each in api.volumes(filters=wanted).get("Volumes") or ()
+            OwnedResource("volume", item["Name"], item["Name"], (item.get("Labels") or {}).get(labels.NODE, ""))
+            for item in api.volumes(filters=filters).get("Volumes") or ()
         ]
-        networks = [OwnedResource("network", each["Id"], each["Name"]) for each in api.networks(filters=wanted)]
+        networks = [OwnedResource("network", item["Id"], item["Name"]) for item in api.networks(filters=filters)]
     if nodes is None:
         return [*containers, *volumes, *networks]
-    return [each for each in (*containers, *volumes) if each.node in nodes]
+    return [item for item in (*containers, *volumes) if item.node in nodes]
 
 
-def remove_owned(api: APIClient, owned: OwnedResource) -> str:
+def remove_resource(api: APIClient, resource: OwnedResource) -> str:
     """Remove a resource by id. Return "" on success, or else the reason for the failure."""
     try:
         with engine_errors("remove it"), suppress(NotFound):
-            if owned.kind == "container":
-                _remove_container(api, owned.id)
-            elif owned.kind == "volume":
-                api.remove_volume(owned.id, force=True)
+            if resource.kind == "container":
+                _remove_container(api, resource.id)
+            elif resource.kind == "volume":
+                api.remove_volume(resource.id, force=True)
             else:
-                return _remove_network(api, owned.id)
+                return _remove_network(api, resource.id)
     except BootstrapError as error:
         return error.message
     return ""
@@ -73,7 +73,7 @@ def _remove_container(api: APIClient, container: str) -> None:
         # `v` anonymous volumes, which an image may declare, are removed as well.
         api.remove_container(container, force=True, v=True)
     except APIError as error:
-        if error.status_code != 409 or "already in progress" not in said_by(error):
+        if error.status_code != 409 or "already in progress" not in engine_message(error):
             raise
         # Another command is already removing the container, so wait until it is gone.
         api.wait(container, timeout=API_SECONDS, condition="removed")
@@ -84,7 +84,7 @@ def _remove_network(api: APIClient, network: str) -> str:
     deadline = time.monotonic() + ENDPOINT_SECONDS
     # When a container exits, the engine first removes it from the network's list, and releases its address later.
     while True:
-        attached = _containers_on(api, network)
+        attached = _attached_containers(api, network)
         if attached:
             return f"in use by {listing(attached, 3)}"
         if _try_to_remove_network(api, network):
@@ -99,15 +99,15 @@ def _try_to_remove_network(api: APIClient, network: str) -> bool:
     try:
         api.remove_network(network)
     except APIError as error:
-        if "active endpoints" in said_by(error):
+        if "active endpoints" in engine_message(error):
             return False
         # With a full disk, the engine may report an error although it has removed the network.
-        if not no_space(said_by(error)) or api.networks(ids=[network]):
+        if not is_disk_full(engine_message(error)) or api.networks(ids=[network]):
             raise
     return True
 
 
-def _containers_on(api: APIClient, network: str) -> list[str]:
+def _attached_containers(api: APIClient, network: str) -> list[str]:
     """Describe the containers that are still attached to a network, and so prevent its removal."""
     attached = api.inspect_network(network).get("Containers") or {}
-    return [f"the container {each['Name']}" for each in attached.values()]
+    return [f"the container {container['Name']}" for container in attached.values()]

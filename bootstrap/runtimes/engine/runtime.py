@@ -21,51 +21,56 @@ from typing import Concatenate, ParamSpec, TypeVar
 import anyio
 from docker import APIClient
 
-from valkey_bootstrap.concurrency import THREADS, in_cancellable_thread, in_thread, run_concurrently, run_shielded
+from valkey_bootstrap.concurrency import MAX_THREADS, in_cancellable_thread, in_thread, run_concurrently, run_shielded
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
-from valkey_bootstrap.planning.ports import lasting_holders
+from valkey_bootstrap.planning.ports import without_time_wait
 from valkey_bootstrap.planning.site import EngineLocation, ServerInfo, Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
-from valkey_bootstrap.runtimes.base import NOTHING, STOP_SECONDS, Action, ProbeOrigin, Record, Secrets
+from valkey_bootstrap.runtimes.base import NO_FILES, STOP_SECONDS, ControlAction, ProbeOrigin, Record, Secrets
 from valkey_bootstrap.runtimes.engine import locks
-from valkey_bootstrap.runtimes.engine.connection import CONTACT_SECONDS, connect, endpoint, knock
+from valkey_bootstrap.runtimes.engine.connection import CONNECT_SECONDS, check_socket, connect, engine_endpoint
 from valkey_bootstrap.runtimes.engine.containers import (
     control_node,
-    file_time,
-    provide_node,
+    ensure_container,
+    node_file_mtime,
     put_files,
-    read_beginning,
     read_node_file,
-    remove_stopped,
+    read_node_file_head,
+    remove_stopped_container,
     start_node,
 )
 from valkey_bootstrap.runtimes.engine.failures import API_SECONDS, engine_errors
 from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import (
-    KIND,
+    RUNTIME_KIND,
     connected_nodes,
     engine_id,
     engine_version,
+    find_servers_at,
     inspect_running,
     list_records,
     list_servers,
     list_taken_ports,
-    locate,
-    servers_at,
+    locate_engine,
     survey_engine,
 )
-from valkey_bootstrap.runtimes.engine.logs import log_after, log_of
-from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin, can_enter
-from valkey_bootstrap.runtimes.engine.network_faults import no_partitions, set_blocked, set_connected
+from valkey_bootstrap.runtimes.engine.logs import read_log_after, read_node_log
+from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin, can_enter_netns
+from valkey_bootstrap.runtimes.engine.network_faults import cannot_partition_error, set_blocked, set_connected
 from valkey_bootstrap.runtimes.engine.preparation import prepare_network, replace_record, replace_state
-from valkey_bootstrap.runtimes.engine.removal import OwnedResource, owned_by, remove_owned
+from valkey_bootstrap.runtimes.engine.removal import OwnedResource, list_owned_resources, remove_resource
 from valkey_bootstrap.runtimes.engine.sidecar import SidecarOrigin
-from valkey_bootstrap.runtimes.exit_wait import await_end
-from valkey_bootstrap.runtimes.file_locks import claimed, root_of
+from valkey_bootstrap.runtimes.exit_wait import wait_for_exit
+from valkey_bootstrap.runtimes.file_locks import cluster_file_lock, resolve_state_root
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
-from valkey_bootstrap.runtimes.secret_files import FOLDER, remove_files, store_files, stored_files
+from valkey_bootstrap.runtimes.secret_files import (
+    SECRETS_DIR,
+    read_secret_files,
+    remove_secret_files,
+    write_secret_files,
+)
 from valkey_bootstrap.runtimes.servers import Server
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
@@ -86,7 +91,7 @@ class EngineRuntime:
         owner: the PID of the process that owns new clusters, if any. They become orphans when it exits.
     """
 
-    kind = KIND
+    kind = RUNTIME_KIND
 
     def __init__(
         self,
@@ -96,16 +101,16 @@ class EngineRuntime:
         pull: Pull = "missing",
         owner: int | None = None,
     ) -> None:
-        self._root = root_of(root)
-        self._given_image = image
+        self._root = resolve_state_root(root)
+        self._requested_image = image
         self._pull = pull
         self._owner = owner
         self._replaces_server = False
         self._server: ServerInfo | None = None
-        self._made: APIClient | None = None
-        self._made_by = 0
-        self._making = threading.Lock()
-        self._place: EngineLocation | None = None
+        self._client: APIClient | None = None
+        self._client_pid = 0
+        self._client_lock = threading.Lock()
+        self._location: EngineLocation | None = None
         self._id = ""
         self._pids: dict[tuple[str, str], int] = {}
         self._images = Images(lambda: self._api)
@@ -116,25 +121,25 @@ class EngineRuntime:
 
         A forked process reconnects: on a shared connection, it would read replies meant for its parent.
         """
-        with self._making:
-            if self._made is None or self._made_by != os.getpid():
-                with engine_errors("report its version", seconds=CONTACT_SECONDS):
-                    knock(CONTACT_SECONDS)
-                    made = connect(timeout=CONTACT_SECONDS, max_pool_size=THREADS)
+        with self._client_lock:
+            if self._client is None or self._client_pid != os.getpid():
+                with engine_errors("report its version", timeout=CONNECT_SECONDS):
+                    check_socket(CONNECT_SECONDS)
+                    client = connect(timeout=CONNECT_SECONDS, max_pool_size=MAX_THREADS)
                 # The first request has a short timeout, to detect a missing engine quickly. Later ones may take longer.
-                made.timeout = API_SECONDS
-                self._made = made
-                self._made_by = os.getpid()
-            return self._made
+                client.timeout = API_SECONDS
+                self._client = client
+                self._client_pid = os.getpid()
+            return self._client
 
     async def _call(self, function: Callable[Concatenate[APIClient, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a blocking function in a worker thread, passing the API client as its first argument."""
         return await in_thread(lambda: function(self._api, *args, **kwargs))
 
-    def _image(self, record: Record | None) -> str:
+    def _image_for(self, record: Record | None) -> str:
         if record and not self._replaces_server:
             return record.server_path
-        return self._given_image or DEFAULT_IMAGE
+        return self._requested_image or DEFAULT_IMAGE
 
     async def describe(self) -> str:
         """Describe the engine, for example ``Docker Engine 28.2.2 at unix:///var/run/docker.sock``.
@@ -142,7 +147,7 @@ class EngineRuntime:
         Raises:
             RuntimeUnavailable: no engine responds. The code is ``no-engine`` if there is no engine at all.
         """
-        return f"Docker Engine {await self._call(engine_version)} at {endpoint()}"
+        return f"Docker Engine {await self._call(engine_version)} at {engine_endpoint()}"
 
     def with_server(self, path: str, *, pull: Pull = "missing") -> EngineRuntime:
         other = EngineRuntime(self._root, image=path, pull=pull)
@@ -150,24 +155,24 @@ class EngineRuntime:
         return other
 
     async def fetch(self, record: Record | None, reporter: Reporter) -> None:
-        image = self._image(record)
+        image = self._image_for(record)
         if not await in_thread(self._images.must_pull, image, self._pull):
             return
         with reporter.phase("pull", f"Pulling {image}", f"Pulled {image}") as phase:
             await in_cancellable_thread(self._images.pull, image, phase)
 
     async def survey(self, record: Record | None = None, *, names: Collection[str] = ()) -> Site:
-        image = self._image(record)
+        image = self._image_for(record)
         recorded = None
         if record and not self._replaces_server:
             recorded = record.program
         site = await self._call(survey_engine, self._images, image, names, recorded)
         self._server = site.server
-        self._place = site.engine.place if site.engine else None
+        self._location = site.engine.place if site.engine else None
         return site
 
     async def ask_format(self, server: ServerInfo) -> int:
-        return await in_thread(self._images.written_format, server)
+        return await in_thread(self._images.probe_rdb_version, server)
 
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         return await self._call(list_records, name)
@@ -178,7 +183,7 @@ class EngineRuntime:
 
     async def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
         taken = await self._call(list_taken_ports, await self._locate())
-        return lasting_holders({port: taken[port] for port in ports if port in taken})
+        return without_time_wait({port: taken[port] for port in ports if port in taken})
 
     @asynccontextmanager
     async def claim(self, name: str) -> AsyncIterator[None]:
@@ -186,19 +191,19 @@ class EngineRuntime:
         engine = await self._engine_id()
         # The file lock is released automatically if this process is killed. The engine's lock also excludes other users
         # and other machines, whose lock files are elsewhere.
-        async with claimed(self._root, f".{engine}-{name}.lock", name):
-            held: list[str] = []
+        async with cluster_file_lock(self._root, f".{engine}-{name}.lock", name):
+            tokens: list[str] = []
             try:
-                await in_thread(lambda: held.append(locks.take(self._api, name)))
+                await in_thread(lambda: tokens.append(locks.acquire(self._api, name)))
                 yield
             finally:
-                for mark in held:
-                    await run_shielded(partial(in_thread, locks.let_go, self._api, name, mark))
+                for token in tokens:
+                    await run_shielded(partial(in_thread, locks.release, self._api, name, token))
 
     async def prepare(self, plan: Plan) -> SymbolValues:
         if not (await self.stored_secrets(plan.name)).files:
             # An earlier cluster of the same name may have left secrets behind.
-            await in_thread(remove_files, await self._secrets(plan.name))
+            await in_thread(remove_secret_files, await self._secrets_dir(plan.name))
         return await self._call(prepare_network, self._images, plan, self._owner)
 
     async def amend(self, plan: Plan) -> None:
@@ -208,14 +213,14 @@ class EngineRuntime:
         await self._call(replace_state, name, state)
 
     async def start(
-        self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NOTHING
+        self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NO_FILES
     ) -> None:
         if self._replaces_server:
-            files = {**await self._call(remove_stopped, name, node.name), **files}
+            files = {**await self._call(remove_stopped_container, name, node.name), **files}
         await self._call(start_node, name, node, files, first, self._server)
 
     async def provide(self, name: str, node: PlannedNode) -> None:
-        await self._call(provide_node, name, node, self._server)
+        await self._call(ensure_container, name, node, self._server)
 
     async def note_program(self, name: str, node: str) -> None:
         """Do nothing, because a container's binary is already recorded in a label."""
@@ -227,18 +232,18 @@ class EngineRuntime:
         return await self._call(read_node_file, name, node, file)
 
     async def read_beginning(self, name: str, node: str, file: str, size: int) -> bytes:
-        return await self._call(read_beginning, name, node, file, size)
+        return await self._call(read_node_file_head, name, node, file, size)
 
     async def changed_at(self, name: str, node: str, file: str) -> float:
-        return await self._call(file_time, name, node, file)
+        return await self._call(node_file_mtime, name, node, file)
 
-    async def control(self, name: str, node: str, action: Action, *, timeout: float = STOP_SECONDS) -> None:
-        def send() -> Callable[[], bool]:
+    async def control(self, name: str, node: str, action: ControlAction, *, timeout: float = STOP_SECONDS) -> None:
+        def send_signal() -> Callable[[], bool]:
             return control_node(self._api, name, node, action)
 
-        ended = await in_thread(send)
+        has_exited = await in_thread(send_signal)
         if action in ("stop", "kill"):
-            await await_end(node, ended, send, timeout=timeout)
+            await wait_for_exit(node, has_exited, send_signal, timeout=timeout)
 
     async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
         assert record.network is not None, "containers have a network"
@@ -250,28 +255,28 @@ class EngineRuntime:
     async def partition(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
         assert record.network is not None, "containers have a network"
         if await self._locate() != "local":
-            raise no_partitions()
+            raise cannot_partition_error()
         addresses = {node.name: record.network.address(node.index) for node in record.nodes}
         for node in addresses:
             other_side = [address for name, address in addresses.items() if (name in nodes) != (node in nodes)]
             await self._call(set_blocked, record.name, node, other_side, blocked=not undo)
 
     async def logs(self, name: str, node: str, *, tail: int | None = None) -> str:
-        return await self._call(log_of, name, node, tail)
+        return await self._call(read_node_log, name, node, tail)
 
     async def follow(self, name: str, node: str, *, tail: int | None = 0) -> AsyncIterator[str]:
         """Yield whole lines.
 
         The log is polled, because a stream from the engine would end when the container stops.
         """
-        last = ""
+        last_timestamp = ""
         seen = False
         while True:
-            read = await self._call(log_after, name, node, last, tail)
-            if read is None and (seen or not await self._has(name, node)):
+            chunk = await self._call(read_log_after, name, node, last_timestamp, tail)
+            if chunk is None and (seen or not await self._has_node(name, node)):
                 return
-            if read is not None:
-                text, last = read
+            if chunk is not None:
+                text, last_timestamp = chunk
                 seen = True
                 if text:
                     yield text
@@ -279,24 +284,24 @@ class EngineRuntime:
             tail = None
             await anyio.sleep(FOLLOW_SECONDS)
 
-    async def _has(self, name: str, node: str) -> bool:
-        return any(node == each.name for record in await self.inventory(name) for each in record.nodes)
+    async def _has_node(self, name: str, node: str) -> bool:
+        return any(node == planned.name for record in await self.inventory(name) for planned in record.nodes)
 
     async def remove(self, name: str, nodes: Collection[str] | None = None) -> Sequence[str]:
-        found = await self._call(owned_by, name, nodes)
-        left: list[str] = []
+        resources = await self._call(list_owned_resources, name, nodes)
+        leftovers: list[str] = []
 
-        async def remove(owned: OwnedResource) -> None:
-            reason = await self._call(remove_owned, owned)
+        async def try_remove(resource: OwnedResource) -> None:
+            reason = await self._call(remove_resource, resource)
             if reason:
-                left.append(f"{owned.kind} {owned.name} ({reason})")
+                leftovers.append(f"{resource.kind} {resource.name} ({reason})")
 
         # Containers are removed first, because a volume or a network that is in use cannot be removed.
         for kind in ("container", "volume", "network"):
-            await run_concurrently(partial(remove, each) for each in found if each.kind == kind)
-        if nodes is None and not left:
-            await in_thread(remove_files, await self._secrets(name))
-        return tuple(sorted(left))
+            await run_concurrently(partial(try_remove, resource) for resource in resources if resource.kind == kind)
+        if nodes is None and not leftovers:
+            await in_thread(remove_secret_files, await self._secrets_dir(name))
+        return tuple(sorted(leftovers))
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         """Store the files in the state root on this machine, not on the engine."""
@@ -304,27 +309,27 @@ class EngineRuntime:
             return
         for record in await self.inventory(name):
             created = {CREATED_FILE: record.created_at.encode()}
-            await in_thread(store_files, await self._secrets(name), {**files, **created})
+            await in_thread(write_secret_files, await self._secrets_dir(name), {**files, **created})
 
     async def stored_secrets(self, name: str) -> Secrets:
         """Return the stored secrets, ignoring those of an earlier cluster of the same name.
 
         Such secrets remain if another user deleted that cluster, or if it was removed directly with Docker.
         """
-        found = await in_thread(stored_files, await self._secrets(name))
-        files = dict(found.files)
+        stored = await in_thread(read_secret_files, await self._secrets_dir(name))
+        files = dict(stored.files)
         created = files.pop(CREATED_FILE, None)
         if not files:
             return Secrets()
         existing = [record.created_at.encode() for record in await self.inventory(name)]
         # Older versions stored no such file.
         if existing and (created is None or created in existing):
-            return replace(found, files=files)
+            return replace(stored, files=files)
         return Secrets()
 
-    async def _secrets(self, name: str) -> Path:
+    async def _secrets_dir(self, name: str) -> Path:
         # The path contains the engine's id, because another engine may have a cluster with this name.
-        return self._root / f".{await self._engine_id()}-{name}.{FOLDER}"
+        return self._root / f".{await self._engine_id()}-{name}.{SECRETS_DIR}"
 
     async def _engine_id(self) -> str:
         """Return the engine's id. The result is cached."""
@@ -335,19 +340,19 @@ class EngineRuntime:
     async def inspect(self, name: str) -> Mapping[str, Server]:
         records = await self.inventory(name)
         await self._locate()
-        found = await self._call(list_servers, name)
+        inspected = await self._call(list_servers, name)
         others = {(cluster, node): pid for (cluster, node), pid in self._pids.items() if cluster != name}
-        self._pids = others | {(name, node): pid for node, (_, pid) in found.items() if pid}
-        servers = {node: server for node, (server, _) in found.items()}
+        self._pids = others | {(name, node): pid for node, (_, pid) in inspected.items() if pid}
+        servers = {node: server for node, (server, _) in inspected.items()}
         names = [node.name for record in records for node in record.nodes]
         return {name: servers.get(name, Server("missing", container=name)) for name in names}
 
     async def _locate(self) -> EngineLocation:
         """Return where the engine runs. The result is cached."""
-        if self._place is None:
-            place: EngineLocation = await self._call(locate)
-            self._place = place
-        return self._place
+        if self._location is None:
+            location: EngineLocation = await self._call(locate_engine)
+            self._location = location
+        return self._location
 
     def vantages(self, record: Record) -> Sequence[ProbeOrigin]:
         """Return probe origins for this machine and for the network of each container.
@@ -355,14 +360,14 @@ class EngineRuntime:
         If this process cannot enter the containers' network namespaces, it probes from sidecar containers.
         """
         pids = [pid for (cluster, _), pid in self._pids.items() if cluster == record.name]
-        enter = self._place == "local" and can_enter(pids)
+        use_netns = self._location == "local" and can_enter_netns(pids)
         # If the namespaces cannot be entered but the engine is local, this machine substitutes for them: it reaches
         # containers as they reach each other. Otherwise it tests only client connectivity.
-        here = LocalOrigin(among_servers=self._place == "local" and not enter)
-        return (here, *(self._inside(record.name, node.name, enter=enter) for node in record.nodes))
+        local = LocalOrigin(among_servers=self._location == "local" and not use_netns)
+        return (local, *(self._node_origin(record.name, node.name, use_netns=use_netns) for node in record.nodes))
 
-    def _inside(self, name: str, node: str, *, enter: bool) -> ProbeOrigin:
-        if enter:
+    def _node_origin(self, name: str, node: str, *, use_netns: bool) -> ProbeOrigin:
+        if use_netns:
             return NamespaceOrigin(f"inside {node}", node, partial(self._pid_of, name, node))
         return SidecarOrigin(
             f"the network of {node}", node, lambda: self._api, lambda: inspect_running(self._api, name, node)
@@ -370,13 +375,13 @@ class EngineRuntime:
 
     def _pid_of(self, name: str, node: str) -> int | None:
         """Return the PID of a node's server, or None if it is not running. This call blocks."""
-        known = self._pids.pop((name, node), 0)
-        if known:
-            return known
-        found = inspect_running(self._api, name, node)
-        if found is None:
+        cached_pid = self._pids.pop((name, node), 0)
+        if cached_pid:
+            return cached_pid
+        container = inspect_running(self._api, name, node)
+        if container is None:
             return None
-        return int(found["State"]["Pid"])
+        return int(container["State"]["Pid"])
 
     async def containers_at(self, addresses: Mapping[str, Address]) -> dict[str, tuple[Server, ProbeOrigin | None]]:
         """Find the running containers behind these addresses, including containers created by other tools.
@@ -388,13 +393,13 @@ class EngineRuntime:
             By node name, the container's state and a probe origin in its network namespace. The origin is None if this
             process cannot enter the namespace.
         """
-        place = await self._locate()
-        found = await self._call(servers_at, addresses, place)
-        enter = place == "local" and can_enter(pid for _, pid in found.values())
+        location = await self._locate()
+        servers = await self._call(find_servers_at, addresses, location)
+        use_netns = location == "local" and can_enter_netns(pid for _, pid in servers.values())
         containers: dict[str, tuple[Server, ProbeOrigin | None]] = {}
-        for name, (server, pid) in found.items():
-            vantage = None
-            if enter:
-                vantage = NamespaceOrigin(f"inside {server.container}", name, pid)
-            containers[name] = (server, vantage)
+        for name, (server, pid) in servers.items():
+            origin = None
+            if use_netns:
+                origin = NamespaceOrigin(f"inside {server.container}", name, pid)
+            containers[name] = (server, origin)
         return containers

@@ -22,15 +22,15 @@ from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.failures import engine_errors
 from valkey_bootstrap.runtimes.servers import ProbeOutcome, ProbeResult
 
-PROBE = "valkey-bootstrap.probe"
+PROBE_LABEL = "valkey-bootstrap.probe"
 """The label of probe containers. Its value is the cluster's name, so that `delete` removes them with the cluster."""
 
 START_SECONDS = 5.0
 """Seconds that the engine may take to start a container, added to the connection timeout."""
 
-_REPLY = re.compile(r"Error reply to PING from (?:primary|master): '(?P<said>-[^']*)'", re.IGNORECASE)
+_PING_ERROR = re.compile(r"Error reply to PING from (?:primary|master): '(?P<said>-[^']*)'", re.IGNORECASE)
 
-_SIGNS: tuple[tuple[str, ProbeOutcome], ...] = (
+_LOG_OUTCOMES: tuple[tuple[str, ProbeOutcome], ...] = (
     # Server log messages (`syncWithPrimary`, `connectWithPrimary` in replication.c). The first match wins, so more
     # specific messages come first.
     ("connection refused", "refused"),
@@ -69,45 +69,45 @@ class SidecarOrigin:
         name: str,
         node: str,
         api: Callable[[], docker.APIClient],
-        find: Callable[[], Mapping[str, Any] | None],
+        inspect_node: Callable[[], Mapping[str, Any] | None],
     ) -> None:
         self.name = name
         self.node = node
         self._api = api
-        self._find = find
+        self._inspect_node = inspect_node
 
     async def dial(self, host: str, port: int, *, timeout: float, ask: ProbeTransport = None) -> ProbeResult:
         """Probe a port. The result never has a node id, because the probing server does not query it."""
-        return await in_thread(self._dial, host, port, timeout, ask is not None)
+        return await in_thread(self._probe, host, port, timeout, ask is not None)
 
-    def _dial(self, host: str, port: int, timeout: float, ask: bool) -> ProbeResult:
+    def _probe(self, host: str, port: int, timeout: float, include_reply: bool) -> ProbeResult:
         api = self._api()
         with engine_errors(f"connect to {host}:{port} from the network of {self.node}"):
-            container = self._find()
+            container = self._inspect_node()
             if container is None:
                 return ProbeResult("unreachable")
-            made = api.create_container(
+            sidecar = api.create_container(
                 image=container["Image"],
                 entrypoint=container["Config"]["Entrypoint"],
-                command=_arguments(host, port, timeout),
+                command=_probe_arguments(host, port, timeout),
                 user=container["Config"]["User"] or None,
-                labels={PROBE: container["Config"]["Labels"][labels.CLUSTER]},
+                labels={PROBE_LABEL: container["Config"]["Labels"][labels.CLUSTER]},
                 host_config=api.create_host_config(
                     network_mode=f"container:{container['Id']}", cap_drop=["ALL"], security_opt=["no-new-privileges"]
                 ),
             )
             try:
-                api.start(made["Id"])
-                contact = _await_sign(api, made["Id"], timeout)
+                api.start(sidecar["Id"])
+                result = _wait_for_result(api, sidecar["Id"], timeout)
             finally:
                 with suppress(NotFound):
-                    api.remove_container(made["Id"], force=True, v=True)
-        if ask:
-            return contact
-        return ProbeResult(contact.outcome)
+                    api.remove_container(sidecar["Id"], force=True, v=True)
+        if include_reply:
+            return result
+        return ProbeResult(result.outcome)
 
 
-def _arguments(host: str, port: int, timeout: float) -> list[str]:
+def _probe_arguments(host: str, port: int, timeout: float) -> list[str]:
     # `--replicaof` makes the server connect. Authentication always fails, so the target never sends any data.
     settings = {
         # A server without a listener exits immediately, so give it a Unix socket.
@@ -117,32 +117,32 @@ def _arguments(host: str, port: int, timeout: float) -> list[str]:
         "appendonly": "no",
         "dir": "/tmp",  # noqa: S108 - a container's own
         "repl-timeout": str(max(1, round(timeout))),
-        "masteruser": PROBE,
+        "masteruser": PROBE_LABEL,
         "masterauth": "none",
         "loglevel": "notice",
     }
-    words = [word for key, value in settings.items() for word in (f"--{key}", value)]
-    return [*words, "--replicaof", host, str(port)]
+    args = [arg for key, value in settings.items() for arg in (f"--{key}", value)]
+    return [*args, "--replicaof", host, str(port)]
 
 
-def _await_sign(api: docker.APIClient, container: str, timeout: float) -> ProbeResult:
-    end = time.monotonic() + timeout + START_SECONDS
-    while time.monotonic() < end:
+def _wait_for_result(api: docker.APIClient, container: str, timeout: float) -> ProbeResult:
+    deadline = time.monotonic() + timeout + START_SECONDS
+    while time.monotonic() < deadline:
         log = api.logs(container).decode(errors="replace")
-        contact = read_sign(log)
-        if contact is not None:
-            return contact
+        result = parse_probe_log(log)
+        if result is not None:
+            return result
         time.sleep(0.05)
     return ProbeResult("silent")
 
 
-def read_sign(log: str) -> ProbeResult | None:
+def parse_probe_log(log: str) -> ProbeResult | None:
     """Parse the result from the probing server's log. Return None if the log shows no result yet."""
-    reply = _REPLY.search(log)
+    reply = _PING_ERROR.search(log)
     if reply:
         return ProbeResult("open", reply["said"])
     lowered = log.lower()
-    for sign, outcome in _SIGNS:
-        if sign in lowered:
+    for message, outcome in _LOG_OUTCOMES:
+        if message in lowered:
             return ProbeResult(outcome)
     return None

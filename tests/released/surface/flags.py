@@ -54,7 +54,7 @@ def _option_words(option: click.Option) -> Iterator[str]:
             continue
         yield from (f"{flag}={choice}" for choice in choices)
         yield from (f"{flag}=${variable}" for variable in variables)
-        if option.multiple or flag == "--address":  # `released.old_flags` joins its values
+        if option.multiple or flag == "--address":  # `_compat.replace_old_flags` joins its values
             yield f"{flag}..."
         if option.required:
             yield DEMAND + flag

@@ -30,16 +30,16 @@ from redis.exceptions import RedisError
 
 from tests.support.paths import PROJECT
 
-END_SECONDS = 90
+EXIT_SECONDS = 90
 """How long the client may take to exit."""
 
 # redis-py's cluster client raises an AttributeError if it has just removed the node from its list.
-_FAILED = (RedisError, OSError, AttributeError)
+_REQUEST_ERRORS = (RedisError, OSError, AttributeError)
 
 PAUSE_SECONDS = 0.005
 """Seconds between two requests of a thread. A client that uses a whole core would slow down the servers."""
 
-READ_AGAIN_SECONDS = 30
+FINAL_READ_SECONDS = 30
 """Seconds for which keys are read at the end. Those that could not be read by then are reported."""
 
 REPLY_SECONDS = 2
@@ -91,8 +91,8 @@ class Checker:
     def __init__(
         self, ports: Sequence[int], *, mode: str = "cluster", keys: int = 2000, threads: int = 3, **options: Any
     ) -> None:
-        asked = {"ports": list(ports), "mode": mode, "keys": keys, "threads": threads, "options": options}
-        self._asked = json.dumps(asked) + "\n"
+        config = {"ports": list(ports), "mode": mode, "keys": keys, "threads": threads, "options": options}
+        self._config_line = json.dumps(config) + "\n"
         self._verdict: Verdict | None = None
 
     def __enter__(self) -> Self:
@@ -101,7 +101,7 @@ class Checker:
         self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=root)
         assert self._process.stdin
         assert self._process.stdout
-        self._process.stdin.write(self._asked)
+        self._process.stdin.write(self._config_line)
         self._process.stdin.flush()
         assert self._process.stdout.readline() == "ready\n", "the checker could not write its keys"
         return self
@@ -113,14 +113,14 @@ class Checker:
     def verdict(self) -> Verdict:
         """Stop the client, and return its counts."""
         if self._verdict is None:
-            told, _ = self._process.communicate("stop\n", timeout=END_SECONDS)
-            found = json.loads(told.splitlines()[-1])
-            self._verdict = Verdict(**{**found, "examples": tuple(found["examples"])})
+            output, _ = self._process.communicate("stop\n", timeout=EXIT_SECONDS)
+            counts = json.loads(output.splitlines()[-1])
+            self._verdict = Verdict(**{**counts, "examples": tuple(counts["examples"])})
         return self._verdict
 
 
 @dataclass
-class _Known:
+class _KeyState:
     """The values that a key may have: the last acknowledged one, and all whose writes were not acknowledged."""
 
     acknowledged: int = 0
@@ -128,14 +128,14 @@ class _Known:
 
 
 @dataclass
-class _User:
+class _Worker:
     """One thread of the client, with its keys and its counts."""
 
     client: Any
     names: list[str]
     seed: int
     stop: threading.Event
-    known: dict[str, _Known] = field(default_factory=dict)
+    known: dict[str, _KeyState] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=lambda: dict.fromkeys(("writes", "reads", "stale", "errors"), 0))
     taken: list[float] = field(default_factory=list)
     examples: list[str] = field(default_factory=list)
@@ -144,16 +144,16 @@ class _User:
     def begin(self) -> None:
         """Write every key once."""
         for name in self.names:
-            self.known[name] = _Known()
+            self.known[name] = _KeyState()
             self.write(name)
         self.counts["writes"] = 0
 
     def run(self) -> None:
         """Write and read random keys until `stop` is set."""
-        draw = random.Random(self.seed)
+        rng = random.Random(self.seed)
         while not self.stop.is_set():
-            name = draw.choice(self.names)
-            if draw.random() < 0.5:
+            name = rng.choice(self.names)
+            if rng.random() < 0.5:
                 self.write(name)
             else:
                 self.read(name)
@@ -163,35 +163,35 @@ class _User:
         """Write a new value."""
         self.number += 1
         known = self.known[name]
-        began = time.perf_counter()
+        started = time.perf_counter()
         try:
             self.client.set(name, self.number)
-        except _FAILED as error:
+        except _REQUEST_ERRORS as error:
             known.unacknowledged.add(self.number)
             self._failed(f"SET {name}: {error!r}")
         else:
             known.acknowledged = self.number
             self.counts["writes"] += 1
-        self.taken.append(time.perf_counter() - began)
+        self.taken.append(time.perf_counter() - started)
 
     def read(self, name: str) -> None:
         """Read a key, and check its value."""
-        began = time.perf_counter()
+        started = time.perf_counter()
         try:
-            found = self.client.get(name)
-        except _FAILED as error:
+            reply = self.client.get(name)
+        except _REQUEST_ERRORS as error:
             self._failed(f"GET {name}: {error!r}")
         else:
             self.counts["reads"] += 1
-            if not self.right(name, found):
+            if not self.right(name, reply):
                 self.counts["stale"] += 1
-                self._example(f"GET {name} gave {found!r} after {self.known[name].acknowledged} was acknowledged")
-        self.taken.append(time.perf_counter() - began)
+                self._example(f"GET {name} gave {reply!r} after {self.known[name].acknowledged} was acknowledged")
+        self.taken.append(time.perf_counter() - started)
 
-    def right(self, name: str, found: bytes | None) -> bool:
+    def right(self, name: str, reply: bytes | None) -> bool:
         """Whether a read may return this value."""
         known = self.known[name]
-        value = int(found or 0)
+        value = int(reply or 0)
         return value == known.acknowledged or value in known.unacknowledged
 
     def last(self) -> tuple[int, int]:
@@ -199,30 +199,30 @@ class _User:
         lost = 0
         reason = ""
         unread = deque(self.names)
-        end = time.monotonic() + READ_AGAIN_SECONDS
-        while unread and time.monotonic() < end:
+        deadline = time.monotonic() + FINAL_READ_SECONDS
+        while unread and time.monotonic() < deadline:
             name = unread.popleft()
             try:
-                found = self.client.get(name)
-            except _FAILED as error:
+                reply = self.client.get(name)
+            except _REQUEST_ERRORS as error:
                 unread.append(name)
                 reason = repr(error)
                 time.sleep(0.1)
                 continue
-            if not self.right(name, found):
+            if not self.right(name, reply):
                 lost += 1
-                self._example(f"{name} is {found!r}, and {self.known[name].acknowledged} was acknowledged")
+                self._example(f"{name} is {reply!r}, and {self.known[name].acknowledged} was acknowledged")
         if unread:
             self._example(f"{unread[0]} cannot be read: {reason}")
         return lost, len(unread)
 
-    def _failed(self, words: str) -> None:
+    def _failed(self, message: str) -> None:
         self.counts["errors"] += 1
-        self._example(words)
+        self._example(message)
 
-    def _example(self, words: str) -> None:
+    def _example(self, message: str) -> None:
         if len(self.examples) < 5:
-            self.examples.append(words)
+            self.examples.append(message)
 
 
 class _StandaloneClient:
@@ -261,20 +261,20 @@ def _connect(mode: str, ports: Sequence[int], **options: Any) -> Any:
 
 def main() -> None:
     """Run the client. The first line of stdin is its configuration, and the second line stops it."""
-    asked = json.loads(sys.stdin.readline())
+    config = json.loads(sys.stdin.readline())
     stop = threading.Event()
-    users = [
-        _User(
-            _connect(asked["mode"], asked["ports"], socket_timeout=REPLY_SECONDS, **asked["options"]),
-            [f"checker-{thread}-{number}" for number in range(asked["keys"] // asked["threads"])],
+    workers = [
+        _Worker(
+            _connect(config["mode"], config["ports"], socket_timeout=REPLY_SECONDS, **config["options"]),
+            [f"checker-{thread}-{number}" for number in range(config["keys"] // config["threads"])],
             thread,
             stop,
         )
-        for thread in range(asked["threads"])
+        for thread in range(config["threads"])
     ]
-    for user in users:
-        user.begin()
-    threads = [threading.Thread(target=user.run) for user in users]
+    for worker in workers:
+        worker.begin()
+    threads = [threading.Thread(target=worker.run) for worker in workers]
     for thread in threads:
         thread.start()
     print("ready", flush=True)  # noqa: T201 - read by the parent process
@@ -282,17 +282,17 @@ def main() -> None:
     stop.set()
     for thread in threads:
         thread.join()
-    with ThreadPoolExecutor(len(users)) as pool:
-        ends = list(pool.map(_User.last, users))
-    taken = sorted(1000 * each for user in users for each in user.taken)
+    with ThreadPoolExecutor(len(workers)) as pool:
+        final_reads = list(pool.map(_Worker.last, workers))
+    latencies = sorted(1000 * seconds for worker in workers for seconds in worker.taken)
     verdict = Verdict(
-        **{key: sum(user.counts[key] for user in users) for key in ("writes", "reads", "stale", "errors")},
-        lost=sum(lost for lost, _ in ends),
-        unread=sum(unread for _, unread in ends),
-        p50=round(taken[len(taken) // 2], 2),
-        p99=round(taken[len(taken) * 99 // 100], 2),
-        slowest=round(taken[-1], 2),
-        examples=tuple(example for user in users for example in user.examples),
+        **{key: sum(worker.counts[key] for worker in workers) for key in ("writes", "reads", "stale", "errors")},
+        lost=sum(lost for lost, _ in final_reads),
+        unread=sum(unread for _, unread in final_reads),
+        p50=round(latencies[len(latencies) // 2], 2),
+        p99=round(latencies[len(latencies) * 99 // 100], 2),
+        slowest=round(latencies[-1], 2),
+        examples=tuple(example for worker in workers for example in worker.examples),
     )
     print(json.dumps(asdict(verdict)))  # noqa: T201 - read by the parent process
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import anyio
 
-LOGIN: dict[str, Any] = {
+CREDENTIALS: dict[str, Any] = {
     name: os.environ[variable]
     for name, variable in (("username", "KEYS_USER"), ("password", "KEYS_PASSWORD"))
     if variable in os.environ
@@ -27,7 +27,7 @@ def pairs(prefix: str, keys: int) -> Iterator[tuple[str, str]]:
         yield f"{prefix}:{number}", f"value of {number}"
 
 
-def by_cluster_client(client: Any, prefix: str, keys: int) -> int:
+def round_trip(client: Any, prefix: str, keys: int) -> int:
     """Write and read back the keys with redis-py or valkey-py, which have the same interface."""
     with client:
         for name, value in pairs(prefix, keys):
@@ -35,14 +35,14 @@ def by_cluster_client(client: Any, prefix: str, keys: int) -> int:
         return sum(client.get(name) == value for name, value in pairs(prefix, keys))
 
 
-async def by_glide(host: str, port: int, prefix: str, keys: int) -> int:
+async def round_trip_glide(host: str, port: int, prefix: str, keys: int) -> int:
     """Write and read back the keys with valkey-glide."""
     import glide
 
     # Otherwise the library prints to stdout when it has to wait.
     glide.Logger.set_logger_config(glide.LogLevel.OFF)
-    login = glide.ServerCredentials(LOGIN["password"], LOGIN.get("username")) if LOGIN else None
-    config = glide.GlideClusterClientConfiguration([glide.NodeAddress(host, port)], credentials=login)
+    credentials = glide.ServerCredentials(CREDENTIALS["password"], CREDENTIALS.get("username")) if CREDENTIALS else None
+    config = glide.GlideClusterClientConfiguration([glide.NodeAddress(host, port)], credentials=credentials)
     client = await glide.GlideClusterClient.create(config)
     try:
         for name, value in pairs(prefix, keys):
@@ -58,18 +58,18 @@ def main() -> None:
         case "redis-py":
             from redis.cluster import RedisCluster
 
-            redis = RedisCluster(host=host, port=int(port), decode_responses=True, **LOGIN, **TLS)
-            found = by_cluster_client(redis, prefix, int(keys))
+            redis = RedisCluster(host=host, port=int(port), decode_responses=True, **CREDENTIALS, **TLS)
+            matches = round_trip(redis, prefix, int(keys))
         case "valkey-py":
             from valkey.cluster import ValkeyCluster
 
-            valkey = ValkeyCluster(host=host, port=int(port), decode_responses=True, **LOGIN, **TLS)
-            found = by_cluster_client(valkey, prefix, int(keys))
+            valkey = ValkeyCluster(host=host, port=int(port), decode_responses=True, **CREDENTIALS, **TLS)
+            matches = round_trip(valkey, prefix, int(keys))
         case "valkey-glide":
-            found = anyio.run(by_glide, host, int(port), prefix, int(keys))
+            matches = anyio.run(round_trip_glide, host, int(port), prefix, int(keys))
         case _:
             sys.exit(f"no library {library}")
-    print(found)  # noqa: T201 -- what the test reads
+    print(matches)  # noqa: T201 -- what the test reads
 
 
 if __name__ == "__main__":

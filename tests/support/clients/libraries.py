@@ -11,16 +11,16 @@ from pathlib import Path
 
 from packaging.version import Version
 
-from tests.support.needs import program, skip_or_fail
+from tests.support.needs import require_binary, skip_or_fail
 
 LIBRARIES = ("redis-py", "valkey-py", "valkey-glide", "ioredis", "iovalkey")
 CLIENTS = Path(__file__).parent
 
 
 @cache
-def node_program() -> str:
+def node_binary() -> str:
     """The path of a Node.js that the client libraries in `CLIENTS` accept. They must be installed."""
-    path = program("node", "clients")
+    path = require_binary("node", "clients")
     needed = json.loads((CLIENTS / "package.json").read_text())["engines"]["node"].removeprefix(">=")
     version = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=30, check=True).stdout
     if Version(version) < Version(needed):
@@ -30,13 +30,13 @@ def node_program() -> str:
     return path
 
 
-def keys_through(library: str, address: tuple[str, int], prefix: str, keys: int) -> list[str]:
+def round_trip_command(library: str, address: tuple[str, int], prefix: str, keys: int) -> list[str]:
     """The command that writes `prefix:0` and so on through a library, reads them, and prints how many were right."""
     if library in ("ioredis", "iovalkey"):
-        program = [node_program(), str(CLIENTS / "keys.cjs")]
+        argv = [node_binary(), str(CLIENTS / "keys.cjs")]
     else:
-        program = [os.path.realpath(sys.executable), str(CLIENTS / "keys.py")]
-    return [*program, library, address[0], str(address[1]), prefix, str(keys)]
+        argv = [os.path.realpath(sys.executable), str(CLIENTS / "keys.py")]
+    return [*argv, library, address[0], str(address[1]), prefix, str(keys)]
 
 
 SNIPPETS = ("redis-py", "valkey-py", "glide", "node-redis", "ioredis", "iovalkey")
@@ -46,14 +46,14 @@ SNIPPETS = ("redis-py", "valkey-py", "glide", "node-redis", "ioredis", "iovalkey
 def snippet_command(library: str, text: str, python: str = os.path.realpath(sys.executable)) -> list[str]:
     """The command that runs a snippet unchanged. For Node.js, its working directory must be `CLIENTS`."""
     if library in ("node-redis", "ioredis", "iovalkey"):
-        return [node_program(), "-e", text]
+        return [node_binary(), "-e", text]
     return [python, "-W", "error", "-c", text]
 
 
-def printed_by(argv: list[str], **variables: str) -> str:
+def run_client(argv: list[str], **variables: str) -> str:
     """Run a command with extra environment variables, and return its output. It must exit with 0."""
-    path = os.pathsep.join(each for each in sys.path if each)
+    path = os.pathsep.join(entry for entry in sys.path if entry)
     env = {**os.environ, "PYTHONPATH": path, **variables}
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False, env=env, cwd=CLIENTS)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False, env=env, cwd=CLIENTS)
+    assert result.returncode == 0, result.stderr
+    return result.stdout

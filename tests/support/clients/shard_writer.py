@@ -22,7 +22,7 @@ from redis.exceptions import RedisClusterException, RedisError
 from redis.retry import Retry
 
 WRITERS = 6
-LONGEST_SECONDS = 900
+MAX_SECONDS = 900
 
 
 def connect(host: str, password: str) -> redis.RedisCluster:
@@ -32,13 +32,13 @@ def connect(host: str, password: str) -> redis.RedisCluster:
     )  # fmt: skip
 
 
-def write(host: str, password: str, key: str, begun: threading.Barrier, enough: threading.Event) -> tuple[int, float]:
+def write(host: str, password: str, key: str, barrier: threading.Barrier, stop: threading.Event) -> tuple[int, float]:
     """Append numbers to a list. Return how many were acknowledged, and the longest time between two of them."""
     client, written, longest = None, 0, 0.0
-    began = last = time.monotonic()
-    while last < began + LONGEST_SECONDS and time.monotonic() < last + 300:
+    started = last = time.monotonic()
+    while last < started + MAX_SECONDS and time.monotonic() < last + 300:
         # Only a write that starts after the event ends the run, so a shard that is still unresponsive is counted.
-        final = enough.is_set()
+        final = stop.is_set()
         try:
             client = client or connect(host, password)
             client.rpush(key, written)
@@ -47,7 +47,7 @@ def write(host: str, password: str, key: str, begun: threading.Barrier, enough: 
             time.sleep(0.1)
             continue
         if not written:
-            begun.wait(60)
+            barrier.wait(60)
             last = time.monotonic()
         written, longest, last = written + 1, max(longest, time.monotonic() - last), time.monotonic()
         if final:
@@ -60,18 +60,18 @@ def main() -> None:
     host, password, run = sys.argv[1], input(), secrets.token_hex(4)
     names = (f"{run}:{number}" for number in itertools.count())
     keys = [next(key for key in names if key_slot(key.encode()) * WRITERS // 16384 == part) for part in range(WRITERS)]
-    begun, enough = threading.Barrier(WRITERS + 1), threading.Event()
+    barrier, stop = threading.Barrier(WRITERS + 1), threading.Event()
     with ThreadPoolExecutor(WRITERS) as pool:
-        writers = [pool.submit(write, host, password, key, begun, enough) for key in keys]
-        begun.wait(60)
+        writers = [pool.submit(write, host, password, key, barrier, stop) for key in keys]
+        barrier.wait(60)
         print("writing", flush=True)
         sys.stdin.read()
-        enough.set()
-    written, silences = zip(*(writer.result() for writer in writers), strict=True)
+        stop.set()
+    written, outages = zip(*(writer.result() for writer in writers), strict=True)
     with connect(host, password) as client:
-        kept = [set(map(int, client.lrange(key, 0, -1))) for key in keys]
-    lost = sum(len(set(range(count)) - found) for count, found in zip(written, kept, strict=True))
-    print(json.dumps({"written": sum(written), "lost": lost, "silence": round(max(silences), 1)}))
+        stored = [set(map(int, client.lrange(key, 0, -1))) for key in keys]
+    lost = sum(len(set(range(count)) - values) for count, values in zip(written, stored, strict=True))
+    print(json.dumps({"written": sum(written), "lost": lost, "silence": round(max(outages), 1)}))
 
 
 if __name__ == "__main__":

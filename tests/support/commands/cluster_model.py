@@ -15,14 +15,14 @@ from pathlib import Path
 import anyio
 
 import valkey_bootstrap
-from tests.support.commands.model_world import ELECTION_SECONDS, World
+from tests.support.commands.model_world import ELECTION_SECONDS, ModelWorld
 from valkey_bootstrap import BootstrapError, ClusterSpec, Plan
-from valkey_bootstrap.api import access_with
+from valkey_bootstrap.api import make_access
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions
 from valkey_bootstrap.operations.lifecycle.reset import reset
-from valkey_bootstrap.operations.plan_inputs import plan_with, prepared
-from valkey_bootstrap.operations.serve import served
+from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources
+from valkey_bootstrap.operations.serve import serve_cluster
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.testing.simulation import slot_of
 
@@ -35,15 +35,15 @@ SECONDS = 8
 
 WITHOUT_TIMEOUT = ("stop", "fill-memory", "hold-slot")
 REFUSALS = ("(unfinished)", "(fault-lasts)", "(two-passwords)")
-ROUNDS_OF_ADVICE = 5
+MAX_ADVICE_ROUNDS = 5
 
 
 @dataclass
-class Stage:
+class ModelContext:
     """Holds the world that commands run in, and the directory with the sources."""
 
-    folder: Path
-    world: World = None
+    directory: Path
+    world: ModelWorld = None
 
     def runtime_for(self, *_, **__):
         return self.world.runtime
@@ -52,15 +52,15 @@ class Stage:
         return self.world.connector(credentials)
 
     def write_source(self, name, more=""):
-        path = self.folder / f"{name}.txt"
+        path = self.directory / f"{name}.txt"
         path.write_text("".join(f"SET {key} {value}\n" for key, value in SOURCES[name].items()) + more)
         return path
 
 
 @dataclass
 class ClusterModel:
-    stage: Stage
-    world: World
+    stage: ModelContext
+    world: ModelWorld
     first_plan: Plan
     keys: dict[str, str]
     half_loaded: bool
@@ -69,7 +69,7 @@ class ClusterModel:
 
     @classmethod
     def create(cls, stage, *, half_loaded):
-        world = stage.world = World.new()
+        world = stage.world = ModelWorld.new()
         creation = ("create", NAME, "--nodes", 6, "--replicas", 1, "--from")
         if half_loaded:
             # This leaves the same state as a kill before the last line.
@@ -92,27 +92,27 @@ class ClusterModel:
     def take(self, step, killed=None):
         """Run one step, and return its outcome: ``done``, ``refused`` by the state table, ``failed`` or ``killed``."""
         self.stage.world = self.world
-        verb, *words = step.split()
-        action = getattr(self, f"_{verb}", lambda *words: self._run(verb, *words))
+        command, *args = step.split()
+        action = getattr(self, f"_{command}", lambda *args: self._run(command, *args))
         self.history.append(f"$ {step}")
-        outcome = self.world.attempt(lambda: action(*words), killed) or "killed"
+        outcome = self.world.attempt(lambda: action(*args), killed) or "killed"
         self.history.append(outcome)
-        if (verb, outcome) == ("reset", "killed"):
+        if (command, outcome) == ("reset", "killed"):
             # Only the same reset finishes one that was killed.
             assert self.take(step) in ("done", "refused"), str(self)
         return outcome
 
-    def _run(self, verb, *words):
-        timeout = () if verb in WITHOUT_TIMEOUT else ("--timeout", SECONDS)
-        done = self.world(verb, *words, *timeout, "--name", NAME)
-        self.history.append(done.stderr)
-        assert done.returncode in (0, 2, 4, 5, 6), str(self)
-        assert "(usage)" not in done.stderr, str(self)
+    def _run(self, command, *args):
+        timeout = () if command in WITHOUT_TIMEOUT else ("--timeout", SECONDS)
+        result = self.world(command, *args, *timeout, "--name", NAME)
+        self.history.append(result.stderr)
+        assert result.returncode in (0, 2, 4, 5, 6), str(self)
+        assert "(usage)" not in result.stderr, str(self)
         if self.half_loaded:
-            assert not re.search('"shop" is (ready|healthy, nothing)', done.stderr), str(self)
-        if done.returncode == 0:
+            assert not re.search('"shop" is (ready|healthy, nothing)', result.stderr), str(self)
+        if result.returncode == 0:
             return "done"
-        return "refused" if any(code in done.stderr for code in REFUSALS) else "failed"
+        return "refused" if any(code in result.stderr for code in REFUSALS) else "failed"
 
     def _call(self, function):
         try:
@@ -122,23 +122,23 @@ class ClusterModel:
             return "failed"
         return "done"
 
-    def _set(self, word, *more):
-        if word == "maxmemory=100":
-            return self._set_fatal_limit(word, *more)
-        key, _, value = word.partition("=")
-        earlier = self.confirmed.pop(key, None)
-        outcome = self._run("set", word)
+    def _set(self, assignment, *more):
+        if assignment == "maxmemory=100":
+            return self._set_fatal_limit(assignment, *more)
+        key, _, value = assignment.partition("=")
+        previous = self.confirmed.pop(key, None)
+        outcome = self._run("set", assignment)
         if outcome == "done" and value:
             self.confirmed[key] = value
-        if outcome == "refused" and earlier:
-            self.confirmed[key] = earlier
+        if outcome == "refused" and previous:
+            self.confirmed[key] = previous
         return outcome
 
-    def _set_fatal_limit(self, *words):
+    def _set_fatal_limit(self, *args):
         """Try a limit that evicts all keys. Without keys, it would be allowed, and keep clients from writing."""
         if not self.keys:
             return "refused"
-        assert self._run("set", *words) != "done", str(self)
+        assert self._run("set", *args) != "done", str(self)
         return "refused"
 
     def _load(self, source):
@@ -148,28 +148,28 @@ class ClusterModel:
             self.half_loaded &= source != "seed"
         return outcome
 
-    def _reset(self, *words):
-        if words:
-            return self._reset_by_command(*words)
+    def _reset(self, *args):
+        if args:
+            return self._reset_by_command(*args)
 
         async def reset_as_planned():
             await reset(await _deployment(), self.first_plan, Reporter(NAME), timeout=SECONDS)
 
-        self.keys, kept = {}, self.keys
+        self.keys, previous_keys = {}, self.keys
         outcome = self._call(reset_as_planned)
         if outcome == "done":
             self.half_loaded = False
         elif "(unfinished)" in self.history[-1]:
-            self.keys = kept
+            self.keys = previous_keys
             return "refused"
         return outcome
 
     def _reset_by_command(self, flag, source):
-        self.keys, kept = {}, self.keys
+        self.keys, previous_keys = {}, self.keys
         outcome = self._run("reset", flag, self.stage.write_source(source))
         assert outcome != "failed", str(self)
         if outcome == "refused":
-            self.keys = kept
+            self.keys = previous_keys
             return outcome
         self.half_loaded = False
         self._expect_keys_of(source)
@@ -186,7 +186,7 @@ class ClusterModel:
         async def serve():
             spec = ClusterSpec(name=NAME, runtime="process", settings=(await _record()).spec["settings"])
             options = CreateOptions(timeout=SECONDS, given=frozenset())
-            async with served(spec, access_with(), observer=None, options=options):
+            async with serve_cluster(spec, make_access(), observer=None, options=options):
                 pass
 
         self._run("stop")
@@ -218,8 +218,8 @@ class ClusterModel:
             assert self.half_loaded, str(self)
 
     def _check_no_key_is_gone(self, world):
-        anywhere = {key for node in world.servers.simulation.nodes.values() for key in node.data.get("db0", ())}
-        assert self.keys.keys() <= anywhere, str(self)
+        stored_keys = {key for node in world.servers.simulation.nodes.values() for key in node.data.get("db0", ())}
+        assert self.keys.keys() <= stored_keys, str(self)
         assert world.runtime.downgrades == [], str(self)
 
     def _check_the_state_matches_the_servers(self, world, status):
@@ -253,12 +253,12 @@ class ClusterModel:
         pasted = []
         advice = _first_advice(world, status)
         while advice is not None:
-            assert len(pasted) < ROUNDS_OF_ADVICE, "\n".join([str(self), "The advice:", *pasted])
+            assert len(pasted) < MAX_ADVICE_ROUNDS, "\n".join([str(self), "The advice:", *pasted])
             if advice.startswith("reset "):
                 return "begun anew"
-            done = world(*shlex.split(advice))
-            pasted.append(f"$ {advice}\n{done.stderr}")
-            advice = _next_advice(world, done)
+            result = world(*shlex.split(advice))
+            pasted.append(f"$ {advice}\n{result.stderr}")
+            advice = _next_advice(world, result)
         return "healthy"
 
     def _check_the_healthy_cluster(self, world):
@@ -286,9 +286,9 @@ def _first_advice(world, status):
     return _doctors_advice(world)
 
 
-def _next_advice(world, done):
+def _next_advice(world, result):
     """Return the command to run after a suggested one."""
-    hinted = _first_command(done.stderr.partition("hint: ")[2])
+    hinted = _first_command(result.stderr.partition("hint: ")[2])
     if hinted is None:
         return _first_advice(world, world.json("status", NAME))
     if hinted.startswith("doctor "):
@@ -304,8 +304,8 @@ def _doctors_advice(world):
 
 
 def _first_command(text):
-    found = re.search("`valkey-bootstrap (.*?)`", text)
-    return found[1] if found else None
+    match = re.search("`valkey-bootstrap (.*?)`", text)
+    return match[1] if match else None
 
 
 async def _record():
@@ -319,4 +319,4 @@ async def _deployment():
 
 async def _plan():
     cluster = await _deployment()
-    return await prepared(await plan_with(cluster), cluster.runtime)
+    return await prepare_resources(await plan_existing(cluster), cluster.runtime)

@@ -19,21 +19,21 @@ from valkey_bootstrap.operations.lifecycle.rollback import ROLLBACK_SECONDS
 from valkey_bootstrap.operations.observe.timeout_causes import EVIDENCE_SECONDS
 from valkey_bootstrap.reconcile.tuning import RESTORE_SECONDS
 
-CLOSING_SECONDS = RESTORE_SECONDS + EVIDENCE_SECONDS + ROLLBACK_SECONDS
+CLEANUP_SECONDS = RESTORE_SECONDS + EVIDENCE_SECONDS + ROLLBACK_SECONDS
 """How long a command may run past its deadline to restore settings, diagnose the failure and roll back."""
 
 
-PATIENT = ("--timeout", 3600)
+LONG_TIMEOUT = ("--timeout", 3600)
 """A timeout that no test waits for. If the command exits, it has detected the failure itself."""
 
 
-def refused(command: Command | Rig, code: int, *args: str | float | Path) -> str:
+def assert_fails_cleanly(command: Command | Rig, code: int, *args: str | float | Path) -> str:
     """Run a command that must fail with this exit code, one error and a hint, and leave nothing. Return stderr."""
-    told = command.fails(code, *args)
-    assert sum(line.startswith("error: ") for line in told.splitlines()) == 1, told
-    assert "\nhint: " in told, told
+    stderr = command.fails(code, *args)
+    assert sum(line.startswith("error: ") for line in stderr.splitlines()) == 1, stderr
+    assert "\nhint: " in stderr, stderr
     command.assert_nothing_left()
-    return told
+    return stderr
 
 
 @contextmanager
@@ -44,7 +44,7 @@ def listening(port: int) -> Iterator[None]:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class CommandOutcome:
     """A command's exit code, and its events after the trigger event."""
 
     code: int
@@ -69,7 +69,9 @@ class Outcome:
         return error
 
 
-def at_moment(rig: Rig, moment: dict[str, Any], act: Callable[[], object], *args: str | float | Path) -> Outcome:
+def run_with_trigger(
+    rig: Rig, trigger: dict[str, Any], act: Callable[[], object], *args: str | float | Path
+) -> CommandOutcome:
     """Run a command, and call `act` at the first event with these fields. The command is suspended meanwhile."""
     with rig.start(*args, "--progress", "json") as process:
         assert process.stderr is not None
@@ -77,10 +79,10 @@ def at_moment(rig: Rig, moment: dict[str, Any], act: Callable[[], object], *args
         try:
             for line in process.stderr:
                 event = json.loads(line)
-                if moment.items() <= event.items():
+                if trigger.items() <= event.items():
                     break
             else:
-                pytest.fail(f"it ended before {moment}")
+                pytest.fail(f"it ended before {trigger}")
             process.send_signal(signal.SIGSTOP)
             act()
             process.send_signal(signal.SIGCONT)
@@ -90,4 +92,4 @@ def at_moment(rig: Rig, moment: dict[str, Any], act: Callable[[], object], *args
         finally:
             process.kill()
     assert code == 0 or not output, output
-    return Outcome(code, rest)
+    return CommandOutcome(code, rest)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from subprocess import CompletedProcess
 
-from tests.support.commands.interface import Commands
+from tests.support.commands.interface import CommandRunner
 from valkey_bootstrap.cli import main
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan
@@ -19,8 +19,8 @@ from valkey_bootstrap.runtimes.stored_state import StoredState
 from valkey_bootstrap.testing import FakeClient, FakeRuntime, FakeServers
 from valkey_bootstrap.testing.simulation import slot_of
 
-READS = {"INFO", "PING", "GET", "WAIT", "SETRANGE"}
-READING = {
+READ_COMMANDS = {"INFO", "PING", "GET", "WAIT", "SETRANGE"}
+READ_SUBCOMMANDS = {
     "INFO",
     "NODES",
     "SLOTS",
@@ -40,7 +40,7 @@ class Killed(BaseException):
 
 
 @dataclass
-class Memory(Commands):
+class InMemoryCli(CommandRunner):
     """The command line, the servers that it starts and reaches, and the runtime that starts them."""
 
     servers: FakeServers
@@ -49,31 +49,31 @@ class Memory(Commands):
     """How many more mutating server commands are sent before the CLI is killed."""
 
     def __post_init__(self) -> None:
-        self.runtime = MortalRuntime(self)
+        self.runtime = KillableRuntime(self)
 
     def __call__(self, *args: str | float | Path, timeout: float = 120) -> CompletedProcess[str]:
-        """See `Commands`."""
+        """See `CommandRunner`."""
         del timeout
         argv = [str(arg) for arg in args]
-        written = io.BytesIO(), io.BytesIO()
-        out, err = (io.TextIOWrapper(each, encoding="utf-8", write_through=True) for each in written)
+        buffers = io.BytesIO(), io.BytesIO()
+        out, err = (io.TextIOWrapper(buffer, encoding="utf-8", write_through=True) for buffer in buffers)
         with redirect_stdout(out), redirect_stderr(err):
             code = main(argv)
-        return CompletedProcess(argv, code, *(each.getvalue().decode() for each in written))
+        return CompletedProcess(argv, code, *(buffer.getvalue().decode() for buffer in buffers))
 
     def killed_after(self, changes: int, *args: str | float | Path) -> bool:
         """Kill a command after it has sent this many mutating server commands. Return False if it finished first."""
         self.left = changes
         try:
-            done = self(*args)
-        except (Killed, BaseExceptionGroup) as ended:
-            rest = ended.split(Killed)[1] if isinstance(ended, BaseExceptionGroup) else None
+            result = self(*args)
+        except (Killed, BaseExceptionGroup) as error:
+            rest = error.split(Killed)[1] if isinstance(error, BaseExceptionGroup) else None
             if rest is not None:
                 raise
             return True
         finally:
             self.left = None
-        assert done.returncode == 0, done.stderr
+        assert result.returncode == 0, result.stderr
         return False
 
     def check_alive(self) -> None:
@@ -83,13 +83,13 @@ class Memory(Commands):
 
     def changed(self) -> list[tuple[str, Command]]:
         """Return every command so far that changed a server, with the server's name."""
-        return [each for each in self.servers.journal if changes(each[1])]
+        return [entry for entry in self.servers.journal if is_mutating(entry[1])]
 
     def connector(self, credentials: Credentials) -> Connect:
         """Return a function that connects to servers with these credentials."""
 
         async def connect(address: Address) -> NodeClient:
-            return MortalClient(self, address, credentials)
+            return KillableClient(self, address, credentials)
 
         return connect
 
@@ -103,46 +103,46 @@ class Memory(Commands):
     def kept(self, number: int = 100) -> bool:
         """Return whether the primaries have exactly the keys of `fill`, each on the owner of its slot."""
         simulation = self.servers.simulation
-        found: dict[str, str] = {}
+        stored: dict[str, str] = {}
         for node in simulation.nodes.values():
             if node.primary is None:
-                mine = node.data.get("db0", {})
-                assert all(node.slots >> slot_of(key) & 1 for key in mine), node.name
-                found |= mine
-        return found == self._keys(number)
+                node_keys = node.data.get("db0", {})
+                assert all(node.slots >> slot_of(key) & 1 for key in node_keys), node.name
+                stored |= node_keys
+        return stored == self._keys(number)
 
     @staticmethod
     def _keys(number: int) -> dict[str, str]:
         return {f"key{index}": str(index) for index in range(number)}
 
 
-class MortalClient(FakeClient):
+class KillableClient(FakeClient):
     """A client of a command line that may be killed."""
 
-    def __init__(self, memory: Memory, address: Address, credentials: Credentials) -> None:
+    def __init__(self, memory: InMemoryCli, address: Address, credentials: Credentials) -> None:
         super().__init__(memory.servers, address, credentials)
         self._memory = memory
 
     async def send(self, *commands: Command) -> Sequence[Reply]:
         """See `FakeClient.send`."""
-        most = self._memory.left
-        changing = [index for index, command in enumerate(commands) if changes(command)]
-        if most is None or len(changing) <= most:
-            if most is not None:
-                self._memory.left = most - len(changing)
+        limit = self._memory.left
+        mutating = [index for index, command in enumerate(commands) if is_mutating(command)]
+        if limit is None or len(mutating) <= limit:
+            if limit is not None:
+                self._memory.left = limit - len(mutating)
             return await super().send(*commands)
         # The server still receives the commands that are within the limit.
         self._memory.left = 0
-        await super().send(*commands[: changing[most]])
+        await super().send(*commands[: mutating[limit]])
         raise Killed
 
 
-class MortalRuntime(FakeRuntime):
+class KillableRuntime(FakeRuntime):
     """The runtime of a command line that may be killed. It looks like the one for local processes."""
 
     kind = "process"
 
-    def __init__(self, memory: Memory) -> None:
+    def __init__(self, memory: InMemoryCli) -> None:
         super().__init__(memory.servers)
         self._memory = memory
 
@@ -168,6 +168,6 @@ class MortalRuntime(FakeRuntime):
         return await super().remove(name, nodes)
 
 
-def changes(command: Command) -> bool:
+def is_mutating(command: Command) -> bool:
     """Whether a command changes a server."""
-    return command[0] not in READS and (len(command) == 1 or command[1] not in READING)
+    return command[0] not in READ_COMMANDS and (len(command) == 1 or command[1] not in READ_SUBCOMMANDS)

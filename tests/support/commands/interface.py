@@ -8,7 +8,7 @@ from subprocess import CompletedProcess
 from typing import Any, Protocol
 
 
-class Commands(Protocol):
+class CommandRunner(Protocol):
     """Runs CLI commands. Subclasses implement `__call__`."""
 
     def __call__(self, *args: str | float | Path, timeout: float = 120) -> CompletedProcess[str]:
@@ -17,9 +17,9 @@ class Commands(Protocol):
 
     def ok(self, *args: str | float | Path) -> str:
         """Run a command, check that its exit code is 0, and return its stdout."""
-        done = self(*args)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        result = self(*args)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def json(self, *args: str | float | Path) -> Any:
         """Run a command as `ok` does, and return its JSON output, parsed."""
@@ -27,8 +27,8 @@ class Commands(Protocol):
 
     def fails(self, code: int, *args: str | float | Path) -> str:
         """Run a command, check its exit code and that its stdout is empty, and return its stderr."""
-        done = self(*args)
-        assert done.returncode == code, (done.returncode, done.stdout, done.stderr)
-        assert done.stdout == ""
-        assert "Traceback" not in done.stderr
-        return done.stderr
+        result = self(*args)
+        assert result.returncode == code, (result.returncode, result.stdout, result.stderr)
+        assert result.stdout == ""
+        assert "Traceback" not in result.stderr
+        return result.stderr

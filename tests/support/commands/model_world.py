@@ -4,7 +4,7 @@ import copy
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from tests.support.commands.in_memory import Killed, Memory, MortalClient, MortalRuntime
+from tests.support.commands.in_memory import InMemoryCli, KillableClient, KillableRuntime, Killed
 from valkey_bootstrap.testing import FAKE_SERVER, FakeServers
 
 OLD = replace(FAKE_SERVER, version=(9, 0, 0), path="/old/valkey-server")
@@ -16,11 +16,11 @@ ELECTION_SECONDS = 5.0
 
 
 @dataclass
-class World(Memory):
+class ModelWorld(InMemoryCli):
     """A CLI that can be killed at every side effect, including those on files and processes."""
 
     waited: float = 0.0
-    doomed: Callable | None = None
+    should_kill: Callable | None = None
     """Called with the world. Returns whether to kill the command before its next side effect."""
 
     @classmethod
@@ -39,17 +39,17 @@ class World(Memory):
 
     def connector(self, credentials):
         async def connect(address):
-            return DoomedClient(self, address, credentials)
+            return ModelClient(self, address, credentials)
 
         return connect
 
-    def check_doom(self):
-        if self.doomed is not None and self.doomed(self):
+    def check_kill_condition(self):
+        if self.should_kill is not None and self.should_kill(self):
             self.left = 0
 
     def spend_effect(self):
         """Count a side effect on files or processes. Raise `Killed` if the command is killed before it."""
-        self.check_doom()
+        self.check_kill_condition()
         self.check_alive()
         if self.left is not None:
             self.left -= 1
@@ -60,7 +60,7 @@ class World(Memory):
         `killed` is the number of side effects before the kill, or a predicate for `should_kill`.
         """
         if callable(killed):
-            self.doomed = killed
+            self.should_kill = killed
         else:
             self.left = killed
         try:
@@ -72,7 +72,7 @@ class World(Memory):
                 raise
             return None
         finally:
-            self.left = self.doomed = None
+            self.left = self.should_kill = None
 
     def pass_time(self, seconds):
         self.servers.simulation.note_change()  # Nodes ping each other.
@@ -91,13 +91,13 @@ class World(Memory):
                 simulation.take_over(node.name, forced=True)
 
 
-class DoomedClient(MortalClient):
+class ModelClient(KillableClient):
     async def send(self, *commands):
-        self._memory.check_doom()
+        self._memory.check_kill_condition()
         return await super().send(*commands)
 
 
-class VersionedRuntime(MortalRuntime):
+class VersionedRuntime(KillableRuntime):
     """Starts the recorded server, or the one of `with_server`, as the runtime of local processes does."""
 
     def __init__(self, world):
@@ -128,7 +128,7 @@ class VersionedRuntime(MortalRuntime):
             self.downgrades.append(node.name)
         await super().start(name, node, files, first=first or {})
         self.servers[node.name].version = self._surveyed.version
-        self._programs[node.name] = self._surveyed
+        self._server_infos[node.name] = self._surveyed
 
     async def control(self, *args, **kwargs):
         self._world.spend_effect()
@@ -136,13 +136,13 @@ class VersionedRuntime(MortalRuntime):
 
     async def amend(self, plan):
         self._world.spend_effect()
-        await super(MortalRuntime, self).amend(plan)
+        await super(KillableRuntime, self).amend(plan)
 
     async def store_state(self, name, state):
         self._world.spend_effect()
-        await super(MortalRuntime, self).store_state(name, state)
+        await super(KillableRuntime, self).store_state(name, state)
 
     async def store_secrets(self, name, files):
         if files:
             self._world.spend_effect()
-        await super(MortalRuntime, self).store_secrets(name, files)
+        await super(KillableRuntime, self).store_secrets(name, files)

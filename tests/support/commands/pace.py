@@ -13,11 +13,11 @@ from valkey_bootstrap.reconcile import loop
 FAILOVER_TIMEOUT = 2000
 """The node timeout for failover tests. With a lower one, a busy machine causes spurious failovers."""
 
-STAYS_FORGOTTEN = 60_000
+FORGET_TIMEOUT = 60_000
 """The node timeout for tests that forget a node. After each timeout it meets the others, and briefly reappears."""
 
 # Not `needs.THOROUGH`: commands import this module, and must not load pytest.
-FASTEST_POLL = loop.FASTEST_POLL if os.environ.get("VALKEY_BOOTSTRAP_TESTS_THOROUGH") else 0.09
+FASTEST_POLL = loop.MIN_POLL_SECONDS if os.environ.get("VALKEY_BOOTSTRAP_TESTS_THOROUGH") else 0.09
 """The polling interval in seconds. At the default interval, a waiting command uses a quarter of a core.
 
 A thorough run keeps the default, as do commands that a test starts in a shell.
@@ -34,4 +34,4 @@ def lower_priority(server: psutil.Process) -> None:
 
 def poll_less_often() -> None:
     """Use `FASTEST_POLL` in this process from now on."""
-    loop.FASTEST_POLL = FASTEST_POLL
+    loop.MIN_POLL_SECONDS = FASTEST_POLL

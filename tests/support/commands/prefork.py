@@ -38,11 +38,11 @@ from tests.support.paths import PROJECT
 COMMAND = (sys.executable, "-m", "valkey_bootstrap")
 """How the command line is started."""
 
-_NUMBERS = "i"
+_TYPECODE = "i"
 """The array type code for messages about a process: its PID when it starts, and its status when it exits."""
 
 
-class Forked:
+class ForkedProcess:
     """A running command, to be used like a `subprocess.Popen` in text mode.
 
     Args:
@@ -75,14 +75,14 @@ class Forked:
         self.stderr: IO[str] | None
         self.stderr, err = _pipe()
         self._status, status = os.pipe()
-        args, folder = list(argv[len(COMMAND) :]), str(cwd or Path.cwd())
-        request = json.dumps({"args": args, "env": dict(env), "cwd": folder, "network": network, "merged": merged})
-        nothing = os.open(os.devnull, os.O_RDONLY)
-        theirs = [nothing, out, err, status]
+        args, directory = list(argv[len(COMMAND) :]), str(cwd or Path.cwd())
+        request = json.dumps({"args": args, "env": dict(env), "cwd": directory, "network": network, "merged": merged})
+        devnull = os.open(os.devnull, os.O_RDONLY)
+        child_fds = [devnull, out, err, status]
         try:
-            socket.send_fds(_server(), [request.encode()], theirs)
+            socket.send_fds(_fork_server(), [request.encode()], child_fds)
         finally:
-            for descriptor in theirs:
+            for descriptor in child_fds:
                 os.close(descriptor)
         self.pid = self._read_number()
 
@@ -113,23 +113,23 @@ class Forked:
 
     def communicate(self, timeout: float | None = None) -> tuple[str, str]:
         """See `subprocess.Popen.communicate`: all output, once every process that could write some has closed it."""
-        end = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else time.monotonic() + timeout
         streams = [stream for stream in (self.stdout, self.stderr) if stream]
-        texts = {stream.fileno(): b"" for stream in streams}
+        outputs = {stream.fileno(): b"" for stream in streams}
         with selectors.DefaultSelector() as selector:
             for stream in streams:
                 selector.register(stream, selectors.EVENT_READ)
             while selector.get_map():
-                ready = selector.select(None if end is None else max(0.0, end - time.monotonic()))
+                ready = selector.select(None if deadline is None else max(0.0, deadline - time.monotonic()))
                 if not ready:
                     raise subprocess.TimeoutExpired(list(self.args), timeout or 0)
                 for key, _ in ready:
-                    new = os.read(key.fd, 1 << 16)
-                    texts[key.fd] += new
-                    if not new:
+                    chunk = os.read(key.fd, 1 << 16)
+                    outputs[key.fd] += chunk
+                    if not chunk:
                         selector.unregister(key.fileobj)
-        self.wait(None if end is None else max(0.0, end - time.monotonic()))
-        *out, err = (texts[stream.fileno()].decode() for stream in streams)
+        self.wait(None if deadline is None else max(0.0, deadline - time.monotonic()))
+        *out, err = (outputs[stream.fileno()].decode() for stream in streams)
         for stream in streams:
             stream.close()
         return "".join(out), err
@@ -151,13 +151,13 @@ class Forked:
         os.close(self._status)
 
     def _read_number(self) -> int:
-        number = array.array(_NUMBERS, os.read(self._status, array.array(_NUMBERS).itemsize))
+        number = array.array(_TYPECODE, os.read(self._status, array.array(_TYPECODE).itemsize))
         assert number, "the process that forks commands has ended"
         return number[0]
 
 
 class Process(Protocol):
-    """What a `Forked` and a `subprocess.Popen` in text mode have in common."""
+    """What a `ForkedProcess` and a `subprocess.Popen` in text mode have in common."""
 
     pid: int
     returncode: int | Any
@@ -182,7 +182,7 @@ def start(argv: Sequence[str], *, env: Mapping[str, str], stdout: IO[str] | None
     network, command = split_network(argv)
     if settings or tuple(command[: len(COMMAND)]) != COMMAND:
         return subprocess.Popen(argv, env=env, text=True, stdout=stdout or subprocess.PIPE, stderr=subprocess.PIPE)
-    return Forked(command, env=env, stdout=stdout, network=network)
+    return ForkedProcess(command, env=env, stdout=stdout, network=network)
 
 
 def split_network(argv: Sequence[str]) -> tuple[int | None, Sequence[str]]:
@@ -212,7 +212,7 @@ def _pipe() -> tuple[IO[str], int]:
 
 
 @cache
-def _server() -> socket.socket:
+def _fork_server() -> socket.socket:
     """Return the connection to this worker's fork server."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     number = theirs.fileno()
@@ -221,11 +221,11 @@ def _server() -> socket.socket:
     argv = [sys.executable, "-m", __name__, str(number)]
     process = subprocess.Popen(argv, cwd=PROJECT, env=env, pass_fds=[number])
     theirs.close()
-    atexit.register(_end, process, ours)
+    atexit.register(_stop_fork_server, process, ours)
     return ours
 
 
-def _end(process: subprocess.Popen[bytes], connection: socket.socket) -> None:
+def _stop_fork_server(process: subprocess.Popen[bytes], connection: socket.socket) -> None:
     connection.close()
     process.wait(60)
 
@@ -236,15 +236,15 @@ def _end(process: subprocess.Popen[bytes], connection: socket.socket) -> None:
 def _serve(connection: socket.socket) -> None:
     """Fork for each request. Returns only in the new processes, which are then ready to run their commands."""
     running: dict[int, int] = {}  # process id -> the pipe for its status
-    ended, noticed = os.pipe()
-    os.set_blocking(noticed, False)
+    wakeup_read, wakeup_write = os.pipe()
+    os.set_blocking(wakeup_write, False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.set_wakeup_fd(noticed)
+    signal.set_wakeup_fd(wakeup_write)
     while True:
-        ready, _, _ = select.select([connection.fileno(), ended], [], [])
-        if ended in ready:
-            os.read(ended, 4096)
-            _tell_ended(running)
+        ready, _, _ = select.select([connection.fileno(), wakeup_read], [], [])
+        if wakeup_read in ready:
+            os.read(wakeup_read, 4096)
+            _report_exits(running)
         if connection.fileno() not in ready:
             continue
         request, files, _, _ = socket.recv_fds(connection, 1 << 20, 4)
@@ -255,32 +255,32 @@ def _serve(connection: socket.socket) -> None:
         if pid == 0:
             break
         running[pid] = status
-        os.write(status, array.array(_NUMBERS, [pid]))
+        os.write(status, array.array(_TYPECODE, [pid]))
         for descriptor in streams:
             os.close(descriptor)
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     connection.close()
-    for descriptor in (ended, noticed, status, *running.values()):
+    for descriptor in (wakeup_read, wakeup_write, status, *running.values()):
         os.close(descriptor)
     for number, descriptor in enumerate(streams):
         os.dup2(descriptor, number)
         os.close(descriptor)
-    _become(json.loads(request))
+    _apply_request(json.loads(request))
 
 
-def _become(asked: dict[str, Any]) -> None:
+def _apply_request(request: dict[str, Any]) -> None:
     """Set up this process's network namespace, output, environment and arguments as requested."""
-    if asked["network"] is not None:
-        _enter_network(asked["network"])
-    if asked["merged"]:
+    if request["network"] is not None:
+        _enter_network(request["network"])
+    if request["merged"]:
         os.dup2(2, 1)
         sys.stdout.reconfigure(line_buffering=True)
     os.environ.clear()
-    os.environ.update(asked["env"])
-    os.chdir(asked["cwd"])
+    os.environ.update(request["env"])
+    os.chdir(request["cwd"])
     tempfile.tempdir = None
-    sys.argv = [str(PROJECT / "valkey_bootstrap" / "__main__.py"), *asked["args"]]
+    sys.argv = [str(PROJECT / "valkey_bootstrap" / "__main__.py"), *request["args"]]
     if any(name.startswith("COVERAGE_PROCESS") for name in os.environ):
         import coverage
 
@@ -295,18 +295,18 @@ def _enter_network(pid: int) -> None:
         raise OSError(ctypes.get_errno(), f"cannot enter the network of process {pid}")
 
 
-def _tell_ended(running: dict[int, int]) -> None:
+def _report_exits(running: dict[int, int]) -> None:
     """Send the status of every command that has exited."""
     for pid in list(running):
-        found, status = os.waitpid(pid, os.WNOHANG)
-        if found:
+        reaped, status = os.waitpid(pid, os.WNOHANG)
+        if reaped:
             descriptor = running.pop(pid)
             with suppress(BrokenPipeError):  # the test has ended
-                os.write(descriptor, array.array(_NUMBERS, [status]))
+                os.write(descriptor, array.array(_TYPECODE, [status]))
             os.close(descriptor)
 
 
-def _end_quickly(code: int) -> NoReturn:
+def _fast_exit(code: int) -> NoReturn:
     """Exit as the interpreter does, but without freeing memory, which takes longer than most commands."""
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
@@ -333,11 +333,11 @@ def _import_everything() -> None:
 if __name__ == "__main__":
     _import_everything()
     from tests.support.commands.pace import poll_less_often
-    from tests.support.network.ports import keep_ports_apart
+    from tests.support.network.ports import use_worker_ports
 
-    keep_ports_apart()
+    use_worker_ports()
     poll_less_often()
     _serve(socket.socket(fileno=int(sys.argv[1])))
     from valkey_bootstrap.cli import main
 
-    _end_quickly(main())
+    _fast_exit(main())

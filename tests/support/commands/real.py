@@ -13,18 +13,18 @@ from typing import IO
 import psutil
 
 from tests.support.commands import prefork
-from tests.support.commands.interface import Commands
-from tests.support.waiting import await_end, until
+from tests.support.commands.interface import CommandRunner
+from tests.support.waiting import until, wait_for_exit
 
 
-def _parent(process: psutil.Process) -> int | None:
+def _parent_pid(process: psutil.Process) -> int | None:
     """Return the parent's PID, or None if the process has exited."""
     with suppress(psutil.NoSuchProcess):
         return process.ppid()
     return None
 
 
-def folder_of(process: psutil.Process) -> Path:
+def server_dir(process: psutil.Process) -> Path:
     """Return a server's directory: that of its log, or else its working directory. Return / if it has exited.
 
     A server that was just started already has its log open, but still has the command's working directory.
@@ -39,7 +39,7 @@ def folder_of(process: psutil.Process) -> Path:
 
 
 @dataclass(frozen=True, slots=True)
-class Command(Commands):
+class Command(CommandRunner):
     """The command line with a state root of its own."""
 
     root: Path
@@ -49,14 +49,14 @@ class Command(Commands):
         """The environment of the process."""
         clean = {name: value for name, value in os.environ.items() if not name.startswith("VALKEY_BOOTSTRAP")}
         # The command keeps logs of failed creations in the temporary directory. Here it is the test's own.
-        own = {
+        overrides = {
             "VALKEY_BOOTSTRAP_RUNTIME": "process",
             "VALKEY_BOOTSTRAP_STATE_ROOT": str(self.root),
             "NO_COLOR": "1",
             "TMPDIR": str(self.root.parent),
             "XDG_STATE_HOME": str(self.root.parent / "home"),
         }
-        return {**clean, **own, **self.environment}
+        return {**clean, **overrides, **self.environment}
 
     def argv(self, *args: str | float | Path) -> list[str]:
         """The whole command line."""
@@ -72,15 +72,15 @@ class Command(Commands):
 
     def processes(self) -> list[psutil.Process]:
         """The servers whose directories are below the state root, without the children that save their data."""
-        below = str(self.root)
-        found = {each.pid: each for each in psutil.process_iter() if str(folder_of(each)).startswith(below)}
-        parents = {each: _parent(each) for each in found.values()}
-        return [each for each, parent in parents.items() if parent is not None and parent not in found]
+        prefix = str(self.root)
+        by_pid = {proc.pid: proc for proc in psutil.process_iter() if str(server_dir(proc)).startswith(prefix)}
+        parents = {proc: _parent_pid(proc) for proc in by_pid.values()}
+        return [proc for proc, parent in parents.items() if parent is not None and parent not in by_pid]
 
     def server(self, node: str) -> psutil.Process:
         """The server of a node."""
-        (found,) = [each for each in self.processes() if folder_of(each).name == node]
-        return found
+        (server,) = [proc for proc in self.processes() if server_dir(proc).name == node]
+        return server
 
     def assert_nothing_left(self) -> None:
         """Assert that no server or file remains."""
@@ -89,10 +89,10 @@ class Command(Commands):
         assert not self.root.exists() or list(self.root.iterdir()) == []
 
 
-def end_servers(command: Command) -> None:
+def kill_servers(command: Command) -> None:
     """Kill all servers below the state root."""
-    left = command.processes()
-    for process in left:
+    servers = command.processes()
+    for process in servers:
         with suppress(psutil.NoSuchProcess):
             process.kill()
-    await_end(left)
+    wait_for_exit(servers)

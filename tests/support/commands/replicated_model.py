@@ -15,18 +15,18 @@ import anyio
 
 import valkey_bootstrap
 from valkey_bootstrap import BootstrapError, Cluster, NodeFailed, NotConverged
-from valkey_bootstrap.api import access_with
+from valkey_bootstrap.api import make_access
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions
-from valkey_bootstrap.operations.serve import served
+from valkey_bootstrap.operations.serve import serve_cluster
 from valkey_bootstrap.reconcile.client import NodeConnection
 from valkey_bootstrap.runtimes.process import ProcessRuntime
 
 SECONDS = 40
-_NEVER = {"down-after-milliseconds": "600000"}
+_NO_AUTO_FAILOVER = {"down-after-milliseconds": "600000"}
 """Disables automatic failover, so that a busy machine cannot change the sequence of events."""
 
-_OF_THE_RUNTIME = ("start", "control", "put", "amend", "store_state")
-_EFFECTS = ("REPLICAOF", "CLIENT", "CONFIG", "ACL", "FLUSHDB", "RESTORE")
+_RUNTIME_EFFECTS = ("start", "control", "put", "amend", "store_state")
+_MUTATING_COMMANDS = ("REPLICAOF", "CLIENT", "CONFIG", "ACL", "FLUSHDB", "RESTORE")
 
 STEPS = {
     "create": lambda model: valkey_bootstrap.create(**model.spec, timeout=SECONDS),
@@ -52,7 +52,7 @@ STEPS = {
     "crash the second server": lambda model: model.crash(model.cluster.nodes[1:2]),
     "crash everything": lambda model: model.crash(model.cluster.nodes),
 }
-_NO_COMMANDS = ("election", "crash")
+_NON_COMMAND_STEPS = ("election", "crash")
 
 
 class Killed(BaseException):
@@ -63,30 +63,30 @@ class Killed(BaseException):
 class ReplicatedModel:
     spec: dict
     cluster: Cluster
-    folder: Path
+    directory: Path
     effects_left: int | None = None
     keys: set[str] = field(default_factory=set)
     history: list[str] = field(default_factory=list)
 
     @classmethod
-    async def create(cls, spec, monkeypatch, folder):
+    async def create(cls, spec, monkeypatch, directory):
         if spec["mode"] == "sentinel":
-            spec = {**spec, "sentinel_settings": _NEVER}
-        model = cls(spec, await valkey_bootstrap.create(**spec), folder)
+            spec = {**spec, "sentinel_settings": _NO_AUTO_FAILOVER}
+        model = cls(spec, await valkey_bootstrap.create(**spec), directory)
         model.commands.write_text("MSET a 1 b 2\n")
-        for name in _OF_THE_RUNTIME:
-            monkeypatch.setattr(ProcessRuntime, name, model._mortal(getattr(ProcessRuntime, name), lambda *_: True))
-        monkeypatch.setattr(NodeConnection, "_exchange", model._mortal(NodeConnection._exchange, _has_an_effect))
+        for name in _RUNTIME_EFFECTS:
+            monkeypatch.setattr(ProcessRuntime, name, model._killable(getattr(ProcessRuntime, name), lambda *_: True))
+        monkeypatch.setattr(NodeConnection, "_exchange", model._killable(NodeConnection._exchange, _has_side_effect))
         await model._write()
         return model
 
     @property
     def commands(self):
-        return self.folder / "commands.txt"
+        return self.directory / "commands.txt"
 
-    def _mortal(self, method, has_an_effect):
+    def _killable(self, method, has_side_effect):
         async def call(*args, **kwargs):
-            if self.effects_left is not None and has_an_effect(*args):
+            if self.effects_left is not None and has_side_effect(*args):
                 self.effects_left -= 1
             if self.effects_left is not None and self.effects_left < 0:
                 raise Killed
@@ -100,7 +100,7 @@ class ReplicatedModel:
         """Run a step, and return its outcome: ``done``, ``refused``, or ``killed`` after `killed` side effects."""
         self.history.append(f"$ {step}, killed after {killed}")
         outcome = "done"
-        if not step.startswith(_NO_COMMANDS):
+        if not step.startswith(_NON_COMMAND_STEPS):
             self.effects_left = killed
         try:
             await STEPS[step](self)
@@ -121,14 +121,14 @@ class ReplicatedModel:
         return outcome
 
     async def _attach(self):
-        where = {name: self.spec[name] for name in ("runtime", "state_root")}
-        self.cluster = await valkey_bootstrap.attach(self.cluster.name, **where)
+        location = {name: self.spec[name] for name in ("runtime", "state_root")}
+        self.cluster = await valkey_bootstrap.attach(self.cluster.name, **location)
 
     async def serve(self):
         await self.cluster.stop()
         spec = self.cluster._deployment.spec
         spec = valkey_bootstrap.api.embedded_spec(spec, {"runtime": "process", "state_root": self.spec["state_root"]})
-        async with served(spec, access_with(), observer=None, options=CreateOptions(SECONDS, given=frozenset())):
+        async with serve_cluster(spec, make_access(), observer=None, options=CreateOptions(SECONDS, given=frozenset())):
             pass
 
     async def reset(self):
@@ -140,9 +140,9 @@ class ReplicatedModel:
         await self.cluster.failover((status.primary or status.nodes[1]).name, timeout=SECONDS)
 
     async def save_and_load(self):
-        folder = self.folder / f"saved{len(self.history)}"
-        await self.cluster.save(folder)
-        await self.cluster.load(folder, replace=True)
+        directory = self.directory / f"saved{len(self.history)}"
+        await self.cluster.save(directory)
+        await self.cluster.load(directory, replace=True)
 
     async def elect(self):
         """Replace a lost primary with a replica, and return as soon as one is promoted."""
@@ -152,9 +152,9 @@ class ReplicatedModel:
         if self.cluster.mode == "standalone":
             await self.cluster.failover(next(node.name for node in status.nodes if node.role == "replica"))
             return
-        [answer] = await self.cluster.call("SENTINEL", "FAILOVER", "mymaster", which=self.cluster.nodes[-1].name)
+        [result] = await self.cluster.call("SENTINEL", "FAILOVER", "mymaster", which=self.cluster.nodes[-1].name)
         with anyio.move_on_after(10):
-            while not answer.error and (await self.cluster.status()).primary is None:
+            while not result.error and (await self.cluster.status()).primary is None:
                 await anyio.sleep(0.05)
 
     async def crash(self, nodes):
@@ -170,21 +170,21 @@ class ReplicatedModel:
         deployment = self.cluster._deployment
         servers = await deployment.runtime.inspect(deployment.name)
         key = f"key{len(self.history)}"
-        takers = []
+        writable = []
         async with deployment.clients() as clients:
             for name in clients.names:
                 if servers[name].state != "running":
                     continue
                 # A killed command may have left a pause, or a password that is not stored yet.
                 with suppress(NodeFailed):
-                    _, written, copies = await clients.run(
+                    _, written, acks = await clients.run(
                         name, ("CLIENT", "UNPAUSE"), ("SET", key, "1"), ("WAIT", "2", "200")
                     )
                     if written == "OK":
-                        takers.append(name)
-                    if written == "OK" and copies == 2:
+                        writable.append(name)
+                    if written == "OK" and acks == 2:
                         self.keys.add(key)
-        assert len(takers) <= 1, f"{self}\n{takers} take writes"
+        assert len(writable) <= 1, f"{self}\n{writable} take writes"
 
     async def follow_the_advice(self):
         status = await self.cluster.status()
@@ -197,13 +197,13 @@ class ReplicatedModel:
 
         assert (await self.cluster.wait(timeout=SECONDS)).healthy, str(self)
         assert (await self.cluster.doctor(quick=True)).healthy, str(self)
-        for answer in await self.cluster.call("KEYS", "key*"):
-            assert self.keys <= set(answer.reply), f"{self}\n{answer.node} lacks keys"
+        for result in await self.cluster.call("KEYS", "key*"):
+            assert self.keys <= set(result.reply), f"{self}\n{result.node} lacks keys"
         await self._write()
 
     def __repr__(self):
         return "\n".join(self.history)
 
 
-def _has_an_effect(_connection, commands, *_):
-    return any(words[0] in _EFFECTS and words[1:2] != ("GET",) for words in commands)
+def _has_side_effect(_connection, commands, *_):
+    return any(args[0] in _MUTATING_COMMANDS and args[1:2] != ("GET",) for args in commands)

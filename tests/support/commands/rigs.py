@@ -11,13 +11,13 @@ import pytest
 import redis
 
 from tests.support.asking import ask, nodes_known_to, setting
-from tests.support.commands.interface import Commands
-from tests.support.commands.real import Command, end_servers, folder_of
+from tests.support.commands.interface import CommandRunner
+from tests.support.commands.real import Command, kill_servers, server_dir
 from tests.support.needs import find_server
-from tests.support.waiting import await_end, until
+from tests.support.waiting import until, wait_for_exit
 from valkey_bootstrap.planning.modes import Mode
 
-QUIET = {"cluster-ping-interval": "0", "repl-diskless-sync-delay": "5", "repl-diskless-load": "disabled"}
+IDLE_SETTINGS = {"cluster-ping-interval": "0", "repl-diskless-sync-delay": "5", "repl-diskless-load": "disabled"}
 """Settings of the servers while no command changes the cluster."""
 KEYS = 300
 MODES = get_args(Mode)
@@ -27,10 +27,10 @@ every_mode = pytest.mark.parametrize("mode", MODES)
 
 
 @dataclass(frozen=True)
-class Rig(Commands):
+class Rig(CommandRunner):
     """Runs commands on one deployment. Its name, mode, server and `--base-port auto` are in their environment.
 
-    `Processes` and `Containers` add what depends on the runtime: `runtime`, `running`, `kill`, `wipe`, `log`,
+    `ProcessRig` and `Containers` add what depends on the runtime: `runtime`, `running`, `kill`, `wipe`, `log`,
     `assert_only` and `assert_nothing_left`.
     """
 
@@ -46,10 +46,10 @@ class Rig(Commands):
 
     def stderr(self, *args):
         """Run a command that must succeed, and return its stderr."""
-        done = self(*args)
-        assert done.returncode == 0, done.stderr
-        assert "Traceback" not in done.stderr
-        return done.stderr
+        result = self(*args)
+        assert result.returncode == 0, result.stderr
+        assert "Traceback" not in result.stderr
+        return result.stderr
 
     def events(self, *args):
         """Run a command that must succeed, and return its events."""
@@ -57,22 +57,22 @@ class Rig(Commands):
 
     def error(self, exit_code, code, *args):
         """Run a command that must fail with this exit code and error code, and return its stderr."""
-        told = self.fails(exit_code, *args)
-        assert f"({code})" in told, told
-        return told
+        stderr = self.fails(exit_code, *args)
+        assert f"({code})" in stderr, stderr
+        return stderr
 
     def disturbed(self, *args, when, then):
         """Run a command, and act on its process at the first matching event. Return its exit code and its events.
 
         The command is suspended meanwhile, so that it cannot exit first.
         """
-        events, done = [], False
+        events, triggered = [], False
         with self.start(*args, "--progress", "json") as process:
             for line in process.stderr:
                 assert line.startswith("{"), line + process.stderr.read()
                 events.append(json.loads(line))
-                if not done and when(events[-1]):
-                    done = True
+                if not triggered and when(events[-1]):
+                    triggered = True
                     process.send_signal(signal.SIGSTOP)
                     then(process)
                     process.send_signal(signal.SIGCONT)
@@ -140,12 +140,12 @@ class Rig(Commands):
 
     def listed(self):
         """The cluster as `list` reports it."""
-        (found,) = [each for each in self.json("list")["clusters"] if each["name"] == self.name]
-        return found
+        (cluster,) = [entry for entry in self.json("list")["clusters"] if entry["name"] == self.name]
+        return cluster
 
-    def ask(self, node, *words):
+    def ask(self, node, *args):
         """Send a server command to the node of this name."""
-        return ask(port_of(self.by_name()[node]), *words)
+        return ask(port_of(self.by_name()[node]), *args)
 
     def client(self):
         if self.mode == "cluster":
@@ -186,61 +186,61 @@ class Rig(Commands):
         for port in map(port_of, nodes.values()):
             assert_knows(nodes_known_to(port), nodes)
             # Older servers lack one of these settings.
-            assert all(setting(port, key) in (value, None) for key, value in QUIET.items()), port
+            assert all(setting(port, key) in (value, None) for key, value in IDLE_SETTINGS.items()), port
         return nodes
 
 
-class Processes(Rig):
+class ProcessRig(Rig):
     """A rig whose servers are local processes."""
 
     runtime = "process"
 
     @property
-    def folder(self):
+    def directory(self):
         return self.command.root / self.name
 
     def running(self):
         """Node -> the process id of its server."""
-        return {folder_of(each).name: each.pid for each in self.command.processes()}
+        return {server_dir(process).name: process.pid for process in self.command.processes()}
 
     def kill(self, *nodes, signum=signal.SIGKILL):
         """Signal servers, and wait for them to exit. Without names, signal all of them."""
-        victims = [self.command.server(node) for node in nodes] or self.command.processes()
-        for victim in victims:
-            victim.send_signal(signum)
-        await_end(victims)
+        targets = [self.command.server(node) for node in nodes] or self.command.processes()
+        for target in targets:
+            target.send_signal(signum)
+        wait_for_exit(targets)
 
     def wipe(self, node):
         """Kill a server, and delete its files."""
         self.kill(node)
-        shutil.rmtree(self.folder / node)
+        shutil.rmtree(self.directory / node)
 
     def log(self, node):
-        return (self.folder / node / "server.log").read_text()
+        return (self.directory / node / "server.log").read_text()
 
     def assert_only(self, nodes):
         """Check that exactly these nodes have a server and a directory."""
         assert len(self.command.processes()) == len(nodes)
-        assert {path.name for path in self.folder.glob(f"{self.name}*")} == nodes
+        assert {path.name for path in self.directory.glob(f"{self.name}*")} == nodes
 
     def assert_nothing_left(self):
         self.command.assert_nothing_left()
 
 
 @contextmanager
-def opened(runtime, root, version="valkey-9.1", mode="cluster"):
+def open_rig(runtime, root, version="valkey-9.1", mode="cluster"):
     """Provide a rig with this state root. Servers that a failed test leaves are removed afterwards."""
-    from tests.support.engine.containers import make, ready_engine, remove
+    from tests.support.engine.containers import make_container_rig, ready_engine, remove_container_rig
 
     if runtime == "docker":
-        rig = make(ready_engine(), root, version)
+        rig = make_container_rig(ready_engine(), root, version)
     else:
-        given = {"NAME": "valkey", "SERVER": find_server(version), "BASE_PORT": "auto"}
-        rig = Processes(Command(root, {f"VALKEY_BOOTSTRAP_{key}": value for key, value in given.items()}), "valkey")
+        env = {"NAME": "valkey", "SERVER": find_server(version), "BASE_PORT": "auto"}
+        rig = ProcessRig(Command(root, {f"VALKEY_BOOTSTRAP_{key}": value for key, value in env.items()}), "valkey")
     try:
         yield rig.in_mode(mode)
     finally:
-        remove(rig) if runtime == "docker" else end_servers(rig.command)
+        remove_container_rig(rig) if runtime == "docker" else kill_servers(rig.command)
 
 
 def write_keys(client):
@@ -298,7 +298,7 @@ def roles(nodes):
 def replicas(nodes):
     """Primary -> its replicas."""
     return {
-        name: [each for each, node in nodes.items() if node["primary"] == name]
+        name: [replica for replica, node in nodes.items() if node["primary"] == name]
         for name, node in nodes.items()
         if node["primary"] is None
     }
@@ -309,19 +309,19 @@ def fields(events, name, field):
     return [event[field] for event in events if event["event"] == name]
 
 
-def begins(phase, done=0):
+def phase_reached(phase, done=0):
     """Match the start of a phase or, with `done`, a progress event that has reached that count."""
 
-    def fits(event):
+    def matches(event):
         if event.get("phase") != phase:
             return False
         started = event["event"] == "phase.started" and not done
         return started or (event["event"] == "phase.progressed" and event["done"] >= done > 0)
 
-    return fits
+    return matches
 
 
-def nth(number):
+def nth_event(number):
     """Match the event with this number, counted from 1."""
-    left = iter(range(number - 1, -1, -1))
-    return lambda _: next(left, -1) == 0
+    countdown = iter(range(number - 1, -1, -1))
+    return lambda _: next(countdown, -1) == 0

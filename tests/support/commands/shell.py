@@ -32,6 +32,6 @@ def run_line(
         return subprocess.run(argv, env=env, cwd=cwd, stdout=subprocess.PIPE, text=True, timeout=SECONDS, check=False)
     network, _ = prefork.split_network(inside)
     argv = [*prefork.COMMAND, *shlex.split(call[1])]
-    with prefork.Forked(argv, env=env, cwd=cwd, network=network, merged=True) as process:
-        _, shown = process.communicate(timeout=SECONDS)
-    return subprocess.CompletedProcess(line, process.returncode, shown)
+    with prefork.ForkedProcess(argv, env=env, cwd=cwd, network=network, merged=True) as process:
+        _, output = process.communicate(timeout=SECONDS)
+    return subprocess.CompletedProcess(line, process.returncode, output)

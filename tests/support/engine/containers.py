@@ -30,7 +30,7 @@ from filelock import FileLock
 from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import Rig
-from tests.support.needs import PROGRAMS, cli_path, find_server, program, skip_or_fail
+from tests.support.needs import PROGRAMS, cli_path, find_server, require_binary, skip_or_fail
 from tests.support.paths import PROJECT
 
 CLUSTER = "valkey-bootstrap.cluster"
@@ -47,8 +47,8 @@ def image_of(version: str) -> str:
     """The name of the image with a server of that version. The first call makes the image."""
     image, cli = f"valkey-bootstrap-test:{version}", cli_path()
     command = [str(PROJECT / "scripts" / "engine"), "image", image, find_server(version), *([cli] if cli else [])]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=170, check=False)
-    assert done.returncode == 0, done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=170, check=False)
+    assert result.returncode == 0, result.stderr
     return image
 
 
@@ -74,7 +74,7 @@ def ready_engine() -> docker.DockerClient:
 
 
 @dataclass(frozen=True)
-class Containers(Rig):
+class ContainerRig(Rig):
     """A rig whose servers are containers."""
 
     engine: docker.DockerClient
@@ -87,10 +87,10 @@ class Containers(Rig):
 
     def containers(self) -> list[Container]:
         """All containers of the cluster, by name."""
-        found = self.engine.containers.list(
+        containers = self.engine.containers.list(
             all=True, ignore_removed=True, filters={"label": f"{CLUSTER}={self.name}"}
         )  # fmt: skip
-        return sorted(found, key=lambda each: str(each.name))
+        return sorted(containers, key=lambda container: str(container.name))
 
     def container(self, index: int) -> Container:
         """The container of a node."""
@@ -98,15 +98,15 @@ class Containers(Rig):
 
     def running(self):
         """Node -> the process id of its server."""
-        return {each.name: each.attrs["State"]["Pid"] for each in self.containers() if each.status == "running"}
+        return {item.name: item.attrs["State"]["Pid"] for item in self.containers() if item.status == "running"}
 
     def kill(self, *nodes, signum=signal.SIGKILL):
         """Signal servers, and wait for them to exit. Without names, signal all of them."""
-        victims = [self.engine.containers.get(node) for node in nodes or self.running()]
-        for victim in victims:
-            victim.kill(int(signum))
-        for victim in victims:
-            victim.wait(timeout=60)
+        targets = [self.engine.containers.get(node) for node in nodes or self.running()]
+        for target in targets:
+            target.kill(int(signum))
+        for target in targets:
+            target.wait(timeout=60)
 
     def wipe(self, node):
         """Remove a container and its volume."""
@@ -117,8 +117,8 @@ class Containers(Rig):
         return self.engine.api.logs(node).decode()
 
     def volumes(self):
-        found = self.engine.api.volumes(filters={"label": f"{CLUSTER}={self.name}"})["Volumes"]
-        return {each["Name"] for each in found or []}
+        volumes = self.engine.api.volumes(filters={"label": f"{CLUSTER}={self.name}"})["Volumes"]
+        return {volume["Name"] for volume in volumes or []}
 
     def records(self):
         """The volumes with a changed record. A cluster that was never changed has its record only in the network."""
@@ -126,16 +126,16 @@ class Containers(Rig):
 
     def assert_only(self, nodes):
         """Check that exactly these nodes have a running container on the network, and a volume."""
-        assert {each.name: each.status for each in self.containers()} == dict.fromkeys(nodes, "running")
+        assert {item.name: item.status for item in self.containers()} == dict.fromkeys(nodes, "running")
         assert self.volumes() == {*(f"{node}-data" for node in nodes), *self.records()[:1]}
         assert self.locks() == []
-        guests = self.engine.api.inspect_network(self.network_name)["Containers"].values()
-        assert {guest["Name"] for guest in guests} == nodes
+        endpoints = self.engine.api.inspect_network(self.network_name)["Containers"].values()
+        assert {endpoint["Name"] for endpoint in endpoints} == nodes
 
     def locks(self) -> list[dict[str, Any]]:
         """The volume that locks the cluster's name, if a command holds the lock."""
-        found: list[dict[str, Any]] = self.engine.api.volumes(filters={"label": "valkey-bootstrap.claim"})["Volumes"]
-        return [each for each in found or [] if each["Name"] == f"valkey-bootstrap.claim.{self.name}"]
+        volumes: list[dict[str, Any]] = self.engine.api.volumes(filters={"label": "valkey-bootstrap.claim"})["Volumes"]
+        return [volume for volume in volumes or [] if volume["Name"] == f"valkey-bootstrap.claim.{self.name}"]
 
     def elsewhere(self) -> str:
         """The name of another network than the cluster's. The first call creates it.
@@ -151,47 +151,49 @@ class Containers(Rig):
     def left(self) -> list[str]:
         """Return the names of the cluster's containers, networks and volumes, and any network called `network_name`."""
         api = self.engine.api
-        mine = {"label": f"{CLUSTER}={self.name}"}
-        networks = [*api.networks(filters=mine), *api.networks(names=[self.network_name])]
-        names = {each["Name"] for each in (*networks, *self.locks())}
-        return sorted({*names, *self.volumes(), *(str(each.name) for each in self.containers())})
+        filters = {"label": f"{CLUSTER}={self.name}"}
+        networks = [*api.networks(filters=filters), *api.networks(names=[self.network_name])]
+        names = {item["Name"] for item in (*networks, *self.locks())}
+        return sorted({*names, *self.volumes(), *(str(item.name) for item in self.containers())})
 
     def assert_nothing_left(self) -> None:
         """Assert that no container, network or volume remains."""
         assert self.left() == []
 
 
-def make(engine: docker.DockerClient, root: Path, version: str = "valkey-9.1", **environment: str) -> Containers:
+def make_container_rig(
+    engine: docker.DockerClient, root: Path, version: str = "valkey-9.1", **environment: str
+) -> ContainerRig:
     """Return a rig with a unique cluster name."""
     worker = os.environ.get("PYTEST_XDIST_WORKER", "gw")
     # The name ends with a letter, so that a node's name is the cluster's name followed by the index.
     name = f"t{os.getpid()}-{worker}-{next(_numbers)}x"
-    own = {
+    defaults = {
         "VALKEY_BOOTSTRAP_RUNTIME": "docker",
         "VALKEY_BOOTSTRAP_NAME": name,
         "VALKEY_BOOTSTRAP_IMAGE": image_of(version),
         "VALKEY_BOOTSTRAP_PULL": "never",
         "VALKEY_BOOTSTRAP_BASE_PORT": "auto",
     }
-    return Containers(Command(root, {**own, **environment}), name, engine)
+    return ContainerRig(Command(root, {**defaults, **environment}), name, engine)
 
 
-def remove(containers: Containers) -> None:
+def remove_container_rig(containers: ContainerRig) -> None:
     """Remove everything that a failed test left, through the engine's API."""
     api = containers.engine.api
-    mine = {"label": f"{CLUSTER}={containers.name}"}
+    filters = {"label": f"{CLUSTER}={containers.name}"}
     clients = containers.engine.containers.list(
         all=True, ignore_removed=True, filters={"label": f"{CLIENT}={containers.name}"}
     )  # fmt: skip
     for container in (*clients, *containers.containers()):
         with suppress(NotFound):  # a client's container removes itself
             container.remove(force=True, v=True)
-    for volume in [*(api.volumes(filters=mine)["Volumes"] or []), *containers.locks()]:
+    for volume in [*(api.volumes(filters=filters)["Volumes"] or []), *containers.locks()]:
         api.remove_volume(volume["Name"], force=True)
-    for network in (*api.networks(filters=mine), *api.networks(filters={"label": f"{CLIENT}={containers.name}"})):
-        for guest in api.inspect_network(network["Id"])["Containers"] or ():
+    for network in (*api.networks(filters=filters), *api.networks(filters={"label": f"{CLIENT}={containers.name}"})):
+        for endpoint in api.inspect_network(network["Id"])["Containers"] or ():
             with suppress(NotFound):
-                api.remove_container(guest, force=True, v=True)
+                api.remove_container(endpoint, force=True, v=True)
         api.remove_network(network["Id"])
 
 
@@ -202,7 +204,7 @@ MOUNTS = [str(path) for path in (*_SYSTEM, PROJECT, PROGRAMS.resolve()) if Path(
 
 
 def run_inside(
-    containers: Containers,
+    containers: ContainerRig,
     argv: list[str],
     *,
     network: str | None = None,
@@ -229,7 +231,7 @@ def run_inside(
         extra_hosts=hosts or {},
         volumes=binds,
         environment={
-            "PYTHONPATH": os.pathsep.join(each for each in sys.path if each),
+            "PYTHONPATH": os.pathsep.join(path for path in sys.path if path),
             "PYTHONDONTWRITEBYTECODE": "1",
             **(variables or {}),
         },
@@ -241,24 +243,24 @@ def run_inside(
     return output.decode()
 
 
-def python_inside(containers: Containers, source: str, **where: Any) -> Any:
+def python_inside(containers: ContainerRig, source: str, **options: Any) -> Any:
     """Run a Python snippet with the host's redis-py in a new container, and return its JSON output."""
-    return json.loads(run_inside(containers, [os.path.realpath(sys.executable), "-c", source], **where))
+    return json.loads(run_inside(containers, [os.path.realpath(sys.executable), "-c", source], **options))
 
 
 def docker_cli(*args: str, lines: str | None = None, timeout: float = 120) -> str:
     """Run the docker command, and return its output with stderr. It must exit with 0."""
-    done = subprocess.run(
-        [program("docker", "docker"), *args], input=lines, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        timeout=timeout, check=False,
+    result = subprocess.run(
+        [require_binary("docker", "docker"), *args], input=lines, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        text=True, timeout=timeout, check=False,
     )  # fmt: skip
-    assert done.returncode == 0, done.stdout
-    return done.stdout
+    assert result.returncode == 0, result.stdout
+    return result.stdout
 
 
 def cli_inside(
-    containers: Containers,
-    *words: str,
+    containers: ContainerRig,
+    *args: str,
     lines: str = "",
     network: str | None = None,
     hosts: Mapping[str, str] | None = None,
@@ -273,10 +275,10 @@ def cli_inside(
         hosts: host name -> address, for the container's /etc/hosts.
     """
     image = containers.command.environment["VALKEY_BOOTSTRAP_IMAGE"]
-    where = ["--network", network] if network else []
-    where += [f"--add-host={name}:{address}" for name, address in (hosts or {}).items()]
+    flags = ["--network", network] if network else []
+    flags += [f"--add-host={name}:{address}" for name, address in (hosts or {}).items()]
     label = f"--label={CLIENT}={containers.name}"
-    return docker_cli("run", "--rm", "-i", label, *where, image, cli_of(image), *words, lines=lines)
+    return docker_cli("run", "--rm", "-i", label, *flags, image, cli_of(image), *args, lines=lines)
 
 
 def cli_of(version: str) -> str:
@@ -285,7 +287,7 @@ def cli_of(version: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Announced:
+class AnnounceSetup:
     """An announce strategy: its flags, and the networks from which clients in containers can connect.
 
     Args:
@@ -303,7 +305,7 @@ class Announced:
             return ()
         return ("--announce-host", self.name) if self.strategy == "host-name" else ("--announce", self.strategy)
 
-    def inside(self, containers: Containers) -> dict[str, Any]:
+    def inside(self, containers: ContainerRig) -> dict[str, Any]:
         """Options for a client's container: on the cluster's network, or with gateway on another one."""
         if self.strategy == "gateway":
             return {"network": containers.elsewhere()}
@@ -311,12 +313,14 @@ class Announced:
         return {"network": containers.network_name, "hosts": hosts}
 
 
-def announced_by(strategy: str | None, request: pytest.FixtureRequest) -> Announced:
+def announce_setup(strategy: str | None, request: pytest.FixtureRequest) -> AnnounceSetup:
     """Return the strategy. If it announces a host name, that name resolves to this machine."""
-    return Announced(strategy, request.getfixturevalue("host_name") if strategy == "host-name" else "")
+    return AnnounceSetup(strategy, request.getfixturevalue("host_name") if strategy == "host-name" else "")
 
 
-def kinds(group, *, processes=("valkey-9.1",), containers=("valkey-9.1",), strategies=("fixed-address",), modes=()):
+def cluster_params(
+    group, *, processes=("valkey-9.1",), containers=("valkey-9.1",), strategies=("fixed-address",), modes=()
+):
     """Parameters (runtime, version, strategy) for a fixture whose cluster the tests of a module share.
 
     Their ids are like `process-redis-7.0` and `docker-gateway-valkey-9.1`. Tests with the same one run on one worker.
@@ -360,7 +364,7 @@ def slots_listed(port: int) -> dict[str, tuple[str, int]]:
     return {node[2]: (node[0], node[1]) for _, _, *nodes in entries for node in nodes}
 
 
-def at_terminal(line: str, *conversation: tuple[str, str], env: Mapping[str, str], timeout: float = 120) -> str:
+def run_in_terminal(line: str, *conversation: tuple[str, str], env: Mapping[str, str], timeout: float = 120) -> str:
     """Run a shell command at a terminal, and return its output.
 
     Args:
@@ -370,24 +374,24 @@ def at_terminal(line: str, *conversation: tuple[str, str], env: Mapping[str, str
         timeout: how long each of these may take, in seconds.
     """
     ours, theirs = pty.openpty()
-    said, at = b"", 0
+    output, offset = b"", 0
     try:
         with subprocess.Popen(
             line, shell=True, stdin=theirs, stdout=theirs, stderr=theirs, env=env, start_new_session=True, cwd=PROJECT
         ) as process:
             os.close(theirs)
             try:
-                for awaited, typed in conversation:
-                    end = time.monotonic() + timeout
-                    while (found := said.find(awaited.encode(), at)) < 0:
-                        new = _read_terminal(ours, end)
-                        assert new, f"{line}: no {awaited!r} in {said[at:]!r}"
-                        said += new
-                    at = found + len(awaited)
+                for expected, typed in conversation:
+                    deadline = time.monotonic() + timeout
+                    while (position := output.find(expected.encode(), offset)) < 0:
+                        chunk = _read_terminal(ours, deadline)
+                        assert chunk, f"{line}: no {expected!r} in {output[offset:]!r}"
+                        output += chunk
+                    offset = position + len(expected)
                     os.write(ours, typed.encode())
-                end = time.monotonic() + timeout
-                while new := _read_terminal(ours, end):
-                    said += new
+                deadline = time.monotonic() + timeout
+                while chunk := _read_terminal(ours, deadline):
+                    output += chunk
                 code = process.wait(timeout)
             except BaseException:
                 # Ctrl-C and Ctrl-D: killing only `docker` would leave the client running in the container.
@@ -399,19 +403,19 @@ def at_terminal(line: str, *conversation: tuple[str, str], env: Mapping[str, str
                 process.kill()
     finally:
         os.close(ours)
-    assert code == 0, (line, said)
-    return said.decode(errors="replace")
+    assert code == 0, (line, output)
+    return output.decode(errors="replace")
 
 
-def _read_terminal(terminal: int, end: float) -> bytes:
+def _read_terminal(terminal: int, deadline: float) -> bytes:
     """Read the next output. Return b"" if all processes on the terminal have exited, or at the deadline."""
-    ready, _, _ = select.select([terminal], [], [], max(0.0, end - time.monotonic()))
+    ready, _, _ = select.select([terminal], [], [], max(0.0, deadline - time.monotonic()))
     if not ready:
         return b""
     try:
-        new = os.read(terminal, 4096)
+        chunk = os.read(terminal, 4096)
     except OSError:
         return b""
     # Applications detect the terminal width by querying the cursor position.
-    os.write(terminal, b"\x1b[24;80R" * new.count(b"\x1b[6n"))
-    return new
+    os.write(terminal, b"\x1b[24;80R" * chunk.count(b"\x1b[6n"))
+    return chunk

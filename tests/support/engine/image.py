@@ -19,10 +19,10 @@ ALPINE_BUNDLE = "valkey-bootstrap-test:alpine-bundle"
 def make_base(tag: str, version: str) -> str:
     """Build a Debian image with a server, as a stand-in for its official image."""
     require_root()
-    programs = filter(None, (find_server(version), cli_path()))
-    command = [str(PROJECT / "scripts" / "engine"), "image", "--debian", tag, *programs]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
-    assert done.returncode == 0, done.stderr
+    binaries = filter(None, (find_server(version), cli_path()))
+    command = [str(PROJECT / "scripts" / "engine"), "image", "--debian", tag, *binaries]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
+    assert result.returncode == 0, result.stderr
     return tag
 
 
@@ -35,14 +35,14 @@ def build_image() -> str:
     return IMAGE
 
 
-def build_alpine_bundle(folder: Path) -> str:
+def build_alpine_bundle(directory: Path) -> str:
     """Build an image like valkey-bundle:alpine, with BusyBox, an entry point, and modules for it to load."""
-    module = build_module(folder)
-    (folder / "Dockerfile").write_text(f"""\
+    module = build_module(directory)
+    (directory / "Dockerfile").write_text(f"""\
 FROM {BASE}
 RUN apt-get update && apt-get install --yes busybox && busybox --install -s /usr/local/bin
 RUN touch /usr/local/bin/bundle-docker-entrypoint.sh
 COPY {module.name} /usr/lib/valkey/tiny.so
 """)
-    docker_cli("build", "--tag", ALPINE_BUNDLE, str(folder), timeout=600)
+    docker_cli("build", "--tag", ALPINE_BUNDLE, str(directory), timeout=600)
     return ALPINE_BUNDLE

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.support.certificates import SERVER, Owner
+from tests.support.certificates import SERVER, CertKeyPair
 from tests.support.engine.containers import docker_cli
 from tests.support.needs import PROGRAMS, require_root, skip_or_fail
 from tests.support.waiting import until
@@ -81,14 +81,14 @@ kubelet --config kubelet.json --kubeconfig ../config --root-dir "$PWD/kubelet" -
 """
 
 
-class Host:
+class NamespaceHost:
     """Runs a script in new namespaces. Everything in them is killed by `end`, or when this process exits."""
 
-    def __init__(self, folder: Path, script: str, **variables: str) -> None:
+    def __init__(self, directory: Path, script: str, **variables: str) -> None:
         unshare = ["unshare", "--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        with (folder / "host.log").open("a") as log:
+        with (directory / "host.log").open("a") as log:
             self._process = subprocess.Popen(
-                [*unshare, "bash", "-ec", f"ip link set lo up\n{script}\nread -r _"], cwd=folder, stdout=log,
+                [*unshare, "bash", "-ec", f"ip link set lo up\n{script}\nread -r _"], cwd=directory, stdout=log,
                 stderr=log, stdin=subprocess.PIPE, env=ENVIRONMENT | variables, start_new_session=True,
             )  # fmt: skip
         [self.first] = until(psutil.Process(self._process.pid).children)
@@ -101,10 +101,10 @@ class Host:
 class Kubernetes:
     """The control plane, and the machines that are on."""
 
-    def __init__(self, folder: Path, *, machines: bool) -> None:
-        self.folder, self._machines, self._cgroup = folder, {}, f"valkey-bootstrap-{secrets.token_hex(4)}"
-        authority, token = Owner("tests"), secrets.token_hex(16)
-        api = Owner("api", authority, usage=[SERVER], names=[PLANE])
+    def __init__(self, directory: Path, *, machines: bool) -> None:
+        self.directory, self._machines, self._cgroup = directory, {}, f"valkey-bootstrap-{secrets.token_hex(4)}"
+        ca, token = CertKeyPair("tests"), secrets.token_hex(16)
+        api = CertKeyPair("api", ca, usage=[SERVER], names=[PLANE])
         server = {"server": f"https://{PLANE}:6443", "certificate-authority": "ca.crt"}
         config = {
             "current-context": "tests",
@@ -112,16 +112,16 @@ class Kubernetes:
             "clusters": [{"name": "tests", "cluster": server}],
             "users": [{"name": "tests", "user": {"token": token}}],
         }
-        for name, content in {"ca.crt": authority.certificate, "api.crt": api.certificate, "api.key": api.key}.items():
-            (folder / name).write_bytes(content)
-        (folder / "tokens").write_text(f"{token},tests,tests,system:masters\n")
-        (folder / "config").write_text(json.dumps(config))
-        self.environment = ENVIRONMENT | {"KUBECONFIG": str(folder / "config"), "HOME": str(folder)}
-        self._plane = Host(folder, _API_SERVER + _CONTROLLERS * machines, **self.environment)
+        for name, content in {"ca.crt": ca.certificate, "api.crt": api.certificate, "api.key": api.key}.items():
+            (directory / name).write_bytes(content)
+        (directory / "tokens").write_text(f"{token},tests,tests,system:masters\n")
+        (directory / "config").write_text(json.dumps(config))
+        self.environment = ENVIRONMENT | {"KUBECONFIG": str(directory / "config"), "HOME": str(directory)}
+        self._plane = NamespaceHost(directory, _API_SERVER + _CONTROLLERS * machines, **self.environment)
 
     def inside(self, *argv: str) -> list[str]:
         """Wrap a command so that it runs in the control plane's namespaces."""
-        return ["nsenter", f"--target={self._plane.first.pid}", "--net", "--mount", f"--wdns={self.folder}", *argv]
+        return ["nsenter", f"--target={self._plane.first.pid}", "--net", "--mount", f"--wdns={self.directory}", *argv]
 
     def run(self, script: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run shell commands in the control plane's namespaces, stopping at the first failure."""
@@ -131,40 +131,40 @@ class Kubernetes:
         )
 
     def ok(self, script: str, stdin: str = "") -> str:
-        done = self.run(script, stdin)
-        assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}"
-        return done.stdout
+        result = self.run(script, stdin)
+        assert result.returncode == 0, f"{script}\n{result.stdout}{result.stderr}"
+        return result.stdout
 
     def switch_on(self, number: int) -> None:
-        folder = self.folder / f"machine{number}"
-        _configure(folder, number, f"/{self._cgroup}-{number}")
+        directory = self.directory / f"machine{number}"
+        _configure_machine(directory, number, f"/{self._cgroup}-{number}")
         for cgroup in self._cgroups(number):
             cgroup.mkdir()
-        self._machines[number] = machine = Host(folder, _MACHINE, N=str(number), ZONE=ZONES[number])
+        self._machines[number] = machine = NamespaceHost(directory, _MACHINE, N=str(number), ZONE=ZONES[number])
         self._ip(f"link add port{number} master switch up type veth peer name cable netns {machine.first.pid}")
 
     def cut_power(self, number: int) -> None:
         """Kill a machine without letting it send a final packet. Its disks keep their data."""
         self._ip(f"link delete port{number}")
         self._machines.pop(number).end()
-        until(lambda: _remove(self._cgroups(number)))
+        until(lambda: _remove_cgroups(self._cgroups(number)))
 
-    def _ip(self, words: str) -> None:
-        subprocess.run(["nsenter", f"--target={self._plane.first.pid}", "--net", "ip", *words.split()], check=True)
+    def _ip(self, args: str) -> None:
+        subprocess.run(["nsenter", f"--target={self._plane.first.pid}", "--net", "ip", *args.split()], check=True)
 
     def _cgroups(self, number: int) -> list[Path]:
         top = Path("/sys/fs/cgroup")
-        roots = [top] if (top / "cgroup.controllers").exists() else {each.resolve() for each in top.iterdir()}
+        roots = [top] if (top / "cgroup.controllers").exists() else {path.resolve() for path in top.iterdir()}
         return [root / f"{self._cgroup}-{number}" for root in roots]
 
     def add_disks(self, count: int) -> None:
         """Add volumes that every machine can mount, like cloud disks."""
         disks = []
         for name in (f"disk-{secrets.token_hex(4)}" for _ in range(count)):
-            (self.folder / name).mkdir()
-            (self.folder / name).chmod(0o777)
+            (self.directory / name).mkdir()
+            (self.directory / name).chmod(0o777)
             spec = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]}
-            spec["hostPath"] = {"path": str(self.folder / name)}
+            spec["hostPath"] = {"path": str(self.directory / name)}
             disks.append({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
         self.ok("kubectl create -f -", "\n".join(map(json.dumps, disks)))
 
@@ -174,20 +174,22 @@ class Kubernetes:
         self._plane.end()
 
 
-def _configure(folder: Path, number: int, cgroup: str) -> None:
-    (folder / "cni").mkdir(parents=True, exist_ok=True)
-    addresses = {"type": "host-local", "subnet": f"10.202.{number}.0/24", "dataDir": str(folder / "addresses")}
+def _configure_machine(directory: Path, number: int, cgroup: str) -> None:
+    (directory / "cni").mkdir(parents=True, exist_ok=True)
+    addresses = {"type": "host-local", "subnet": f"10.202.{number}.0/24", "dataDir": str(directory / "addresses")}
     bridge = {"type": "bridge", "isDefaultGateway": True, "hairpinMode": True, "ipam": addresses}
-    (folder / "cni/pods.conflist").write_text(json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]}))
-    (folder / "containerd.toml").write_text(f"""\
+    (directory / "cni/pods.conflist").write_text(
+        json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]})
+    )
+    (directory / "containerd.toml").write_text(f"""\
 version = 2
-root = "{folder}/containerd"
+root = "{directory}/containerd"
 [plugins."io.containerd.internal.v1.opt"]
 path = "/run/opt"
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "{PAUSE}"
 restrict_oom_score_adj = true
-cni = {{bin_dir = "{INSTALLED}/lib/cni", conf_dir = "{folder}/cni"}}
+cni = {{bin_dir = "{INSTALLED}/lib/cni", conf_dir = "{directory}/cni"}}
 """)
     kubelet = {
         "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
@@ -199,35 +201,35 @@ cni = {{bin_dir = "{INSTALLED}/lib/cni", conf_dir = "{folder}/cni"}}
         # The disk is that of the real machine, and images cannot be pulled again.
         "evictionHard": {"memory.available": "50Mi"}, "imageGCHighThresholdPercent": 100,
     }  # fmt: skip
-    (folder / "kubelet.json").write_text(json.dumps(kubelet))
+    (directory / "kubelet.json").write_text(json.dumps(kubelet))
 
 
-def _remove(cgroups: Sequence[Path]) -> bool:
+def _remove_cgroups(cgroups: Sequence[Path]) -> bool:
     """Remove cgroups recursively, and return whether all are gone. This fails while their processes are exiting."""
     for cgroup in cgroups:
-        for folder, _, _ in os.walk(cgroup, topdown=False):
+        for directory, _, _ in os.walk(cgroup, topdown=False):
             with suppress(OSError):
-                Path(folder).rmdir()
+                Path(directory).rmdir()
     return not any(cgroup.exists() for cgroup in cgroups)
 
 
 @contextmanager
-def kubernetes(folder: Path, images: Sequence[str] = ()) -> Iterator[Kubernetes]:
+def kubernetes(directory: Path, images: Sequence[str] = ()) -> Iterator[Kubernetes]:
     """Start Kubernetes with three machines that have these images of the engine. Without any, only its API server."""
     require_root()
     if not (INSTALLED / "bin" / "kube-apiserver").exists():
         skip_or_fail("further", "no Kubernetes")
-    made = Kubernetes(folder, machines=bool(images))
+    cluster = Kubernetes(directory, machines=bool(images))
     try:
         if images:
-            (folder / "pause").mkdir()
-            (folder / "pause/Dockerfile").write_text(f"FROM {images[0]}\nENTRYPOINT {json.dumps(_PAUSE)}\n")
-            docker_cli("build", "--tag", PAUSE, str(folder / "pause"))
-            docker_cli("save", "--output", str(folder / "images.tar"), PAUSE, *images, timeout=600)
-        until(lambda: made.run("kubectl get --raw /readyz; kubectl get namespace default").returncode == 0, 240)
+            (directory / "pause").mkdir()
+            (directory / "pause/Dockerfile").write_text(f"FROM {images[0]}\nENTRYPOINT {json.dumps(_PAUSE)}\n")
+            docker_cli("build", "--tag", PAUSE, str(directory / "pause"))
+            docker_cli("save", "--output", str(directory / "images.tar"), PAUSE, *images, timeout=600)
+        until(lambda: cluster.run("kubectl get --raw /readyz; kubectl get namespace default").returncode == 0, 240)
         for number in ZONES if images else ():
-            made.switch_on(number)
-        until(lambda: made.ok("kubectl get nodes").count(" Ready ") == len(ZONES) * bool(images), 240)
-        yield made
+            cluster.switch_on(number)
+        until(lambda: cluster.ok("kubectl get nodes").count(" Ready ") == len(ZONES) * bool(images), 240)
+        yield cluster
     finally:
-        made.close()
+        cluster.close()

@@ -23,8 +23,8 @@ from docker.errors import DockerException
 from docker.models.networks import Network
 
 from tests.support.commands.real import Command
-from tests.support.engine.containers import Containers, image_of, make
-from tests.support.needs import program, require_root
+from tests.support.engine.containers import ContainerRig, image_of, make_container_rig
+from tests.support.needs import require_binary, require_root
 from tests.support.waiting import until
 
 _SETUP = """
@@ -46,23 +46,23 @@ HOSTNAME = "b1946ac92492"
 """The engine's host name. With Docker in Docker, this is the id of the container."""
 
 
-def into(pid: int) -> tuple[str, ...]:
+def netns_prefix(pid: int) -> tuple[str, ...]:
     """Return the command prefix that enters a process's network namespace."""
     return ("nsenter", "--target", str(pid), "--net")
 
 
 @dataclass(frozen=True, slots=True)
-class Inside(Command):
+class NetnsCommand(Command):
     """Runs the CLI in a process's network namespace."""
 
     pid: int = 0
 
     def argv(self, *args: str | float | Path) -> list[str]:
         """The whole command line."""
-        return [*into(self.pid), *super(Inside, self).argv(*args)]
+        return [*netns_prefix(self.pid), *super(NetnsCommand, self).argv(*args)]
 
 
-class OwnEngine:
+class IsolatedEngine:
     """An engine that keeps its data in memory.
 
     Args:
@@ -70,16 +70,16 @@ class OwnEngine:
         pid: the first process of its namespaces.
     """
 
-    def __init__(self, folder: Path, pid: int) -> None:
-        self.folder, self.pid = folder, pid
-        self.host = f"unix://{folder}/sock"
+    def __init__(self, directory: Path, pid: int) -> None:
+        self.directory, self.pid = directory, pid
+        self.host = f"unix://{directory}/sock"
         self.client = docker.DockerClient(self.host, version="1.41", timeout=60)
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
     def cgroup(self) -> str:
         """The parent of its containers' control groups."""
-        return f"valkey-bootstrap-{self.folder.name}"
+        return f"valkey-bootstrap-{self.directory.name}"
 
     def start(self) -> None:
         """Start the engine once the previous process has exited, and wait until it responds."""
@@ -87,13 +87,13 @@ class OwnEngine:
             self._process.wait(60)
         # On this machine's network, it would delete the bridge and rules of the machine's own engine.
         assert not Path(f"/proc/{self.pid}/ns/net").samefile("/proc/self/ns/net")
-        (self.folder / "daemon.json").write_text("{}")
+        (self.directory / "daemon.json").write_text("{}")
         argv = [
             "dockerd",
-            *("--config-file", f"{self.folder}/daemon.json"),
-            *("--data-root", f"{self.folder}/data"),
-            *("--exec-root", f"{self.folder}/exec"),
-            *("--pidfile", f"{self.folder}/pid"),
+            *("--config-file", f"{self.directory}/daemon.json"),
+            *("--data-root", f"{self.directory}/data"),
+            *("--exec-root", f"{self.directory}/exec"),
+            *("--pidfile", f"{self.directory}/pid"),
             *("--host", self.host),
             # For clients on the network of `attach_to_network`. Otherwise only the loopback interface exists.
             *("--host", f"tcp://0.0.0.0:{PORT}", "--tls=false"),
@@ -101,20 +101,20 @@ class OwnEngine:
             # With the systemd driver, the parent would have to be a slice.
             *("--exec-opt", "native.cgroupdriver=cgroupfs"),
         ]
-        with (self.folder / "log").open("ab") as log:
+        with (self.directory / "log").open("ab") as log:
             # A session of its own: a Ctrl-C is meant for the tests.
             self._process = subprocess.Popen(
                 ["nsenter", "--target", str(self.pid), "--net", "--uts", "--mount", "--pid", *argv],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
             )  # fmt: skip
-        until(self._answers)
+        until(self._responds)
 
-    def _answers(self) -> bool:
+    def _responds(self) -> bool:
         assert self._process is not None
-        assert self._process.poll() is None, (self.folder / "log").read_text()[-2000:]
+        assert self._process.poll() is None, (self.directory / "log").read_text()[-2000:]
         # The SDK leaves a socket open that it could not connect.
         with socket.socket(socket.AF_UNIX) as probe:
-            if probe.connect_ex(f"{self.folder}/sock") != 0:
+            if probe.connect_ex(f"{self.directory}/sock") != 0:
                 return False
         with suppress(DockerException, OSError):
             return self.client.ping()
@@ -138,7 +138,7 @@ class OwnEngine:
 
     def fill(self, left: int) -> None:
         """Fill the engine's file system, except for this many KiB."""
-        filler = f"{self.folder}/data/filler"
+        filler = f"{self.directory}/data/filler"
         # dd stops when the file system is full.
         script = f"dd if=/dev/zero of={filler} bs=64k 2>&-; truncate -s -{left}K {filler}"
         self.in_its_mounts("sh", "-c", script)
@@ -150,12 +150,12 @@ class OwnEngine:
         nodes.conf for ever.
         """
         self.fill(0)
-        again = f"cat /dev/zero 2>&- >>{self.folder}/data/filler"
-        self.in_its_mounts("sh", "-c", f"for _ in $(seq 100); do {again}; sleep 0.01; done")
+        refill = f"cat /dev/zero 2>&- >>{self.directory}/data/filler"
+        self.in_its_mounts("sh", "-c", f"for _ in $(seq 100); do {refill}; sleep 0.01; done")
 
-    def make_room(self) -> None:
+    def free_disk_space(self) -> None:
         """Free the space again."""
-        self.in_its_mounts("rm", "-f", f"{self.folder}/data/filler")
+        self.in_its_mounts("rm", "-f", f"{self.directory}/data/filler")
 
     def close(self) -> None:
         """Remove what is left of the engine after its namespaces have ended."""
@@ -167,9 +167,9 @@ class OwnEngine:
         groups = Path("/sys/fs/cgroup")
         # cgroup v2 has one hierarchy, and v1 has one for each controller.
         for top in (groups / self.cgroup, *groups.glob(f"*/{self.cgroup}")):
-            for each in sorted((top, *(path for path in top.rglob("*") if path.is_dir())), reverse=True):
+            for group in sorted((top, *(path for path in top.rglob("*") if path.is_dir())), reverse=True):
                 with suppress(FileNotFoundError):
-                    each.rmdir()
+                    group.rmdir()
 
     def in_its_mounts(self, *argv: str) -> str:
         """Run a command in the engine's mount namespace, and return its output."""
@@ -177,14 +177,14 @@ class OwnEngine:
             ["nsenter", "--target", str(self.pid), "--mount", *argv], check=True, capture_output=True, text=True
         ).stdout
 
-    def containers(self, root: Path) -> Containers:
+    def containers(self, root: Path) -> ContainerRig:
         """Return a rig that uses this engine, from within its network namespace."""
-        made = make(self.client, root, DOCKER_HOST=self.host)
-        return Containers(Inside(root, made.command.environment, self.pid), made.name, self.client)
+        rig = make_container_rig(self.client, root, DOCKER_HOST=self.host)
+        return ContainerRig(NetnsCommand(root, rig.command.environment, self.pid), rig.name, self.client)
 
 
 @contextmanager
-def own_engine(engine: docker.DockerClient, *, size: str = "300m") -> Iterator[OwnEngine]:
+def isolated_engine(engine: docker.DockerClient, *, size: str = "300m") -> Iterator[IsolatedEngine]:
     """Yield an engine that has the Valkey 9.1 image. Requires root.
 
     Args:
@@ -193,14 +193,14 @@ def own_engine(engine: docker.DockerClient, *, size: str = "300m") -> Iterator[O
     """
     require_root()
     for name in ("dockerd", "unshare", "nsenter"):
-        program(name, "docker")
+        require_binary(name, "docker")
     # Socket paths are limited to 108 characters, and the engine creates some in subdirectories.
-    folder = Path(tempfile.mkdtemp(prefix="vb", dir="/tmp"))
+    directory = Path(tempfile.mkdtemp(prefix="vb", dir="/tmp"))
     for name in ("data", "exec"):
-        (folder / name).mkdir()
+        (directory / name).mkdir()
     namespaces = ["--net", "--uts", "--mount", "--pid", "--fork", "--mount-proc"]
     with subprocess.Popen(
-        ["unshare", *namespaces, "bash", "-c", _SETUP, "own-engine", str(folder), size, HOSTNAME],
+        ["unshare", *namespaces, "bash", "-c", _SETUP, "own-engine", str(directory), size, HOSTNAME],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True,
     ) as first:  # fmt: skip
         assert first.stdin is not None
@@ -208,38 +208,38 @@ def own_engine(engine: docker.DockerClient, *, size: str = "300m") -> Iterator[O
         try:
             assert first.stdout.readline() == b"ready\n"
             (child,) = psutil.Process(first.pid).children()
-            own = OwnEngine(folder, child.pid)
+            isolated = IsolatedEngine(directory, child.pid)
             try:
-                own.start()
+                isolated.start()
                 saved = engine.images.get(image_of("valkey-9.1")).save(named=image_of("valkey-9.1"))
-                own.client.images.load(b"".join(saved))
-                yield own
+                isolated.client.images.load(b"".join(saved))
+                yield isolated
             finally:
                 child.kill()
                 # The init process of a namespace exits last. Until then, the cgroups are busy.
                 first.wait(60)
-                own.close()
+                isolated.close()
         finally:
             first.stdin.close()
-            shutil.rmtree(folder)
+            shutil.rmtree(directory)
 
 
 @contextmanager
-def plugged(own: OwnEngine, network: Network) -> Iterator[str]:
+def attach_to_network(isolated: IsolatedEngine, network: Network) -> Iterator[str]:
     """Attach the engine to a network of the host's engine, as with Docker in Docker. Yield its address there."""
     network.reload()
     subnet = ip_network(network.attrs["IPAM"]["Config"][0]["Subnet"])
     # The machine's engine gives its containers the lowest addresses.
-    address, here = str(subnet[-2]), f"vbe{own.pid}"
+    address, host_veth = str(subnet[-2]), f"vbe{isolated.pid}"
     try:
-        for words in (
-            ("ip", "link", "add", here, "type", "veth", "peer", "name", "eth0", "netns", str(own.pid)),
-            ("ip", "link", "set", here, "master", f"br-{str(network.id)[:12]}", "up"),
-            (*into(own.pid), "ip", "address", "add", f"{address}/{subnet.prefixlen}", "dev", "eth0"),
-            (*into(own.pid), "ip", "link", "set", "eth0", "up"),
-            (*into(own.pid), "ip", "route", "add", "default", "via", str(subnet[1])),
+        for argv in (
+            ("ip", "link", "add", host_veth, "type", "veth", "peer", "name", "eth0", "netns", str(isolated.pid)),
+            ("ip", "link", "set", host_veth, "master", f"br-{str(network.id)[:12]}", "up"),
+            (*netns_prefix(isolated.pid), "ip", "address", "add", f"{address}/{subnet.prefixlen}", "dev", "eth0"),
+            (*netns_prefix(isolated.pid), "ip", "link", "set", "eth0", "up"),
+            (*netns_prefix(isolated.pid), "ip", "route", "add", "default", "via", str(subnet[1])),
         ):
-            subprocess.run(words, check=True, capture_output=True, timeout=60)
+            subprocess.run(argv, check=True, capture_output=True, timeout=60)
         yield address
     finally:
-        subprocess.run(["ip", "link", "delete", here], check=False, capture_output=True, timeout=60)
+        subprocess.run(["ip", "link", "delete", host_veth], check=False, capture_output=True, timeout=60)

@@ -19,7 +19,7 @@ import docker
 from docker.errors import ImageNotFound
 
 from tests.support.engine.containers import image_of
-from tests.support.needs import program
+from tests.support.needs import require_binary
 from tests.support.network.free_ports import free_block
 from tests.support.waiting import until
 
@@ -55,33 +55,33 @@ class Registry:
         """Yield the registry behind a proxy that stalls after `after` bytes, and a function that awaits the stall."""
         port = free_block(1)
         argv = [*self.inside, sys.executable, str(_PROXY), str(port), str(self.port), str(after)]
-        with running(argv, stdout=subprocess.PIPE) as process:
+        with background_process(argv, stdout=subprocess.PIPE) as process:
             assert process.stdout is not None
-            told = process.stdout
-            assert told.readline() == b"ready\n"
+            stdout = process.stdout
+            assert stdout.readline() == b"ready\n"
 
             def wait() -> None:
-                assert told.readline() == b"stalled\n"
+                assert stdout.readline() == b"stalled\n"
 
             yield Registry(port, self.inside), wait
 
 
 @contextmanager
-def registry(folder: Path, inside: Sequence[str] = ()) -> Iterator[Registry]:
+def registry(directory: Path, inside: Sequence[str] = ()) -> Iterator[Registry]:
     """An empty registry; Debian calls its package docker-registry."""
-    path = program("docker-registry", "docker")
+    path = require_binary("docker-registry", "docker")
     port = free_block(1)
-    config = folder / "registry.yml"
-    config.write_text(_CONFIG.format(folder=folder / "registry", port=port))
+    config = directory / "registry.yml"
+    config.write_text(_CONFIG.format(folder=directory / "registry", port=port))
     with (
-        (folder / "registry.log").open("wb") as log,
-        running([*inside, path, "serve", str(config)], stdout=log, stderr=log),
+        (directory / "registry.log").open("wb") as log,
+        background_process([*inside, path, "serve", str(config)], stdout=log, stderr=log),
     ):
-        until(lambda: _answers(port, inside))
+        until(lambda: _is_listening(port, inside))
         yield Registry(port, inside)
 
 
-def _answers(port: int, inside: Sequence[str]) -> bool:
+def _is_listening(port: int, inside: Sequence[str]) -> bool:
     if inside:
         source = f"import socket; socket.create_connection(('127.0.0.1', {port}))"
         return (
@@ -94,7 +94,7 @@ def _answers(port: int, inside: Sequence[str]) -> bool:
 
 
 @contextmanager
-def running(argv: Sequence[str], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+def background_process(argv: Sequence[str], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
     """Run a process, and kill it at the end of the block."""
     with subprocess.Popen(argv, stdin=subprocess.DEVNULL, **options) as process:
         try:
@@ -103,7 +103,7 @@ def running(argv: Sequence[str], **options: Any) -> Iterator[subprocess.Popen[by
             process.kill()
 
 
-def push_new(engine: docker.DockerClient, image: str) -> None:
+def push_unique_image(engine: docker.DockerClient, image: str) -> None:
     """Make a unique image of Valkey 9.1, push it, and remove it from the engine."""
     source = engine.images.get(image_of("valkey-9.1"))
     container = engine.containers.create(source)
@@ -113,22 +113,22 @@ def push_new(engine: docker.DockerClient, image: str) -> None:
         entry = tarfile.TarInfo("filler")
         entry.size = FILLER
         tar.addfile(entry, io.BytesIO(secrets.token_bytes(FILLER)))
-    make_image(engine, image, archive.getvalue(), *(f"ENV {each}" for each in source.attrs["Config"]["Env"]))
+    make_image(engine, image, archive.getvalue(), *(f"ENV {pair}" for pair in source.attrs["Config"]["Env"]))
     try:
-        told = list(engine.api.push(image, stream=True, decode=True))
-        assert not [line for line in told if "error" in line], told
+        events = list(engine.api.push(image, stream=True, decode=True))
+        assert not [line for line in events if "error" in line], events
     finally:
-        forget(engine, image)
+        remove_image(engine, image)
 
 
 def make_image(engine: docker.DockerClient, image: str, archive: bytes, *changes: str) -> None:
     """Make an image of one layer, with extra instructions as in a Dockerfile."""
     repository, _, tag = image.rpartition(":")
-    told = engine.api.import_image_from_data(archive, repository=repository, tag=tag, changes=list(changes))
-    assert "error" not in json.loads(told.splitlines()[-1]), told
+    response = engine.api.import_image_from_data(archive, repository=repository, tag=tag, changes=list(changes))
+    assert "error" not in json.loads(response.splitlines()[-1]), response
 
 
-def forget(engine: docker.DockerClient, image: str) -> None:
+def remove_image(engine: docker.DockerClient, image: str) -> None:
     """Remove an image, if it is there."""
     with suppress(ImageNotFound):
         engine.images.remove(image)

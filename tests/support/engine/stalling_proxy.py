@@ -14,9 +14,9 @@ async def main(port: int, upstream: int, limit: int) -> None:
     """Serve until it is killed."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        answers, questions = await asyncio.open_connection("127.0.0.1", upstream)
+        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", upstream)
         with suppress(ConnectionError):
-            await asyncio.gather(pump(reader, questions), pump(answers, writer, limit))
+            await asyncio.gather(pump(reader, upstream_writer), pump(upstream_reader, writer, limit))
 
     server = await asyncio.start_server(serve, "127.0.0.1", port)
     print("ready", flush=True)  # noqa: T201 - read by the parent process
@@ -26,12 +26,12 @@ async def main(port: int, upstream: int, limit: int) -> None:
 async def pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter, limit: int | None = None) -> None:
     """Forward data, up to the limit."""
     passed = 0
-    while piece := await source.read(4096):
-        passed += len(piece)
+    while chunk := await source.read(4096):
+        passed += len(chunk)
         if limit is not None and passed > limit:
             print("stalled", flush=True)  # noqa: T201
             await asyncio.Event().wait()
-        sink.write(piece)
+        sink.write(chunk)
         await sink.drain()
     sink.close()
 

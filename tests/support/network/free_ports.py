@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import socket
 
-from tests.support.network.ports import own_share
+from tests.support.network.ports import worker_share
 
-_handed_out: set[int] = set()
+_allocated: set[int] = set()
 
 
 def free_block(count: int, low: int = 7400) -> int:
@@ -15,17 +15,17 @@ def free_block(count: int, low: int = 7400) -> int:
     Each pytest-xdist worker has its own share of the 2400 ports starting at `low`. By default, these are below the
     ports that `--base-port auto` uses.
     """
-    share = own_share(range(low, low + 2400))
+    share = worker_share(range(low, low + 2400))
     for base in share[: len(share) - count + 1]:
         ports = range(base, base + count)
-        if _handed_out.isdisjoint(ports) and all(_bindable(each) and _bindable(each + 10000) for each in ports):
-            _handed_out.update(ports)
+        if _allocated.isdisjoint(ports) and all(_can_bind(port) and _can_bind(port + 10000) for port in ports):
+            _allocated.update(ports)
             return base
-    _handed_out.clear()
+    _allocated.clear()
     return free_block(count, low)
 
 
-def _bindable(port: int) -> bool:
+def _can_bind(port: int) -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

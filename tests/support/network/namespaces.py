@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.engine.own_engine import into
-from tests.support.needs import program, require_root, skip_or_fail
+from tests.support.engine.own_engine import netns_prefix
+from tests.support.needs import require_binary, require_root, skip_or_fail
 from tests.support.soak import judge
 
 _SETUP = """
@@ -24,7 +24,7 @@ read -r _ || true
 
 
 @contextmanager
-def own_network(setup: str) -> Iterator[int]:
+def isolated_network(setup: str) -> Iterator[int]:
     """Create a network namespace, and yield a PID in it for `netns_prefix` and `NetnsCommand`. Requires root.
 
     Args:
@@ -32,31 +32,31 @@ def own_network(setup: str) -> Iterator[int]:
     """
     require_root()
     for name in ("unshare", "nsenter", "ip", "iptables"):
-        program(name, "root")
+        require_binary(name, "root")
     with subprocess.Popen(
         ["unshare", "--net", "bash", "-c", _SETUP, "own-network", setup], text=True, start_new_session=True,
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-    ) as first:  # fmt: skip
-        assert first.stdout is not None
-        assert first.stderr is not None
+    ) as process:  # fmt: skip
+        assert process.stdout is not None
+        assert process.stderr is not None
         try:
-            if first.stdout.readline() != "ready\n":
-                skip_or_fail("root", f"no such network can be made: {first.stderr.read().strip()}")
-            yield first.pid
+            if process.stdout.readline() != "ready\n":
+                skip_or_fail("root", f"no such network can be made: {process.stderr.read().strip()}")
+            yield process.pid
         finally:
-            first.kill()
+            process.kill()
 
 
-def run_in(pid: int, *argv: str, lines: str = "", cwd: Path | None = None) -> str:
+def run_in_netns(pid: int, *argv: str, lines: str = "", cwd: Path | None = None) -> str:
     """Run a command in a process's network namespace, and return its output. It must exit with 0."""
-    done = subprocess.run(
-        [*into(pid), *argv], input=lines, capture_output=True, text=True, timeout=120, check=False, cwd=cwd
+    result = subprocess.run(
+        [*netns_prefix(pid), *argv], input=lines, capture_output=True, text=True, timeout=120, check=False, cwd=cwd
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def judge_in(pid: int, cluster: judge.ExpectedCluster) -> Sequence[str]:
+def verify_in_netns(pid: int, cluster: judge.ExpectedCluster) -> Sequence[str]:
     """Run `verify_cluster` in a process's network namespace, and return the problems."""
-    found: list[str] = json.loads(run_in(pid, sys.executable, judge.__file__, lines=cluster.to_json()))
-    return found
+    problems: list[str] = json.loads(run_in_netns(pid, sys.executable, judge.__file__, lines=cluster.to_json()))
+    return problems

@@ -31,17 +31,17 @@ class Relay:
 
     def open(self, upstream: int) -> int:
         """Return a new port that is relayed to another one."""
-        return self._tell(f"open {upstream}")
+        return self._send_command(f"open {upstream}")
 
     def swallow(self, port: int) -> None:
         """Drop all data at a relayed port."""
-        self._tell(f"swallow {port}")
+        self._send_command(f"swallow {port}")
 
     def let_pass(self, port: int) -> None:
         """Relay data again, on new connections."""
-        self._tell(f"pass {port}")
+        self._send_command(f"pass {port}")
 
-    def _tell(self, line: str) -> int:
+    def _send_command(self, line: str) -> int:
         stdin, stdout = self._process.stdin, self._process.stdout
         assert stdin is not None
         assert stdout is not None
@@ -50,7 +50,7 @@ class Relay:
         return int(stdout.readline())
 
 
-class _Port:
+class _RelayedPort:
     """A relayed port, and its connections that have lost data."""
 
     def __init__(self, upstream: int, delay: float) -> None:
@@ -61,15 +61,15 @@ class _Port:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
             upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", self.upstream)
-            both = (writer, upstream_writer)
+            writers = (writer, upstream_writer)
             try:
                 async with asyncio.TaskGroup() as group:
-                    group.create_task(self._pump(reader, upstream_writer, both))
-                    group.create_task(self._pump(upstream_reader, writer, both))
+                    group.create_task(self._pump(reader, upstream_writer, writers))
+                    group.create_task(self._pump(upstream_reader, writer, writers))
             except* OSError:
                 pass
             finally:
-                self.lossy.difference_update(both)
+                self.lossy.difference_update(writers)
                 upstream_writer.close()
         writer.close()
 
@@ -77,30 +77,30 @@ class _Port:
         self,
         source: asyncio.StreamReader,
         sink: asyncio.StreamWriter,
-        both: tuple[asyncio.StreamWriter, asyncio.StreamWriter],
+        writers: tuple[asyncio.StreamWriter, asyncio.StreamWriter],
     ) -> None:
         clock = asyncio.get_running_loop()
         queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
 
         async def deliver() -> None:
             while True:
-                due, piece = await queue.get()
+                due, chunk = await queue.get()
                 await asyncio.sleep(due - clock.time())
-                if not piece:
+                if not chunk:
                     # One end has closed the connection, so both are closed.
                     raise ConnectionResetError
-                sink.write(piece)
+                sink.write(chunk)
                 await sink.drain()
 
         async with asyncio.TaskGroup() as group:
             delivery = group.create_task(deliver())
             while not delivery.done():
-                piece = await source.read(65536)
-                if self.swallowing and piece:
-                    self.lossy.update(both)
+                chunk = await source.read(65536)
+                if self.swallowing and chunk:
+                    self.lossy.update(writers)
                 else:
-                    queue.put_nowait((clock.time() + self.delay, piece))
-                if not piece:
+                    queue.put_nowait((clock.time() + self.delay, chunk))
+                if not chunk:
                     break
 
     def let_pass(self) -> None:
@@ -112,16 +112,16 @@ class _Port:
 
 async def main(delay: float) -> None:
     """Serve until stdin ends."""
-    ports: dict[int, _Port] = {}
+    ports: dict[int, _RelayedPort] = {}
     servers = []
     lines = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     while line := (await lines.readline()).decode():
-        verb, _, number = line.partition(" ")
+        command, _, number = line.partition(" ")
         port = int(number)
-        match verb:
+        match command:
             case "open":
-                relayed = _Port(port, delay)
+                relayed = _RelayedPort(port, delay)
                 servers.append(await asyncio.start_server(relayed.serve, "127.0.0.1", 0))
                 port = servers[-1].sockets[0].getsockname()[1]
                 ports[port] = relayed

@@ -43,9 +43,9 @@ class CommandEvents:
     def await_phase(self, phases: Collection[str]) -> float | None:
         """Wait until one of these phases starts, and return the time. Return None if the command exits first."""
         with self._news:
-            while (found := self._phase(phases)) is None and not self.ended.is_set():
+            while (started_at := self._phase(phases)) is None and not self.ended.is_set():
                 self._news.wait()
-        return found
+        return started_at
 
     def _phase(self, phases: Collection[str]) -> float | None:
         return next(

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 import psutil
 
 from tests.support.soak.command_events import CommandEvents
-from tests.support.soak.judge import Refused, Wire
+from tests.support.soak.judge import ErrorReply, RespConnection
 from tests.support.soak.scenarios import PHASES, Fault
-from tests.support.soak.worlds import World
+from tests.support.soak.worlds import SoakWorld
 
 
 @dataclass(slots=True)
-class Done:
+class InjectedFault:
     """An injected fault, with its start and end on the monotonic clock."""
 
     fault: Fault
@@ -35,13 +35,13 @@ class Done:
 class FaultInjector:
     """Injects faults, each in its own thread, while commands run against the servers of one world."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SoakWorld) -> None:
         self._world = world
         self._threads: list[threading.Thread] = []
         self._failures: list[BaseException] = []
-        self.done: list[Done] = []
+        self.done: list[InjectedFault] = []
 
-    def arm(self, faults: Sequence[Fault], told: CommandEvents, interrupt: Callable[[], object]) -> None:
+    def arm(self, faults: Sequence[Fault], events: CommandEvents, interrupt: Callable[[], object]) -> None:
         """Schedule each fault. A fault is skipped if the command exits first.
 
         Args:
@@ -49,11 +49,11 @@ class FaultInjector:
             events: the command's events.
             interrupt: kills the command.
         """
-        for done in self.done:
-            if done.repaired:
-                done.ended = min(done.ended, told.began)
+        for injected in self.done:
+            if injected.repaired:
+                injected.ended = min(injected.ended, events.began)
         for fault in faults:
-            work = {
+            inject = {
                 "interrupt": lambda _: interrupt(),
                 "pause": self._pause,
                 "sleep": self._sleep,
@@ -62,7 +62,7 @@ class FaultInjector:
             }[fault.kind]
             if fault.kind == "swallow":
                 self._world.swallow(fault.node)
-            thread = threading.Thread(target=self._run, args=(fault, told, work), daemon=True)
+            thread = threading.Thread(target=self._run, args=(fault, events, inject), daemon=True)
             self._threads.append(thread)
             thread.start()
 
@@ -81,57 +81,64 @@ class FaultInjector:
 
     def during(self, begin: float, end: float) -> list[Fault]:
         """Return the node faults that were active at any time in this interval."""
-        return [done.fault for done in self.done if done.fault.kind != "interrupt" and done.meets(begin, end)]
+        return [
+            injected.fault
+            for injected in self.done
+            if injected.fault.kind != "interrupt" and injected.meets(begin, end)
+        ]
 
-    def _run(self, fault: Fault, told: CommandEvents, work: Callable[[Done], object]) -> None:
+    def _run(self, fault: Fault, events: CommandEvents, inject: Callable[[InjectedFault], object]) -> None:
         try:
             if fault.kind == "swallow":
-                self.done.append(done := Done(fault, told.began))
-                self._swallow_until(done, told)
+                self.done.append(injected := InjectedFault(fault, events.began))
+                self._swallow_until(injected, events)
                 return
             phases = PHASES[PHASES.index(fault.phase) :]
-            moment = told.await_phase(phases)
-            if moment is None or told.ended.wait(max(0.0, moment + fault.delay - time.monotonic())):
+            phase_start = events.await_phase(phases)
+            if phase_start is None or events.ended.wait(max(0.0, phase_start + fault.delay - time.monotonic())):
                 return
-            self.done.append(done := Done(fault, time.monotonic()))
-            work(done)
-        except BaseException as failure:  # noqa: BLE001 - re-raised by `await_end`
+            self.done.append(injected := InjectedFault(fault, time.monotonic()))
+            inject(injected)
+        except BaseException as failure:  # noqa: BLE001 - re-raised by `wait_for_exit`
             self._failures.append(failure)
 
-    def _swallow_until(self, done: Done, told: CommandEvents) -> None:
-        if told.await_phase(PHASES[PHASES.index("meet") :]) is not None:
-            told.ended.wait(done.fault.seconds)
-        self._swallow(done)
+    def _swallow_until(self, injected: InjectedFault, events: CommandEvents) -> None:
+        if events.await_phase(PHASES[PHASES.index("meet") :]) is not None:
+            events.ended.wait(injected.fault.seconds)
+        self._swallow(injected)
 
-    def _swallow(self, done: Done) -> None:
-        self._world.let_pass(done.fault.node)
-        done.ended = time.monotonic()
+    def _swallow(self, injected: InjectedFault) -> None:
+        self._world.let_pass(injected.fault.node)
+        injected.ended = time.monotonic()
 
-    def _pause(self, done: Done) -> None:
-        process = self._process(done)
+    def _pause(self, injected: InjectedFault) -> None:
+        process = self._process(injected)
         if process is not None:
             # It may be removed meanwhile.
             with suppress(psutil.NoSuchProcess):
                 process.suspend()
-                time.sleep(done.fault.seconds)
+                time.sleep(injected.fault.seconds)
                 process.resume()
-        done.ended = time.monotonic()
+        injected.ended = time.monotonic()
 
-    def _sleep(self, done: Done) -> None:
-        if self._process(done) is not None:
-            with suppress(OSError, Refused), Wire(self._world.port(done.fault.node), done.fault.seconds + 20) as wire:
-                wire.ask("DEBUG", "SLEEP", done.fault.seconds)
-        done.ended = time.monotonic()
+    def _sleep(self, injected: InjectedFault) -> None:
+        if self._process(injected) is not None:
+            with (
+                suppress(OSError, ErrorReply),
+                RespConnection(self._world.port(injected.fault.node), injected.fault.seconds + 20) as wire,
+            ):
+                wire.query("DEBUG", "SLEEP", injected.fault.seconds)
+        injected.ended = time.monotonic()
 
-    def _kill(self, done: Done) -> None:
-        if self._process(done) is None or self._world.kill(done.fault.node, done.fault.seconds):
-            done.ended = time.monotonic()
+    def _kill(self, injected: InjectedFault) -> None:
+        if self._process(injected) is None or self._world.kill(injected.fault.node, injected.fault.seconds):
+            injected.ended = time.monotonic()
         else:
-            done.repaired = True
+            injected.repaired = True
 
-    def _process(self, done: Done) -> psutil.Process | None:
+    def _process(self, injected: InjectedFault) -> psutil.Process | None:
         """The server's process. If it does not run yet, wait for it for up to two seconds."""
         end = time.monotonic() + 2
-        while (process := self._world.process(done.fault.node)) is None and time.monotonic() < end:
+        while (process := self._world.process(injected.fault.node)) is None and time.monotonic() < end:
             time.sleep(0.05)
         return process

@@ -17,7 +17,7 @@ from typing import Any, Self
 SLOTS = 16384
 TIMEOUT = 30.0
 """Long enough for lost packets: TCP waits 1, 2 and 4 seconds between its attempts to connect."""
-WATCHED = (
+CHECKED_SETTINGS = (
     "cluster-node-timeout",
     "cluster-ping-interval",
     "repl-diskless-sync-delay",
@@ -27,7 +27,7 @@ WATCHED = (
 """Settings that formation may change temporarily, and must restore."""
 
 
-class Refused(Exception):
+class ErrorReply(Exception):
     """An error reply."""
 
 
@@ -63,10 +63,10 @@ class ExpectedCluster:
     def from_json(cls, text: str) -> ExpectedCluster:
         """Read the output of `to_json`."""
         raw = json.loads(text)
-        return cls(tuple(ExpectedNode(**each) for each in raw["nodes"]), tuple(raw["replicas"]))
+        return cls(tuple(ExpectedNode(**node) for node in raw["nodes"]), tuple(raw["replicas"]))
 
 
-class Wire:
+class RespConnection:
     """One connection to a server, RESP2."""
 
     def __init__(self, port: int, timeout: float = TIMEOUT) -> None:
@@ -80,14 +80,14 @@ class Wire:
         self._file.close()
         self._socket.close()
 
-    def send(self, *words: str | float) -> None:
+    def send(self, *args: str | float) -> None:
         """Send a command without waiting for its reply."""
-        parts = [str(word).encode() for word in words]
+        parts = [str(arg).encode() for arg in args]
         self._socket.sendall(b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%s\r\n" % (len(p), p) for p in parts))
 
-    def ask(self, *words: str | float) -> Any:
+    def query(self, *args: str | float) -> Any:
         """Send a command, and return its reply. Raise `ErrorReply` for an error."""
-        self.send(*words)
+        self.send(*args)
         return self._read()
 
     def _read(self) -> Any:
@@ -99,7 +99,7 @@ class Wire:
             case b"+":
                 return rest.decode()
             case b"-":
-                raise Refused(rest.decode())
+                raise ErrorReply(rest.decode())
             case b":":
                 return int(rest)
             case b"$":
@@ -111,7 +111,7 @@ class Wire:
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class NodeEntry:
     """A line of CLUSTER NODES."""
 
     id: str
@@ -123,19 +123,19 @@ class Shown:
     slots: tuple[str, ...]
 
     @property
-    def story(self) -> tuple[str, str, tuple[str, ...], int]:
+    def signature(self) -> tuple[str, str, tuple[str, ...], int]:
         """The fields on which all nodes must agree: role, primary, slots, config epoch."""
         return ("replica" if "slave" in self.flags else "primary", self.primary, self.slots, self.epoch)
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class NodeReport:
     """Everything that one node reports."""
 
     node: ExpectedNode
     id: str
     nodes: str
-    shown: Mapping[str, Shown]
+    shown: Mapping[str, NodeEntry]
     state: Mapping[str, str]
     replication: Mapping[str, str]
     listed: Sequence[Any]
@@ -143,80 +143,85 @@ class Report:
     keys: int
 
     @property
-    def own(self) -> Shown:
+    def own(self) -> NodeEntry:
         """The node's line about itself."""
         return self.shown[self.id]
 
 
-def read_report(node: ExpectedNode) -> Report:
+def read_report(node: ExpectedNode) -> NodeReport:
     """Query one node. Raise OSError if it does not respond, and `ErrorReply` if it returns an error."""
-    with Wire(node.port) as wire:
-        nodes = wire.ask("CLUSTER", "NODES")
-        answers = [wire.ask("CONFIG", "GET", name) for name in WATCHED]
-        return Report(
+    with RespConnection(node.port) as conn:
+        nodes = conn.query("CLUSTER", "NODES")
+        replies = [conn.query("CONFIG", "GET", name) for name in CHECKED_SETTINGS]
+        return NodeReport(
             node=node,
-            id=wire.ask("CLUSTER", "MYID"),
+            id=conn.query("CLUSTER", "MYID"),
             nodes=nodes,
-            shown={line.split()[0]: _shown(line) for line in nodes.splitlines()},
-            state=_fields(wire.ask("CLUSTER", "INFO")),
-            replication=_fields(wire.ask("INFO", "replication")),
-            listed=wire.ask("CLUSTER", "SLOTS"),
-            settings={answer[0]: answer[1] for answer in answers if answer},
-            keys=wire.ask("DBSIZE"),
+            shown={line.split()[0]: _parse_node_entry(line) for line in nodes.splitlines()},
+            state=_parse_info(conn.query("CLUSTER", "INFO")),
+            replication=_parse_info(conn.query("INFO", "replication")),
+            listed=conn.query("CLUSTER", "SLOTS"),
+            settings={reply[0]: reply[1] for reply in replies if reply},
+            keys=conn.query("DBSIZE"),
         )
 
 
-def configured(port: int) -> dict[str, str]:
+def read_settings(port: int) -> dict[str, str]:
     """Return a server's current values of `CHECKED_SETTINGS`."""
-    with Wire(port) as wire:
-        answers = [wire.ask("CONFIG", "GET", name) for name in WATCHED]
-    return {answer[0]: answer[1] for answer in answers if answer}
+    with RespConnection(port) as conn:
+        replies = [conn.query("CONFIG", "GET", name) for name in CHECKED_SETTINGS]
+    return {reply[0]: reply[1] for reply in replies if reply}
 
 
-def _shown(line: str) -> Shown:
-    node_id, where, flags, primary, _, _, epoch, link, *slots = line.split()
-    port = where.partition(",")[0].rpartition(":")[2].partition("@")[0]
-    follows = "" if primary == "-" else primary
-    return Shown(node_id, int(port), frozenset(flags.split(",")), follows, int(epoch), link, tuple(slots))
+def _parse_node_entry(line: str) -> NodeEntry:
+    node_id, address, flags, primary, _, _, epoch, link, *slots = line.split()
+    port = address.partition(",")[0].rpartition(":")[2].partition("@")[0]
+    primary_id = "" if primary == "-" else primary
+    return NodeEntry(node_id, int(port), frozenset(flags.split(",")), primary_id, int(epoch), link, tuple(slots))
 
 
-def _fields(text: str) -> dict[str, str]:
+def _parse_info(text: str) -> dict[str, str]:
     pairs = (line.partition(":") for line in text.splitlines() if ":" in line)
     return {key: value.strip() for key, _, value in pairs}
 
 
-def judge(cluster: ExpectedCluster) -> tuple[str, ...]:
+def verify_cluster(cluster: ExpectedCluster) -> tuple[str, ...]:
     """Return all problems with the cluster; an empty result means that it is ready."""
     reports = []
     for node in cluster.nodes:
         try:
             reports.append(read_report(node))
-        except (OSError, Refused) as error:
+        except (OSError, ErrorReply) as error:
             return (f"{node.name} cannot be asked: {error}",)
-    found = [*_shape(cluster, reports), *_slots(reports), *_epochs(reports)]
-    own = {report.id: report for report in reports}
-    if len(own) < len(reports):
-        return ("two nodes have one id", *found)
+    problems = [*_check_topology(cluster, reports), *_check_slots(reports), *_check_epochs(reports)]
+    by_id = {report.id: report for report in reports}
+    if len(by_id) < len(reports):
+        return ("two nodes have one id", *problems)
     for report in reports:
-        told = [*_state(cluster, report), *_view(report, own), *_replication(report, own), *_listing(report, own)]
-        found += [f"{report.node.name}: {text}" for text in (*told, *_kept(report))]
-    return tuple(found)
+        messages = [
+            *_check_state(cluster, report),
+            *_check_view(report, by_id),
+            *_check_replication(report, by_id),
+            *_check_cluster_slots(report, by_id),
+        ]
+        problems += [f"{report.node.name}: {text}" for text in (*messages, *_check_no_side_effects(report))]
+    return tuple(problems)
 
 
-def _shape(cluster: ExpectedCluster, reports: Sequence[Report]) -> Iterator[str]:
-    primaries = [report.id for report in reports if report.own.story[0] == "primary"]
-    following = Counter(report.own.primary for report in reports if report.own.story[0] == "replica")
-    shape = sorted(following[each] for each in primaries)
-    if shape != sorted(cluster.replicas):
-        yield f"the shards have {shape} replicas instead of {sorted(cluster.replicas)}"
-    if strays := set(following) - set(primaries):
-        yield f"replicas follow {', '.join(sorted(each[:8] for each in strays))}, which are no primaries"
+def _check_topology(cluster: ExpectedCluster, reports: Sequence[NodeReport]) -> Iterator[str]:
+    primaries = [report.id for report in reports if report.own.signature[0] == "primary"]
+    replica_counts = Counter(report.own.primary for report in reports if report.own.signature[0] == "replica")
+    counts = sorted(replica_counts[node_id] for node_id in primaries)
+    if counts != sorted(cluster.replicas):
+        yield f"the shards have {counts} replicas instead of {sorted(cluster.replicas)}"
+    if strays := set(replica_counts) - set(primaries):
+        yield f"replicas follow {', '.join(sorted(node_id[:8] for node_id in strays))}, which are no primaries"
 
 
-def _slots(reports: Sequence[Report]) -> Iterator[str]:
+def _check_slots(reports: Sequence[NodeReport]) -> Iterator[str]:
     owners: Counter[int] = Counter()
     for report in reports:
-        for low, high in _ranges(report.own.slots):
+        for low, high in _parse_ranges(report.own.slots):
             owners.update(range(low, high + 1))
         if opened := [text for text in report.own.slots if text.startswith("[")]:
             yield f"{report.node.name} has open slots {opened}"
@@ -226,18 +231,18 @@ def _slots(reports: Sequence[Report]) -> Iterator[str]:
         yield f"{len(twice)} slots have two owners"
 
 
-def _ranges(slots: Sequence[str]) -> list[tuple[int, int]]:
+def _parse_ranges(slots: Sequence[str]) -> list[tuple[int, int]]:
     pairs = (text.partition("-") for text in slots if not text.startswith("["))
     return [(int(low), int(high or low)) for low, _, high in pairs]
 
 
-def _epochs(reports: Sequence[Report]) -> Iterator[str]:
-    epochs = [report.own.epoch for report in reports if report.own.story[0] == "primary"]
+def _check_epochs(reports: Sequence[NodeReport]) -> Iterator[str]:
+    epochs = [report.own.epoch for report in reports if report.own.signature[0] == "primary"]
     if len(set(epochs)) < len(epochs):
         yield f"config epochs of the primaries are not distinct: {sorted(epochs)}"
 
 
-def _state(cluster: ExpectedCluster, report: Report) -> Iterator[str]:
+def _check_state(cluster: ExpectedCluster, report: NodeReport) -> Iterator[str]:
     expected = {
         "cluster_state": "ok",
         "cluster_slots_assigned": str(SLOTS),
@@ -252,61 +257,61 @@ def _state(cluster: ExpectedCluster, report: Report) -> Iterator[str]:
             yield f"{key} is {report.state.get(key)} instead of {value}"
 
 
-def _view(report: Report, own: Mapping[str, Report]) -> Iterator[str]:
-    if set(report.shown) != set(own):
-        yield f"knows {len(report.shown)} nodes, of which {len(set(report.shown) & set(own))} are of this cluster"
-    for node_id, shown in report.shown.items():
-        if node_id not in own:
+def _check_view(report: NodeReport, by_id: Mapping[str, NodeReport]) -> Iterator[str]:
+    if set(report.shown) != set(by_id):
+        yield f"knows {len(report.shown)} nodes, of which {len(set(report.shown) & set(by_id))} are of this cluster"
+    for node_id, entry in report.shown.items():
+        if node_id not in by_id:
             continue
-        other = own[node_id]
-        if odd := shown.flags - {"myself", "master", "slave"}:
-            yield f"flags {other.node.name} as {','.join(sorted(odd))}"
-        if shown.link != "connected":
+        other = by_id[node_id]
+        if unexpected := entry.flags - {"myself", "master", "slave"}:
+            yield f"flags {other.node.name} as {','.join(sorted(unexpected))}"
+        if entry.link != "connected":
             yield f"has no link to {other.node.name}"
-        if shown.story != other.own.story:
-            yield f"shows {other.node.name} as {shown.story}, which calls itself {other.own.story}"
-        if shown.port != other.node.announced:
-            yield f"knows {other.node.name} by port {shown.port} instead of {other.node.announced}"
+        if entry.signature != other.own.signature:
+            yield f"shows {other.node.name} as {entry.signature}, which calls itself {other.own.signature}"
+        if entry.port != other.node.announced:
+            yield f"knows {other.node.name} by port {entry.port} instead of {other.node.announced}"
 
 
-def _replication(report: Report, own: Mapping[str, Report]) -> Iterator[str]:
-    said, role = report.replication, report.own.story[0]
-    if said["role"] != ("master" if role == "primary" else "slave"):
-        yield f"replicates as {said['role']}, and calls itself a {role}"
+def _check_replication(report: NodeReport, by_id: Mapping[str, NodeReport]) -> Iterator[str]:
+    info, role = report.replication, report.own.signature[0]
+    if info["role"] != ("master" if role == "primary" else "slave"):
+        yield f"replicates as {info['role']}, and calls itself a {role}"
         return
     if role == "primary":
-        followers = sum(each.own.primary == report.id for each in own.values())
-        if said["connected_slaves"] != str(followers):
-            yield f"has {said['connected_slaves']} connected replicas instead of {followers}"
+        replicas = sum(peer.own.primary == report.id for peer in by_id.values())
+        if info["connected_slaves"] != str(replicas):
+            yield f"has {info['connected_slaves']} connected replicas instead of {replicas}"
         return
-    if said["master_link_status"] != "up" or said["master_sync_in_progress"] != "0":
-        yield f"its replication link is {said['master_link_status']}"
-    primary = own.get(report.own.primary)
-    if primary is not None and said["master_port"] != str(primary.node.announced):
-        yield f"replicates from port {said['master_port']} instead of {primary.node.announced}"
+    if info["master_link_status"] != "up" or info["master_sync_in_progress"] != "0":
+        yield f"its replication link is {info['master_link_status']}"
+    primary = by_id.get(report.own.primary)
+    if primary is not None and info["master_port"] != str(primary.node.announced):
+        yield f"replicates from port {info['master_port']} instead of {primary.node.announced}"
 
 
-def _listing(report: Report, own: Mapping[str, Report]) -> Iterator[str]:
+def _check_cluster_slots(report: NodeReport, by_id: Mapping[str, NodeReport]) -> Iterator[str]:
     expected = {
-        (low, high): [each.id, *sorted(other.id for other in own.values() if other.own.primary == each.id)]
-        for each in own.values()
-        for low, high in _ranges(each.own.slots)
+        (low, high): [peer.id, *sorted(other.id for other in by_id.values() if other.own.primary == peer.id)]
+        for peer in by_id.values()
+        for low, high in _parse_ranges(peer.own.slots)
     }
-    listed = {(low, high): [nodes[0][2], *sorted(each[2] for each in nodes[1:])] for low, high, *nodes in report.listed}
+    listed = {(low, high): [nodes[0][2], *sorted(peer[2] for peer in nodes[1:])] for low, high, *nodes in report.listed}
     for pair in sorted(expected.keys() | listed.keys()):
         want, have = expected.get(pair, []), listed.get(pair, [])
         if want != have:
-            names = [[own[each].node.name if each in own else each[:8] for each in ids] for ids in (have, want)]
+            names = [[by_id[peer].node.name if peer in by_id else peer[:8] for peer in ids] for ids in (have, want)]
             yield f"CLUSTER SLOTS gives {names[0]} for {pair[0]}-{pair[1]} instead of {names[1]}"
 
 
-def _kept(report: Report) -> Iterator[str]:
+def _check_no_side_effects(report: NodeReport) -> Iterator[str]:
     for name, value in report.node.settings.items():
         if report.settings.get(name) != value:
             yield f"{name} is {report.settings.get(name)} instead of {value}"
-    if report.own.story[0] == "primary" and report.keys:
+    if report.own.signature[0] == "primary" and report.keys:
         yield f"holds {report.keys} keys"
 
 
 if __name__ == "__main__":
-    json.dump(judge(ExpectedCluster.from_json(sys.stdin.read())), sys.stdout)
+    json.dump(verify_cluster(ExpectedCluster.from_json(sys.stdin.read())), sys.stdout)

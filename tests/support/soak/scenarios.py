@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-Start = Literal["create", "create-late", "create-stopped", "form", "form-late"]
+InitialState = Literal["create", "create-late", "create-stopped", "form", "form-late"]
 """How a run begins.
 
 ``create`` starts with nothing, ``create-late`` with servers of a command that was killed a while ago, and
@@ -15,7 +15,7 @@ Start = Literal["create", "create-late", "create-stopped", "form", "form-late"]
 and ``form-late`` servers that have run for a while.
 """
 
-Kind = Literal["pause", "sleep", "kill", "swallow", "interrupt"]
+SoakFaultKind = Literal["pause", "sleep", "kill", "swallow", "interrupt"]
 """What a fault does.
 
 ``pause`` stops a server with SIGSTOP for a while, ``sleep`` blocks it with DEBUG SLEEP, and ``kill`` kills it; with
@@ -38,7 +38,7 @@ class Fault:
         seconds: the fault's duration.
     """
 
-    kind: Kind
+    kind: SoakFaultKind
     node: int
     phase: str
     delay: float
@@ -74,7 +74,7 @@ class Scenario:
 
     seed: int
     number: int
-    start: Start
+    start: InitialState
     version: str
     nodes: int
     replicas: int
@@ -91,23 +91,23 @@ class Scenario:
     @property
     def shards(self) -> tuple[int, ...]:
         """The number of replicas of each shard. Left over nodes become extra replicas of the first shards."""
-        primaries, left = divmod(self.nodes, self.replicas + 1)
+        primaries, remainder = divmod(self.nodes, self.replicas + 1)
         counts = [self.replicas] * primaries
-        for extra in range(left):
+        for extra in range(remainder):
             counts[extra % primaries] += 1
         return tuple(counts)
 
     def __str__(self) -> str:
-        faults = "; then ".join(", ".join(map(str, each)) for each in self.faults if each) or "nothing"
+        faults = "; then ".join(", ".join(map(str, batch)) for batch in self.faults if batch) or "nothing"
         return f"{self.start:14} {self.version:10} {self.nodes:2}/{self.replicas}  {faults}"
 
 
-def calm(start: Start, version: str, nodes: int, replicas: int) -> Scenario:
+def fault_free_scenario(start: InitialState, version: str, nodes: int, replicas: int) -> Scenario:
     """Return a scenario without faults."""
     return Scenario(0, 0, start, version, nodes, replicas, age=0.0, settings=(), retain=False, faults=())
 
 
-def draw(seed: int, number: int, versions: Sequence[str], *, most: int = 30) -> Scenario:
+def generate_scenario(seed: int, number: int, versions: Sequence[str], *, most: int = 30) -> Scenario:
     """Generate the scenario with this number.
 
     Args:
@@ -116,56 +116,56 @@ def draw(seed: int, number: int, versions: Sequence[str], *, most: int = 30) -> 
         versions: the server versions that are installed.
         most: the maximum number of nodes.
     """
-    dice = random.Random(f"{seed}:{number}")
-    start = dice.choice(get_args(Start))
+    rng = random.Random(f"{seed}:{number}")
+    start = rng.choice(get_args(InitialState))
     # Small ones are quick, large ones are slow; half of the runs have up to six nodes.
-    nodes = dice.randint(1, min(most, dice.choice((6, 6, 12, 30))))
+    nodes = rng.randint(1, min(most, rng.choice((6, 6, 12, 30))))
     return Scenario(
         seed=seed,
         number=number,
         start=start,
-        version=dice.choice(versions),
+        version=rng.choice(versions),
         nodes=nodes,
-        replicas=min(dice.choice((0, 1, 1, 1, 2, 3)), nodes - 1),
-        age=round(dice.uniform(0.5, 4.0), 2),
-        settings=_settings(dice, start),
-        retain=dice.random() < 0.5,
-        faults=_faults(dice, start, nodes),
+        replicas=min(rng.choice((0, 1, 1, 1, 2, 3)), nodes - 1),
+        age=round(rng.uniform(0.5, 4.0), 2),
+        settings=_random_settings(rng, start),
+        retain=rng.random() < 0.5,
+        faults=_random_faults(rng, start, nodes),
     )
 
 
-def _settings(dice: random.Random, start: Start) -> tuple[tuple[str, str], ...]:
-    own = []
+def _random_settings(rng: random.Random, start: InitialState) -> tuple[tuple[str, str], ...]:
+    settings = []
     if start.startswith("form"):
         # Replication starts without waiting for more replicas, which makes most runs five seconds shorter.
-        own += [("repl-diskless-sync-delay", "0")] if dice.random() < 0.7 else []
-        own += [("cluster-node-timeout", dice.choice(("3000", "5000", "8000")))] if dice.random() < 0.7 else []
-    elif dice.random() < 0.3:
-        own += [("cluster-node-timeout", dice.choice(("2000", "7000")))]
-    if dice.random() < 0.2:
-        own += [("repl-ping-replica-period", "3"), ("repl-diskless-load", "on-empty-db")]
-    return tuple(own)
+        settings += [("repl-diskless-sync-delay", "0")] if rng.random() < 0.7 else []
+        settings += [("cluster-node-timeout", rng.choice(("3000", "5000", "8000")))] if rng.random() < 0.7 else []
+    elif rng.random() < 0.3:
+        settings += [("cluster-node-timeout", rng.choice(("2000", "7000")))]
+    if rng.random() < 0.2:
+        settings += [("repl-ping-replica-period", "3"), ("repl-diskless-load", "on-empty-db")]
+    return tuple(settings)
 
 
-def _faults(dice: random.Random, start: Start, nodes: int) -> tuple[tuple[Fault, ...], ...]:
-    kinds: list[Kind] = ["pause", "pause", "sleep", "kill", "interrupt"]
+def _random_faults(rng: random.Random, start: InitialState, nodes: int) -> tuple[tuple[Fault, ...], ...]:
+    kinds: list[SoakFaultKind] = ["pause", "pause", "sleep", "kill", "interrupt"]
     if start.startswith("form") and nodes > 1:
         kinds.append("swallow")
     rounds: list[tuple[Fault, ...]] = []
-    for _ in range(dice.choice((0, 1, 1, 1, 1, 2))):
-        faults = [_fault(dice, dice.choice(kinds), start, nodes) for _ in range(dice.choice((1, 1, 1, 2, 3)))]
+    for _ in range(rng.choice((0, 1, 1, 1, 1, 2))):
+        faults = [_random_fault(rng, rng.choice(kinds), start, nodes) for _ in range(rng.choice((1, 1, 1, 2, 3)))]
         # Each node has one fault at a time.
         rounds.append(tuple({(fault.kind == "interrupt", fault.node): fault for fault in faults}.values()))
     return tuple(rounds)
 
 
-def _fault(dice: random.Random, kind: Kind, start: Start, nodes: int) -> Fault:
+def _random_fault(rng: random.Random, kind: SoakFaultKind, start: InitialState, nodes: int) -> Fault:
     phases = PHASES[1:] if not start.startswith("form") else (PHASES[0], *PHASES[2:])
     return Fault(
         kind=kind,
-        node=-1 if kind == "interrupt" else dice.randrange(nodes),
-        phase=dice.choice((*phases, "slots", "meet", "meet", "replicas")),
+        node=-1 if kind == "interrupt" else rng.randrange(nodes),
+        phase=rng.choice((*phases, "slots", "meet", "meet", "replicas")),
         # Phases are short, so short delays are the most likely.
-        delay=round(0.6 * dice.random() * dice.random(), 3),
-        seconds=round(dice.uniform(0.2, 3.0), 2),
+        delay=round(0.6 * rng.random() * rng.random(), 3),
+        seconds=round(rng.uniform(0.2, 3.0), 2),
     )

@@ -12,17 +12,17 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.commands.failures import CLOSING_SECONDS
+from tests.support.commands.failures import CLEANUP_SECONDS
 from tests.support.soak.command_events import CommandEvents
 from tests.support.soak.fault_injection import FaultInjector
-from tests.support.soak.judge import ExpectedCluster, Refused, Wire, judge
+from tests.support.soak.judge import ErrorReply, ExpectedCluster, RespConnection, verify_cluster
 from tests.support.soak.scenarios import Fault, Scenario
-from tests.support.soak.worlds import TIMEOUT, Created, Given, World
+from tests.support.soak.worlds import TIMEOUT, ExternalWorld, ManagedWorld, SoakWorld
 
-HARD_LIMIT = TIMEOUT + CLOSING_SECONDS + 5
+HARD_LIMIT = TIMEOUT + CLEANUP_SECONDS + 5
 """Seconds after which a command must have exited. The extra five cover its startup, before its timeout begins."""
 
-LATER = 1.0
+RECHECK_DELAY = 1.0
 """Seconds after which a ready cluster is verified again, since some errors appear only later."""
 
 READ_DELAY = 0.1
@@ -33,12 +33,12 @@ FORBIDDEN_WHEN_READY = re.compile(rb"Ignore stale message|configEpoch collision"
 """Lines that a server must never log, and those that it must not log after the cluster was reported as ready."""
 
 
-class Wrong(Exception):
+class SoakFailure(Exception):
     """A command reported a wrong result, or none."""
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class SoakResult:
     """The result of a run that passed.
 
     Args:
@@ -52,16 +52,16 @@ class Outcome:
     seconds: float
 
 
-def soak(scenario: Scenario, folder: Path) -> Outcome:
+def soak(scenario: Scenario, directory: Path) -> SoakResult:
     """Run a scenario in an empty directory, where its logs are kept. No process is left running.
 
     Raises:
         SoakFailure: a verdict was wrong.
     """
-    with closing(Given(scenario, folder) if scenario.forms else Created(scenario, folder)) as world:
-        run = _Run(scenario, world, folder)
+    with closing(ExternalWorld(scenario, directory) if scenario.forms else ManagedWorld(scenario, directory)) as world:
+        run = _SoakRun(scenario, world, directory)
         try:
-            return run.carry_out()
+            return run.run()
         except BaseException:
             # Faults restart servers, so they must end before all servers are killed.
             run.injector.settle()
@@ -69,8 +69,8 @@ def soak(scenario: Scenario, folder: Path) -> Outcome:
             raise
 
 
-def insist(
-    cluster: ExpectedCluster, logs: Sequence[Path], judge: Callable[[ExpectedCluster], Sequence[str]] = judge
+def assert_ready(
+    cluster: ExpectedCluster, logs: Sequence[Path], verify: Callable[[ExpectedCluster], Sequence[str]] = verify_cluster
 ) -> None:
     """Check that a cluster that was reported as ready is ready, and still is a little later.
 
@@ -84,49 +84,49 @@ def insist(
     """
     sizes = {log: log.stat().st_size for log in logs}
     if len(sizes) != len(cluster.nodes):
-        raise Wrong(f"{len(sizes)} logs of {len(cluster.nodes)} servers")
-    if wrong := judge(cluster):
-        raise Wrong("called ready, and is not:\n" + "\n".join(wrong))
-    time.sleep(LATER)
-    if wrong := judge(cluster):
-        raise Wrong(f"called ready, and is not {LATER:g} s later:\n" + "\n".join(wrong))
+        raise SoakFailure(f"{len(sizes)} logs of {len(cluster.nodes)} servers")
+    if problems := verify(cluster):
+        raise SoakFailure("called ready, and is not:\n" + "\n".join(problems))
+    time.sleep(RECHECK_DELAY)
+    if problems := verify(cluster):
+        raise SoakFailure(f"called ready, and is not {RECHECK_DELAY:g} s later:\n" + "\n".join(problems))
     for log, size in sizes.items():
         text = log.read_bytes()
-        told = [line for line in text.splitlines() if FORBIDDEN.search(line)]
-        told += [line for line in text[size:].splitlines() if FORBIDDEN_WHEN_READY.search(line)]
-        if told:
-            raise Wrong(f"{log} tells of trouble: {told[:5]}")
+        lines = [line for line in text.splitlines() if FORBIDDEN.search(line)]
+        lines += [line for line in text[size:].splitlines() if FORBIDDEN_WHEN_READY.search(line)]
+        if lines:
+            raise SoakFailure(f"{log} tells of trouble: {lines[:5]}")
 
 
-class _Run:
-    def __init__(self, scenario: Scenario, world: World, folder: Path) -> None:
-        self.scenario, self.world, self.folder = scenario, world, folder
+class _SoakRun:
+    def __init__(self, scenario: Scenario, world: SoakWorld, directory: Path) -> None:
+        self.scenario, self.world, self.directory = scenario, world, directory
         self.injector = FaultInjector(world)
         self.verdicts: list[str] = []
         self.commands = 0
 
-    def carry_out(self) -> Outcome:
+    def run(self) -> SoakResult:
         self._age()
         rounds: list[Sequence[Fault]] = [*self.scenario.faults]
         while True:
             faults, rounds = (rounds[0] if rounds else ()), rounds[1:]
-            told = self._command(faults)
-            verdict = self._verdict(told)
+            output = self._command(faults)
+            verdict = self._verdict(output)
             self.verdicts.append(verdict)
             if verdict == "interrupted":
                 continue
             self.injector.await_end()
-            if verdict != "ready" and self._made_here(told):
+            if verdict != "ready" and self._must_roll_back(output):
                 self.world.command.assert_nothing_left()
             if verdict == "ready":
-                if not self._disturbed(told):
+                if not self._disturbed(output):
                     break
                 # A fault was active during or after the command's last check. Repeat the command.
                 rounds = []
-        insist(self.world.expected_cluster(), self.world.logs())
+        assert_ready(self.world.expected_cluster(), self.world.logs())
         self.world.clear()
-        done = tuple(done.fault for done in self.injector.done)
-        return Outcome(tuple(self.verdicts), done, told.finished - told.began)
+        injected = tuple(injected.fault for injected in self.injector.done)
+        return SoakResult(tuple(self.verdicts), injected, output.finished - output.began)
 
     def _age(self) -> None:
         """Prepare the servers for the command under test."""
@@ -135,9 +135,9 @@ class _Run:
                 slots = Fault("interrupt", -1, "slots", 0.0, 0.0)
                 self._command((slots,))
             case "create-stopped":
-                assert isinstance(self.world, Created)
+                assert isinstance(self.world, ManagedWorld)
                 if (verdict := self._verdict(self._command(()))) != "ready":
-                    raise Wrong(f"the first creation ended with {verdict}")
+                    raise SoakFailure(f"the first creation ended with {verdict}")
                 self.world.kill_all()
             case "create" | "form":
                 return
@@ -148,17 +148,17 @@ class _Run:
 
     def _command(self, faults: Sequence[Fault]) -> CommandEvents:
         """Run the command to completion, or until `HARD_LIMIT`."""
-        told = CommandEvents()
+        output = CommandEvents()
         self.commands += 1
         with (
-            (self.folder / f"command-{self.commands}.out").open("w") as out,
+            (self.directory / f"command-{self.commands}.out").open("w") as out,
             subprocess.Popen(
                 self.world.argv(), env=self.world.command.env(), text=True, stdout=out, stderr=subprocess.PIPE
             ) as process,
         ):
             assert process.stderr is not None
-            self.injector.arm(faults, told, process.kill)
-            reader = threading.Thread(target=told.read, args=(process.stderr,), daemon=True)
+            self.injector.arm(faults, output, process.kill)
+            reader = threading.Thread(target=output.read, args=(process.stderr,), daemon=True)
             reader.start()
             try:
                 reader.join(HARD_LIMIT)
@@ -166,41 +166,43 @@ class _Run:
             finally:
                 process.kill()
                 reader.join()
-        lines = [f"{at - told.began:.3f} {event}\n" for at, event in told.events]
-        (self.folder / f"command-{self.commands}.err").write_text("".join([*lines, *told.other]))
+        lines = [f"{at - output.began:.3f} {event}\n" for at, event in output.events]
+        (self.directory / f"command-{self.commands}.err").write_text("".join([*lines, *output.other]))
         if hangs:
-            raise Wrong(f"the command had not ended after {HARD_LIMIT} s")
-        told.code = process.returncode
-        return told
+            raise SoakFailure(f"the command had not ended after {HARD_LIMIT} s")
+        output.code = process.returncode
+        return output
 
-    def _made_here(self, told: CommandEvents) -> bool:
+    def _must_roll_back(self, output: CommandEvents) -> bool:
         """Return whether the command started from scratch, and so must leave nothing behind when it fails."""
-        return not self.scenario.forms and not self.scenario.retain and told.when("plan.made", exists=False) is not None
+        return (
+            not self.scenario.forms and not self.scenario.retain and output.when("plan.made", exists=False) is not None
+        )
 
-    def _verdict(self, told: CommandEvents) -> str:
-        error, ready = told.error, told.when("cluster.ready")
-        if told.other:
-            raise Wrong(f"the command told what is no event: {''.join(told.other)[-2000:]}")
-        if told.code == -signal.SIGKILL:
+    def _verdict(self, output: CommandEvents) -> str:
+        error, ready = output.error, output.when("cluster.ready")
+        if output.other:
+            raise SoakFailure(f"the command told what is no event: {''.join(output.other)[-2000:]}")
+        if output.code == -signal.SIGKILL:
             return "interrupted"
-        if (told.code == 0) != (ready is not None) or (told.code == 0) != (error is None):
-            raise Wrong(f"the command ended with {told.code}, ready {ready}, error {error}")
+        if (output.code == 0) != (ready is not None) or (output.code == 0) != (error is None):
+            raise SoakFailure(f"the command ended with {output.code}, ready {ready}, error {error}")
         if error is None:
             return "ready"
-        self._check_blame(error["message"], error["nodes"], error["code"], told)
+        self._check_blame(error["message"], error["nodes"], error["code"], output)
         return str(error["code"])
 
-    def _check_blame(self, message: str, nodes: Iterable[str], code: str, told: CommandEvents) -> None:
+    def _check_blame(self, message: str, nodes: Iterable[str], code: str, output: CommandEvents) -> None:
         """Check that an error names a node that had a fault and, for most errors, lists no other node."""
-        victims = {fault.node for fault in self.injector.during(told.began, told.finished)}
-        if not victims:
-            raise Wrong(f"an error without a cause ({code}): {message}")
+        faulted = {fault.node for fault in self.injector.during(output.began, output.finished)}
+        if not faulted:
+            raise SoakFailure(f"an error without a cause ({code}): {message}")
         named = self._named(message)
         listed = self._named("\n".join(nodes))
-        if not victims & (named or listed):
-            raise Wrong(f"an error that blames {sorted(named or listed)} instead of {sorted(victims)}: {message}")
-        if code not in ("not-converged", "another-cluster") and listed - victims:
-            raise Wrong(f"an error that blames {sorted(listed - victims)} beside {sorted(victims)}: {message}")
+        if not faulted & (named or listed):
+            raise SoakFailure(f"an error that blames {sorted(named or listed)} instead of {sorted(faulted)}: {message}")
+        if code not in ("not-converged", "another-cluster") and listed - faulted:
+            raise SoakFailure(f"an error that blames {sorted(listed - faulted)} beside {sorted(faulted)}: {message}")
 
     def _named(self, text: str) -> set[int]:
         return {
@@ -209,19 +211,19 @@ class _Run:
             if any(re.search(rf"(?<![\w.]){re.escape(name)}(?!\w)", text) for name in self.world.names(index))
         }
 
-    def _disturbed(self, told: CommandEvents) -> bool:
+    def _disturbed(self, output: CommandEvents) -> bool:
         """Return whether a fault was active during or after the command's last check of the nodes."""
-        looked = told.when("phase.finished", phase="proof") or told.finished
-        return bool(self.injector.during(looked - READ_DELAY, float("inf")))
+        checked_at = output.when("phase.finished", phase="proof") or output.finished
+        return bool(self.injector.during(checked_at - READ_DELAY, float("inf")))
 
     def keep_views(self) -> None:
         """Save every node's view of the cluster."""
         parts = []
         for index in range(self.scenario.nodes):
             try:
-                with Wire(self.world.port(index), 2) as wire:
-                    said = "\n".join(wire.ask("CLUSTER", word) for word in ("INFO", "NODES"))
-            except (OSError, Refused) as error:
-                said = str(error)
-            parts.append(f"{self.world.names(index)}\n{said}\n")
-        (self.folder / "views.txt").write_text("\n".join(parts))
+                with RespConnection(self.world.port(index), 2) as conn:
+                    view = "\n".join(conn.query("CLUSTER", subcommand) for subcommand in ("INFO", "NODES"))
+            except (OSError, ErrorReply) as error:
+                view = str(error)
+            parts.append(f"{self.world.names(index)}\n{view}\n")
+        (self.directory / "views.txt").write_text("\n".join(parts))

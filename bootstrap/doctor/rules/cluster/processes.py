@@ -15,9 +15,14 @@ from valkey_bootstrap.doctor.repair_actions import (
     ReplaceDead,
     Turn,
 )
-from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, port_taken
-from valkey_bootstrap.doctor.rules.server_health import NEEDLESS_LOGIN
-from valkey_bootstrap.doctor.rules.unresponsive import CREDENTIALS_ADVICE, all_refuse, explain_silence, forbidden
+from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, report_port_taken
+from valkey_bootstrap.doctor.rules.server_health import AUTH_NOT_CONFIGURED
+from valkey_bootstrap.doctor.rules.unresponsive import (
+    CREDENTIALS_ADVICE,
+    all_reject_credentials,
+    explain_poll_failure,
+    report_acl_denied,
+)
 from valkey_bootstrap.planning.slots import common
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE
@@ -25,101 +30,107 @@ from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, PollFailure, responding_servers
 
 
-def bring_back(evidence: Evidence, name: str) -> tuple[RepairAction, ...]:
+def recovery_actions(evidence: Evidence, name: str) -> tuple[RepairAction, ...]:
     """Return the actions that recover a stopped server. If it lost the only copy of some keys, they are discarded."""
     if name not in evidence.lost_files:
-        return (evidence.start_again(name),)
+        return (evidence.start_action(name),)
     lost_shards = [shard for shard in evidence.stored_shards if evidence.lost_files.keys() >= set(shard)]
     if evidence.lost_files[name] == "damaged" and any(name in shard for shard in lost_shards):
-        return (ManualAction(repair_of_files(evidence, name)), CompleteFormation("start it again"))
+        return (ManualAction(corrupt_files_advice(evidence, name)), CompleteFormation("start it again"))
     if had_only_copy(evidence, name):
         return (ReplaceDead(), CompleteFormation("start it again, without its keys"))
     return (CompleteFormation("start it again, which fills it from the node that has its keys, if there is one"),)
 
 
-def repair_of_files(evidence: Evidence, name: str) -> str:
+def corrupt_files_advice(evidence: Evidence, name: str) -> str:
     """Describe how to recover keys that exist only in this server's corrupt files."""
     advice = f"no other node has the keys of {name}: put a backup in its folder"
-    fix = evidence.file_repairs.get(name)
+    fix = evidence.aof_repairs.get(name)
     return f"{advice}, or cut off what is damaged with {fix}" if fix else advice
 
 
 def had_only_copy(evidence: Evidence, name: str) -> bool:
     """Return whether the nodes report that an unresponsive server owns slots and has no replica with intact files."""
     nodes = responding_servers(evidence.views)
-    lines = {peer for view in nodes.values() for peer in view.peers.values()}
+    peers = {peer for view in nodes.values() for peer in view.peers.values()}
     unclaimed = unclaimed_slots(nodes)
-    own = {peer.id for peer in lines if common(peer.slots, unclaimed) and evidence.silent_at(peer) == name}
-    replicas = [peer for peer in lines if peer.primary in own]
-    return bool(own) and all(evidence.silent_at(peer) in evidence.lost_files for peer in replicas)
+    own_ids = {peer.id for peer in peers if common(peer.slots, unclaimed) and evidence.unresponsive_name(peer) == name}
+    replicas = [peer for peer in peers if peer.primary in own_ids]
+    return bool(own_ids) and all(evidence.unresponsive_name(peer) in evidence.lost_files for peer in replicas)
 
 
-def deleted_directories(evidence: Evidence) -> Iterator[Finding]:
+def check_deleted_directories(evidence: Evidence) -> Iterator[Finding]:
     """Find running servers whose directory was deleted.
 
     A server saves its `nodes.conf` on every cluster change and exits if that fails (`clusterSaveConfigOrDie`). The
     cluster must therefore not change while some keys exist only on such servers.
     """
-    folderless = evidence.without_directory
-    if not folderless:
+    without_dir = evidence.without_directory
+    if not without_dir:
         return
     nodes = responding_servers(evidence.views)
-    replicas = [each for each, view in nodes.items() if view.link == "up" and each not in folderless]
-    copied = {nodes[each].myself.primary for each in replicas}
+    replicas = [node for node, view in nodes.items() if view.link == "up" and node not in without_dir]
+    replicated_ids = {nodes[node].myself.primary for node in replicas}
     # A replica's keys are safe if its primary responds or still has its files.
     stopped = {name for name, server in evidence.servers.items() if server.state in ("stopped", "paused")}
-    lines = [peer for view in nodes.values() for peer in view.peers.values()]
-    kept = {view.id for view in nodes.values()} | {peer.id for peer in lines if evidence.silent_at(peer) in stopped}
-    unsaved = [each for each in folderless if nodes[each].myself.primary not in kept and nodes[each].id not in copied]
-    for name in folderless:
-        yield _folder_deleted(evidence, name, unsaved)
+    peers = [peer for view in nodes.values() for peer in view.peers.values()]
+    safe_ids = {view.id for view in nodes.values()} | {
+        peer.id for peer in peers if evidence.unresponsive_name(peer) in stopped
+    }
+    unsaved = [
+        node
+        for node in without_dir
+        if nodes[node].myself.primary not in safe_ids and nodes[node].id not in replicated_ids
+    ]
+    for name in without_dir:
+        yield _report_deleted_directory(evidence, name, unsaved)
 
 
-def _folder_deleted(evidence: Evidence, name: str, unsaved: Sequence[str]) -> Finding:
+def _report_deleted_directory(evidence: Evidence, name: str, unsaved: Sequence[str]) -> Finding:
     """Report a deleted directory, with a repair that loses no data. `unsaved` servers hold the only copy of keys."""
     nodes = responding_servers(evidence.views)
     node = nodes[name]
-    words = "runs, but its folder was deleted: it can save nothing, and ends when the cluster changes"
-    finding = partial(Finding, name, "folder-deleted", words, setting="dir", level="warning")
+    message = "runs, but its folder was deleted: it can save nothing, and ends when the cluster changes"
+    finding = partial(Finding, name, "folder-deleted", message, setting="dir", level="warning")
     if name in unsaved:
-        return finding(_rescue(evidence, name), level="error")
+        return finding(_rescue_advice(evidence, name), level="error")
     if unsaved:
-        why = "any change in the cluster ends these servers"
-        return finding(f"leave it until the keys of {listing(unsaved)} are saved: {why}")
+        reason = "any change in the cluster ends these servers"
+        return finding(f"leave it until the keys of {listing(unsaved)} are saved: {reason}")
     if node.link == "down" and any(view.id == node.myself.primary for view in nodes.values()):
         return finding("let it replicate again before you end it")
     # Before a primary exits, it waits for its replicas to catch up.
-    shutdown = evidence.call("SHUTDOWN NOSAVE", nodes=[name])
-    return finding(f"end it, since another node has the same keys: {shutdown}", needs=(evidence.start_again(name),))
+    shutdown = evidence.call_command("SHUTDOWN NOSAVE", nodes=[name])
+    return finding(f"end it, since another node has the same keys: {shutdown}", needs=(evidence.start_action(name),))
 
 
-def _rescue(evidence: Evidence, name: str) -> str:
+def _rescue_advice(evidence: Evidence, name: str) -> str:
     """Describe how to save the keys that a server has only in memory."""
     nodes = responding_servers(evidence.views)
-    urgently = "before anything changes in the cluster, since that ends the server"
+    deadline = "before anything changes in the cluster, since that ends the server"
     # Case 1: all primaries respond, as `save` requires.
     if not unclaimed_slots(nodes):
-        return f"save the keys {urgently}: {evidence.for_cluster('save', f'{evidence.cluster}-rescued')}"
+        return f"save the keys {deadline}: {evidence.cluster_command('save', f'{evidence.cluster}-rescued')}"
     # Case 2: a replica refuses SYNC while it has no primary, so there is no command to print.
     if nodes[name].myself.role != "primary":
-        return f"save its keys {urgently}"
+        return f"save its keys {deadline}"
     # Case 3: only this server's RDB snapshot can be fetched.
-    where = evidence.nodes[name].control
-    login = evidence.credentials
-    cli = f"{login.cli_variable}valkey-cli {login.cli_flags()}"
-    return f"save its keys {urgently}: `{cli}-h {where.host} -p {where.port} --rdb {name}.rdb`"
+    address = evidence.nodes[name].control
+    credentials = evidence.credentials
+    cli = f"{credentials.cli_variable}valkey-cli {credentials.cli_flags()}"
+    return f"save its keys {deadline}: `{cli}-h {address.host} -p {address.port} --rdb {name}.rdb`"
 
 
-def silence(evidence: Evidence) -> Iterator[Finding]:
+def check_unresponsive_nodes(evidence: Evidence) -> Iterator[Finding]:
     """Find servers that appear to be running but do not respond as cluster nodes."""
     down = evidence.not_running
     for name, view in evidence.views.items():
         if isinstance(view, NodeView) and not view.cluster_mode and name not in down:
-            yield _plain_server(evidence, name, view)
+            yield _report_no_cluster_mode(evidence, name, view)
         elif isinstance(view, NodeView) and view.state == HIDDEN and not evidence.cluster:
-            yield forbidden(evidence, name, FORBIDDEN_STATE)
+            yield report_acl_denied(evidence, name, FORBIDDEN_STATE)
         elif isinstance(view, PollFailure) and name not in down:
-            finding = _explain(evidence, name, view)
+            finding = _explain_failure(evidence, name, view)
             if finding is None:
                 continue
             if not evidence.cluster and finding.cause in ("silent", "no-answer") and view.code != "garbage":
@@ -127,7 +138,7 @@ def silence(evidence: Evidence) -> Iterator[Finding]:
             yield finding
 
 
-def _plain_server(evidence: Evidence, name: str, view: NodeView) -> Finding:
+def _report_no_cluster_mode(evidence: Evidence, name: str, view: NodeView) -> Finding:
     """Report a server that is not in cluster mode.
 
     Enabling cluster mode breaks a server that is in use: it does not start with `replicaof`, and initially serves no
@@ -152,75 +163,77 @@ def _plain_server(evidence: Evidence, name: str, view: NodeView) -> Finding:
     return finding(repair, evidence=tuple(uses))
 
 
-def _explain(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
+def _explain_failure(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
     """Explain why a node did not respond. Return None if a failed probe explains it better."""
     if view.code in NOT_CONNECTED:
-        return _unreachable(evidence, name, view)
+        return _explain_unreachable(evidence, name, view)
     if view.code == "login":
-        return _login(evidence, name, view)
-    return explain_silence(evidence, name, view)
+        return _explain_auth_failure(evidence, name, view)
+    return explain_poll_failure(evidence, name, view)
 
 
-def _unreachable(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
+def _explain_unreachable(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
     if view.port_taken:
-        return port_taken(name, view, (evidence.start_again(name),))
-    if not evidence.cluster and _linked(evidence, name):
-        words = "the other nodes reach it, but this machine cannot connect to the address that it announces"
+        return report_port_taken(name, view, (evidence.start_action(name),))
+    if not evidence.cluster and _is_linked(evidence, name):
+        message = "the other nodes reach it, but this machine cannot connect to the address that it announces"
         repair = (
             "announce an address that also works on this machine; or name every node by an address that works here "
             "(`valkey-bootstrap doctor HOST:PORT HOST:PORT ...`) to see how clients can map the addresses"
         )
-        seen_as = (view.reason,)
-        return Finding(name, "announced-unreachable", words, repair, "cluster-announce-ip", seen_as, turn=Turn.START)
-    if name in evidence.servers or any(dial.outcome == "open" for dial in evidence.dials if dial.node == name):
+        observed = (view.reason,)
+        return Finding(name, "announced-unreachable", message, repair, "cluster-announce-ip", observed, turn=Turn.START)
+    if name in evidence.servers or any(probe.outcome == "open" for probe in evidence.probes if probe.node == name):
         return None
     return Finding(name, "silent", view.reason, "check that it runs, and that its address is right")
 
 
-def _linked(evidence: Evidence, name: str) -> bool:
+def _is_linked(evidence: Evidence, name: str) -> bool:
     """Return whether another node has a working link to this node and does not flag it."""
     if name not in evidence.nodes:
         return False
-    where = evidence.nodes[name].meet
+    address = evidence.nodes[name].meet
     peers = (peer for view in responding_servers(evidence.views).values() for peer in view.peers.values())
-    return any(peer.address == where and peer.connected and not peer.faults for peer in peers)
+    return any(peer.address == address and peer.connected and not peer.faults for peer in peers)
 
 
-def _login(evidence: Evidence, name: str, view: PollFailure) -> Finding:
+def _explain_auth_failure(evidence: Evidence, name: str, view: PollFailure) -> Finding:
     """Explain an authentication failure: either the credentials are wrong, or this node has a different password."""
     refusing = [
-        each for each, other in evidence.views.items() if isinstance(other, PollFailure) and other.code == "login"
+        node for node, other in evidence.views.items() if isinstance(other, PollFailure) and other.code == "login"
     ]
-    answering = responding_servers(evidence.views)
-    wrong = all_refuse(evidence.views) if evidence.cluster else len(refusing) >= len(answering)
-    if not wrong:
-        return _other_password(evidence, name, view.reason)
+    responding = responding_servers(evidence.views)
+    is_wrong_password = all_reject_credentials(evidence.views) if evidence.cluster else len(refusing) >= len(responding)
+    if not is_wrong_password:
+        return _report_password_mismatch(evidence, name, view.reason)
     # `diagnose` merges these findings into one.
-    words = "only some nodes accept the login" if answering else "no node accepts the login"
+    message = "only some nodes accept the login" if responding else "no node accepts the login"
     repair = CREDENTIALS_ADVICE
-    if NEEDLESS_LOGIN in view.reason:
+    if AUTH_NOT_CONFIGURED in view.reason:
         repair = "leave out the password"
-    return Finding("", "login-refused", words, repair, evidence=(f"{name} {view.reason}",))
+    return Finding("", "login-refused", message, repair, evidence=(f"{name} {view.reason}",))
 
 
-def _other_password(evidence: Evidence, name: str, reason: str) -> Finding:
-    words = "has another password than the other nodes"
+def _report_password_mismatch(evidence: Evidence, name: str, reason: str) -> Finding:
+    message = "has another password than the other nodes"
     new_value = evidence.credentials.password_in_shell
     repair = "give it the password of the other nodes, where FILE has its present one"
-    login = replace(evidence.credentials, password_file="FILE")  # noqa: S106
+    creds = replace(evidence.credentials, password_file="FILE")  # noqa: S106
     if "required" in reason:
-        words = "requires a password, but other nodes do not"
+        message = "requires a password, but other nodes do not"
         new_value = "''"
-    elif NEEDLESS_LOGIN in reason:
-        words = "requires no password, but other nodes do"
+    elif AUTH_NOT_CONFIGURED in reason:
+        message = "requires no password, but other nodes do"
         repair = "give it the password of the other nodes, while VALKEY_BOOTSTRAP_PASSWORD is not set"
         if not evidence.credentials.password_file:
             new_value = "<PASSWORD>"
-        login = replace(evidence.credentials, user=None, password_file="")
+        creds = replace(evidence.credentials, user=None, password_file="")
     change = ("CONFIG", "SET", "requirepass")
-    call = f"{shlex.join(['valkey-bootstrap', 'call', *login.flags, '--node', name, *change])} {new_value}"
-    found = Finding(name, "password-differs", words, f"{repair}: `{call}`{evidence.in_file}", "requirepass", (reason,))
+    call = f"{shlex.join(['valkey-bootstrap', 'call', *creds.flags, '--node', name, *change])} {new_value}"
+    finding = Finding(
+        name, "password-differs", message, f"{repair}: `{call}`{evidence.config_file_hint}", "requirepass", (reason,)
+    )
     effect = "restores its password"
-    if evidence.keeps_users:
+    if evidence.may_persist_users:
         effect += " unless `ACL SAVE` stored another one"
-    return evidence.restart_if_managed(found, effect)
+    return evidence.restart_if_managed(finding, effect)

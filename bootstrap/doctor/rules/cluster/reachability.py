@@ -13,57 +13,61 @@ from valkey_bootstrap.doctor.evidence import Evidence, Finding, PortProbe
 from valkey_bootstrap.doctor.repair_actions import (
     CompleteFormation,
 )
-from valkey_bootstrap.doctor.rules.unresponsive import certificate, protected
+from valkey_bootstrap.doctor.rules.unresponsive import report_bad_certificate, report_protected_mode
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.planning.text import listing, mid_sentence, short_id
 from valkey_bootstrap.reconcile.rules.commands import Meet
-from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, met_at_loopback
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, find_loopback_announcers
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
-from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS, Server
+from valkey_bootstrap.runtimes.servers import OUTCOME_PHRASES, Server
 
-_ID_LENGTH = 40
+_NODE_ID_LENGTH = 40
 
 ANNOUNCE_IP = "cluster-announce-ip"
 
-_MAP_ADDRESSES = "let clients map addresses: add `--client LIBRARY` to this command to see how"
+_REMAP_ADVICE = "let clients map addresses: add `--client LIBRARY` to this command to see how"
 
 
-def connections(evidence: Evidence, agreement: HealthReport) -> tuple[Finding, ...]:
+def check_connectivity(evidence: Evidence, report: HealthReport) -> tuple[Finding, ...]:
     """Find addresses announced to nodes or clients that do not reach the right node."""
     nodes = responding_servers(evidence.views)
-    missing = {node for _, node in lacking_more(agreement.of("link", "unknown"))}
+    unreachable = {node for _, node in attribute_link_issues(report.of("link", "unknown"))}
     # A node that flags another as failing is itself working. Whether a node responds to this tool is irrelevant here.
-    missing |= {each.about for each in agreement.of("flag")}
-    lacking = {nodes[each.node].myself.primary for each in agreement.of("replication")}
-    unreplicated = {name for name, view in nodes.items() if view.id in lacking}
-    return tuple(_Connections(evidence, {name: nodes[name].id for name in nodes}, missing, unreplicated).findings())
+    unreachable |= {issue.about for issue in report.of("flag")}
+    primary_ids = {nodes[issue.node].myself.primary for issue in report.of("replication")}
+    unreplicated = {name for name, view in nodes.items() if view.id in primary_ids}
+    return tuple(
+        _ProbeAnalyzer(evidence, {name: nodes[name].id for name in nodes}, unreachable, unreplicated).findings()
+    )
 
 
-def lacking_more(doubts: Iterable[HealthIssue]) -> Iterator[tuple[HealthIssue, str]]:
+def attribute_link_issues(issues: Iterable[HealthIssue]) -> Iterator[tuple[HealthIssue, str]]:
     """Yield each issue between two nodes, paired with whichever of the two is missing more connections."""
-    among = [doubt for doubt in doubts if doubt.about]
-    lacking = Counter(name for pair in {frozenset((each.node, each.about)) for each in among} for name in pair)
-    for doubt in among:
-        yield doubt, max((doubt.about, doubt.node), key=lambda name: lacking[name])
+    pair_issues = [issue for issue in issues if issue.about]
+    missing_links = Counter(
+        name for pair in {frozenset((issue.node, issue.about)) for issue in pair_issues} for name in pair
+    )
+    for issue in pair_issues:
+        yield issue, max((issue.about, issue.node), key=lambda name: missing_links[name])
 
 
-def met_themselves(evidence: Evidence) -> Iterator[Finding]:
+def check_self_meet(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes that use 127.0.0.1 as their own address, because they were told to meet themselves there."""
     nodes = responding_servers(evidence.views)
-    for name, known in met_at_loopback(nodes).items():
+    for name, known_address in find_loopback_announcers(nodes).items():
         node = nodes[name]
-        others = [each for each, view in nodes.items() if each != name and node.id in view.peers]
-        if not others or evidence.announced.get(name, known) != known:
+        others = [other for other, view in nodes.items() if other != name and node.id in view.peers]
+        if not others or evidence.announced.get(name, known_address) != known_address:
             continue
         peer = nodes[others[0]].peers[node.id]
-        meet = evidence.call(*Meet(others[0], name, peer.address, peer.bus_port).command, nodes=[others[0]])
-        words = f"sends clients to {node.listed[node.id]} for itself, but other nodes know it at {known}"
-        yield Finding(name, "met-itself", words, f"let another node introduce it again: {meet}")
+        meet = evidence.call_command(*Meet(others[0], name, peer.address, peer.bus_port).command, nodes=[others[0]])
+        message = f"sends clients to {node.listed[node.id]} for itself, but other nodes know it at {known_address}"
+        yield Finding(name, "met-itself", message, f"let another node introduce it again: {meet}")
 
 
-def one_way(evidence: Evidence, node: str) -> Iterator[str]:
+def describe_one_way_links(evidence: Evidence, node: str) -> Iterator[str]:
     """Describe each bus link from this node that has no link in the opposite direction (CLUSTER LINKS)."""
     views = responding_servers(evidence.views)
     if node not in views:
@@ -73,7 +77,7 @@ def one_way(evidence: Evidence, node: str) -> Iterator[str]:
             yield f"{node} is connected to the bus port of {name}, but {name} is not connected to that of {node}"
 
 
-class _OwnPort(NamedTuple):
+class _ListeningPort(NamedTuple):
     """The port on which a probed server listens."""
 
     number: int  # 0 if it is not known
@@ -81,314 +85,336 @@ class _OwnPort(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Connections:
+class _ProbeAnalyzer:
     """Explains probes that failed or reached the wrong server."""
 
     evidence: Evidence
     ids: Mapping[str, str]  # of the responding nodes
-    missing: Collection[str]  # the nodes that other nodes cannot reach
+    unreachable: Collection[str]  # the nodes that other nodes cannot reach
     unreplicated: Collection[str]  # the primaries that a replica is not connected to
 
     def findings(self) -> Iterator[Finding]:
         down = {name for name, server in self.evidence.servers.items() if server.state != "running"}
-        off_network = self.evidence.off_network
+        detached = self.evidence.detached_containers
         views = self.evidence.views.items()
         standalone = {name for name, view in views if isinstance(view, NodeView) and not view.cluster_mode}
         # Nothing is known about nodes outside this set, not even whether their servers are running.
         known = {*self.evidence.servers, *self.ids}
-        known |= {dial.node for dial in self.evidence.dials if dial.outcome == "open"}
-        for dial in self.evidence.dials:
+        known |= {probe.node for probe in self.evidence.probes if probe.outcome == "open"}
+        for probe in self.evidence.probes:
             # A server that does not run has no open port, and one without cluster mode has no bus port. Other rules
             # report both.
-            if dial.node in down | standalone or dial.node not in known:
+            if probe.node in down | standalone or probe.node not in known:
                 continue
-            if {dial.node, dial.source} & off_network:
+            if {probe.node, probe.source} & detached:
                 continue
             # A firewall may block the bus port of an external server for this machine. That is only a fault if
             # connections between nodes are missing, too.
-            elsewhere = dial.port == "bus" and not dial.source and dial.node not in self.evidence.servers
-            if elsewhere and dial.node not in self.missing:
+            is_external_bus = probe.port == "bus" and not probe.source and probe.node not in self.evidence.servers
+            if is_external_bus and probe.node not in self.unreachable:
                 continue
-            finding = self._not_its_own(dial) or self._explain_outcome(dial)
+            finding = self._check_announced_ip(probe) or self._explain_outcome(probe)
             if finding:
                 yield finding
 
-    def _explain_outcome(self, dial: PortProbe) -> Finding | None:
-        if dial.outcome != "open":
-            return self._explain_failure(dial)
+    def _explain_outcome(self, probe: PortProbe) -> Finding | None:
+        if probe.outcome != "open":
+            return self._explain_failure(probe)
         # A bus port does not identify its node.
-        if dial.port == "bus" and dial.node in self.missing:
-            return self._other_port(dial)
-        return self._led_elsewhere(dial)
+        if probe.port == "bus" and probe.node in self.unreachable:
+            return self._check_announced_port(probe)
+        return self._check_reply(probe)
 
-    def _explain_failure(self, dial: PortProbe) -> Finding:
-        if dial.address.loopback and dial.source:
-            return self._loopback(dial)
-        if dial.outcome == "unresolvable":
-            return self._unresolvable(dial)
-        found = self._stale(dial) or self._other_port(dial)
-        if found is None and (self._only_from_here(dial) or not dial.among_servers):
-            found = self._for_clients(dial)
-        return found or self._not_bound(dial) or self._moved(dial) or self._blocked(dial)
+    def _explain_failure(self, probe: PortProbe) -> Finding:
+        if probe.address.loopback and probe.source:
+            return self._report_loopback(probe)
+        if probe.outcome == "unresolvable":
+            return self._report_unresolvable(probe)
+        finding = self._check_stale_address(probe) or self._check_announced_port(probe)
+        if finding is None and (self._is_reachable_only_by_peers(probe) or not probe.among_servers):
+            finding = self._report_unreachable_by_clients(probe)
+        return (
+            finding
+            or self._check_bind_address(probe)
+            or self._check_moved_server(probe)
+            or self._report_blocked_port(probe)
+        )
 
-    def _own_port(self, dial: PortProbe) -> _OwnPort:
-        if dial.port == "bus":
-            tls = self.evidence.setting(dial.node, "tls-cluster") == "yes"
-            data_port = self._data_port(dial.node, tls=tls)
+    def _listening_port(self, probe: PortProbe) -> _ListeningPort:
+        if probe.port == "bus":
+            tls = self.evidence.setting(probe.node, "tls-cluster") == "yes"
+            data_port = self._data_port(probe.node, tls=tls)
             bus_port = data_port + BUS_OFFSET if data_port else 0
-            return _OwnPort(bus_port, "cluster-announce-bus-port")
+            return _ListeningPort(bus_port, "cluster-announce-bus-port")
         # Nodes announce their TLS ports to TLS clients (`shouldReturnTlsInfo`).
         if self.evidence.credentials.tls:
-            return _OwnPort(self._data_port(dial.node, tls=True), "cluster-announce-tls-port")
-        return _OwnPort(self._data_port(dial.node, tls=False), "cluster-announce-port")
+            return _ListeningPort(self._data_port(probe.node, tls=True), "cluster-announce-tls-port")
+        return _ListeningPort(self._data_port(probe.node, tls=False), "cluster-announce-port")
 
     def _data_port(self, node: str, *, tls: bool) -> int:
         setting = "tls-port" if tls else "port"
         return int(self.evidence.setting(node, setting) or 0)
 
-    def _only_from_here(self, dial: PortProbe) -> bool:
+    def _is_reachable_only_by_peers(self, probe: PortProbe) -> bool:
         """Return whether external servers can use an address that this machine cannot reach, as in another network."""
-        external = not dial.source and dial.node not in self.evidence.servers and not dial.address.loopback
+        external = not probe.source and probe.node not in self.evidence.servers and not probe.address.loopback
         # A refused connection has reached the server's machine.
-        works = dial.node not in self.missing and dial.node not in self.unreplicated
-        return external and works and dial.outcome != "refused"
+        works = probe.node not in self.unreachable and probe.node not in self.unreplicated
+        return external and works and probe.outcome != "refused"
 
-    def _not_its_own(self, dial: PortProbe) -> Finding | None:
+    def _check_announced_ip(self, probe: PortProbe) -> Finding | None:
         """Report a managed local process that announces an address other than its own to its peers."""
-        host = dial.address.host
-        where = self.evidence.nodes.get(dial.node)
-        server = self.evidence.servers.get(dial.node)
-        if not self.evidence.cluster or where is None or server is None or server.container:
+        host = probe.address.host
+        addresses = self.evidence.nodes.get(probe.node)
+        server = self.evidence.servers.get(probe.node)
+        if not self.evidence.cluster or addresses is None or server is None or server.container:
             return None
-        if self.evidence.setting(dial.node, ANNOUNCE_IP) != host or host == where.meet.host:
+        if self.evidence.setting(probe.node, ANNOUNCE_IP) != host or host == addresses.meet.host:
             return None
         # A restart would not help: the server has stored the address in its nodes.conf.
-        return self._announces_wrong(dial, where.meet.host)
+        return self._report_wrong_announced_ip(probe, addresses.meet.host)
 
-    def _announces_wrong(self, dial: PortProbe, host: str) -> Finding:
-        words = f"announces {dial.address.host} to the other nodes, but it runs at {host}"
-        command = self.evidence.change(f"CONFIG SET cluster-announce-ip {host}", nodes=[dial.node])
+    def _report_wrong_announced_ip(self, probe: PortProbe, host: str) -> Finding:
+        message = f"announces {probe.address.host} to the other nodes, but it runs at {host}"
+        command = self.evidence.config_command(f"CONFIG SET cluster-announce-ip {host}", nodes=[probe.node])
         return Finding(
-            dial.node, "announced-address-differs", words, f"announce its own address: {command}", ANNOUNCE_IP
+            probe.node, "announced-address-differs", message, f"announce its own address: {command}", ANNOUNCE_IP
         )
 
-    def _announcing(self, dial: PortProbe, finding: Finding, *, otherwise: str = "") -> Finding:
+    def _with_announce_repair(self, probe: PortProbe, finding: Finding, *, alternative: str = "") -> Finding:
         """Add the repair to a finding about a wrong address or hostname. `alternative` is another way to fix it."""
         evidence = self.evidence
-        if evidence.cluster and otherwise and evidence.announced.get(dial.node) == dial.address:
+        if evidence.cluster and alternative and evidence.announced.get(probe.node) == probe.address:
             # This is the name that it should announce.
-            return replace(finding, repair=otherwise)
+            return replace(finding, repair=alternative)
         if evidence.cluster:
             return evidence.restart_if_managed(finding, "restores the address that it announces")
-        change = partial(evidence.change, nodes=[dial.node])
-        own_address = self._own_address(dial)
-        if self._is_hostname(dial):
-            call = change(f"CONFIG SET {ANNOUNCE_HOSTNAME}", last="<NAME>")
+        change = partial(evidence.config_command, nodes=[probe.node])
+        own_address = self._find_working_address(probe)
+        if self._is_hostname(probe):
+            call = change(f"CONFIG SET {ANNOUNCE_HOSTNAME}", raw_arg="<NAME>")
             repair = f"announce a <NAME> that leads to it everywhere: {call}"
         elif own_address:
             repair = f"announce its own address: {change(f'CONFIG SET {ANNOUNCE_IP} {own_address}')}"
         else:
-            call = change(f"CONFIG SET {ANNOUNCE_IP}", last="<ADDRESS>")
+            call = change(f"CONFIG SET {ANNOUNCE_IP}", raw_arg="<ADDRESS>")
             repair = f"announce an <ADDRESS> at which all nodes reach it: {call}"
-        return replace(finding, repair="; or ".join(filter(None, (otherwise, repair))))
+        return replace(finding, repair="; or ".join(filter(None, (alternative, repair))))
 
-    def _own_address(self, dial: PortProbe) -> str:
+    def _find_working_address(self, probe: PortProbe) -> str:
         """Return an address, other than the probed one, at which nodes reach an external server, or "" if unknown."""
-        server = self.evidence.servers.get(dial.node)
+        server = self.evidence.servers.get(probe.node)
         if server is not None and server.container:
-            return next((host for host in server.addresses if host != dial.address.host), "")
-        where = self.evidence.nodes.get(dial.node)
-        if where is None or dial.node not in self.ids or where.meet.host == dial.address.host:
+            return next((host for host in server.addresses if host != probe.address.host), "")
+        addresses = self.evidence.nodes.get(probe.node)
+        if addresses is None or probe.node not in self.ids or addresses.meet.host == probe.address.host:
             return ""
-        all_local = all(each.meet.loopback for each in self.evidence.nodes.values())
-        return where.meet.host if all_local or not where.meet.loopback else ""
+        all_local = all(other.meet.loopback for other in self.evidence.nodes.values())
+        return addresses.meet.host if all_local or not addresses.meet.loopback else ""
 
-    def _other_port(self, dial: PortProbe) -> Finding | None:
+    def _check_announced_port(self, probe: PortProbe) -> Finding | None:
         """Report a server on this machine that announces a port on which it is not reachable."""
-        server = self.evidence.servers.get(dial.node)
-        own = self._own_port(dial)
+        server = self.evidence.servers.get(probe.node)
+        listening = self._listening_port(probe)
         if server is not None and server.container:
-            return _of_container(self.evidence, dial, server, own)
-        local = server is not None or dial.address.loopback
-        announced = dial.address.port
-        setting = own.announce_setting
-        if not local or self.evidence.setting(dial.node, setting) != str(announced) or announced == own.number:
+            return _check_published_port(self.evidence, probe, server, listening)
+        local = server is not None or probe.address.loopback
+        announced = probe.address.port
+        setting = listening.announce_setting
+        if not local or self.evidence.setting(probe.node, setting) != str(announced) or announced == listening.number:
             return None
-        words = f"announces {_port_text(dial)}, on which it does not listen"
-        repair = f"announce its own port: {self.evidence.change(f'CONFIG SET {setting} 0', nodes=[dial.node])}"
-        return Finding(dial.node, "announced-port-differs", words, repair, setting, (str(dial),))
+        message = f"announces {_describe_port(probe)}, on which it does not listen"
+        repair = f"announce its own port: {self.evidence.config_command(f'CONFIG SET {setting} 0', nodes=[probe.node])}"
+        return Finding(probe.node, "announced-port-differs", message, repair, setting, (str(probe),))
 
-    def _led_elsewhere(self, dial: PortProbe) -> Finding | None:
+    def _check_reply(self, probe: PortProbe) -> Finding | None:
         """Report a probe that connected, but reached the wrong server or was then rejected."""
-        said = dial.contact.answer
-        if said.startswith("-DENIED"):
-            line = f"{dial.address}, tested from {dial.vantage}, answers {said[1:].split()[0]}"
-            return protected(self.evidence, dial.node, line)
-        if said.startswith("-CERTIFICATE"):
-            words = mid_sentence(said.partition(" ")[2])
-            return certificate(self.evidence, dial.node, f"{dial.address}: {words}, tested from {dial.vantage}")
-        if dial.node not in self.ids or len(said) != _ID_LENGTH or said == self.ids[dial.node]:
+        reply = probe.result.answer
+        if reply.startswith("-DENIED"):
+            line = f"{probe.address}, tested from {probe.origin}, answers {reply[1:].split()[0]}"
+            return report_protected_mode(self.evidence, probe.node, line)
+        if reply.startswith("-CERTIFICATE"):
+            message = mid_sentence(reply.partition(" ")[2])
+            return report_bad_certificate(
+                self.evidence, probe.node, f"{probe.address}: {message}, tested from {probe.origin}"
+            )
+        if probe.node not in self.ids or len(reply) != _NODE_ID_LENGTH or reply == self.ids[probe.node]:
             return None
-        if dial.address.loopback and dial.source:
-            return self._loopback(dial)
-        return self._other_server(dial, said)
+        if probe.address.loopback and probe.source:
+            return self._report_loopback(probe)
+        return self._report_wrong_server(probe, reply)
 
-    def _other_server(self, dial: PortProbe, reached_id: str) -> Finding:
-        stranger = f"a node of another cluster ({short_id(reached_id)})"
-        other = next((name for name, node_id in self.ids.items() if node_id == reached_id), stranger)
-        host = dial.address.host
-        lines = (f"{dial.address} is {other}, tested from {dial.vantage}",)
-        if _ip(host) is None:
-            words = f"announces {host}, which leads to another server"
-            setting = ANNOUNCE_HOSTNAME if self._is_hostname(dial) else ANNOUNCE_IP
-            finding = Finding(dial.node, "announce-host-elsewhere", words, setting=setting, evidence=lines)
-            return self._announcing(dial, finding, otherwise=f"make {host} resolve to this node everywhere")
-        words = f"its address {dial.address} leads to another server"
-        return self._announcing(dial, Finding(dial.node, "leads-elsewhere", words, setting=ANNOUNCE_IP, evidence=lines))
+    def _report_wrong_server(self, probe: PortProbe, reached_id: str) -> Finding:
+        foreign_node = f"a node of another cluster ({short_id(reached_id)})"
+        other = next((name for name, node_id in self.ids.items() if node_id == reached_id), foreign_node)
+        host = probe.address.host
+        lines = (f"{probe.address} is {other}, tested from {probe.origin}",)
+        if _parse_ip(host) is None:
+            message = f"announces {host}, which leads to another server"
+            setting = ANNOUNCE_HOSTNAME if self._is_hostname(probe) else ANNOUNCE_IP
+            finding = Finding(probe.node, "announce-host-elsewhere", message, setting=setting, evidence=lines)
+            return self._with_announce_repair(
+                probe, finding, alternative=f"make {host} resolve to this node everywhere"
+            )
+        message = f"its address {probe.address} leads to another server"
+        return self._with_announce_repair(
+            probe, Finding(probe.node, "leads-elsewhere", message, setting=ANNOUNCE_IP, evidence=lines)
+        )
 
-    def _loopback(self, dial: PortProbe) -> Finding:
-        words = f"announces {dial.address.host}, where every other node only reaches itself"
-        finding = Finding(dial.node, "announced-loopback", words, setting=ANNOUNCE_IP, evidence=(str(dial),))
-        return self._announcing(dial, finding)
+    def _report_loopback(self, probe: PortProbe) -> Finding:
+        message = f"announces {probe.address.host}, where every other node only reaches itself"
+        finding = Finding(probe.node, "announced-loopback", message, setting=ANNOUNCE_IP, evidence=(str(probe),))
+        return self._with_announce_repair(probe, finding)
 
-    def _unresolvable(self, dial: PortProbe) -> Finding:
-        words = f"announces {dial.address.host}, which cannot be resolved everywhere"
-        otherwise = f"make {dial.address.host} known to all nodes and clients"
+    def _report_unresolvable(self, probe: PortProbe) -> Finding:
+        message = f"announces {probe.address.host}, which cannot be resolved everywhere"
+        alternative = f"make {probe.address.host} known to all nodes and clients"
         setting = ANNOUNCE_IP
-        if self._is_hostname(dial):
+        if self._is_hostname(probe):
             # Only clients are sent to host names.
             setting = ANNOUNCE_HOSTNAME
-            otherwise = f"{_MAP_ADDRESSES}; or {otherwise}"
-        finding = Finding(dial.node, "announce-host-unresolvable", words, setting=setting, evidence=(str(dial),))
-        return self._announcing(dial, finding, otherwise=otherwise)
+            alternative = f"{_REMAP_ADVICE}; or {alternative}"
+        finding = Finding(probe.node, "announce-host-unresolvable", message, setting=setting, evidence=(str(probe),))
+        return self._with_announce_repair(probe, finding, alternative=alternative)
 
-    def _for_clients(self, dial: PortProbe) -> Finding:
-        server = self.evidence.servers.get(dial.node)
-        ip = _ip(dial.address.host)
-        inside = server is not None and dial.address.host in server.addresses
-        cause = "announced-container-address" if inside or (ip and ip.is_private) else "announced-unreachable"
-        what = "its container's address" if inside else dial.address.host
-        words = f"sends clients to {what}, which {OUTCOME_WORDS[dial.outcome]} from here"
+    def _report_unreachable_by_clients(self, probe: PortProbe) -> Finding:
+        server = self.evidence.servers.get(probe.node)
+        ip = _parse_ip(probe.address.host)
+        is_container_ip = server is not None and probe.address.host in server.addresses
+        cause = "announced-container-address" if is_container_ip or (ip and ip.is_private) else "announced-unreachable"
+        destination = "its container's address" if is_container_ip else probe.address.host
+        message = f"sends clients to {destination}, which {OUTCOME_PHRASES[probe.outcome]} from here"
         repair = "announce another address to clients (`cluster-announce-client-ipv4`, Valkey 8.1 or newer)"
-        return Finding(dial.node, cause, words, f"{repair}; or {_MAP_ADDRESSES}", ANNOUNCE_IP, (str(dial),))
+        return Finding(probe.node, cause, message, f"{repair}; or {_REMAP_ADVICE}", ANNOUNCE_IP, (str(probe),))
 
-    def _not_bound(self, dial: PortProbe) -> Finding | None:
+    def _check_bind_address(self, probe: PortProbe) -> Finding | None:
         """Report a server that does not listen on the address that it announces."""
-        server = self.evidence.servers.get(dial.node)
-        translated = server is not None and server.container and dial.address.host not in server.addresses
-        bind = self.evidence.setting(dial.node, "bind")
-        bound = [word.removeprefix("-") for word in bind.split()]
-        everywhere = not {"*", "0.0.0.0", "::*", "::"}.isdisjoint(bound)  # noqa: S104
-        if dial.outcome != "refused" or not bound or everywhere or translated or dial.address.host in bound:
+        server = self.evidence.servers.get(probe.node)
+        is_behind_nat = server is not None and server.container and probe.address.host not in server.addresses
+        bind = self.evidence.setting(probe.node, "bind")
+        bound = [entry.removeprefix("-") for entry in bind.split()]
+        binds_all = not {"*", "0.0.0.0", "::*", "::"}.isdisjoint(bound)  # noqa: S104
+        if probe.outcome != "refused" or not bound or binds_all or is_behind_nat or probe.address.host in bound:
             return None
         # Prefer non-loopback addresses, the only ones that other machines can reach.
-        bound.sort(key=lambda host: Address(host, dial.address.port).loopback)
-        if dial.address.loopback or not Address(bound[0], dial.address.port).loopback:
-            command = self.evidence.change(f"CONFIG SET cluster-announce-ip {bound[0]}", nodes=[dial.node])
+        bound.sort(key=lambda host: Address(host, probe.address.port).loopback)
+        if probe.address.loopback or not Address(bound[0], probe.address.port).loopback:
+            command = self.evidence.config_command(f"CONFIG SET cluster-announce-ip {bound[0]}", nodes=[probe.node])
             repair = f"announce the address that it listens on: {command}"
         else:
             # CONFIG SET would bind only the data port, not the bus port. The server would fail to start with an address
             # that its machine does not have, such as a router's.
             repair = (
-                f"write `bind {bind} {dial.address.host}` in its configuration file, or `bind *` if its machine has no "
-                "such address, and restart it"
+                f"write `bind {bind} {probe.address.host}` in its configuration file, or `bind *` if its machine has "
+                "no such address, and restart it"
             )
-        words = f"does not listen on {dial.address.host}, which it announces: it is bound to {listing(bound)}"
-        return Finding(dial.node, "not-bound", words, repair, "bind", (str(dial),))
+        message = f"does not listen on {probe.address.host}, which it announces: it is bound to {listing(bound)}"
+        return Finding(probe.node, "not-bound", message, repair, "bind", (str(probe),))
 
-    def _blocked(self, dial: PortProbe) -> Finding:
-        why = {
+    def _report_blocked_port(self, probe: PortProbe) -> Finding:
+        reason = {
             "silent": "a firewall drops what is sent there",
             "refused": "nothing listens there, or a firewall rejects them",
             "unreachable": "no route leads there",
-        }.get(dial.outcome, "it cannot be reached")
-        cause = "bus-port-blocked" if dial.port == "bus" else "data-port-blocked"
-        words = f"its {dial.port} port {dial.address} {OUTCOME_WORDS[dial.outcome]}: {why}"
-        repair = f"open {dial.address} for the other nodes in the firewall, and check that the server listens there"
-        lines = [f"tested from {dial.vantage}"]
-        if dial.port == "bus":
-            lines += one_way(self.evidence, dial.node)
-        return Finding(dial.node, cause, words, repair, evidence=tuple(lines))
+        }.get(probe.outcome, "it cannot be reached")
+        cause = "bus-port-blocked" if probe.port == "bus" else "data-port-blocked"
+        message = f"its {probe.port} port {probe.address} {OUTCOME_PHRASES[probe.outcome]}: {reason}"
+        repair = f"open {probe.address} for the other nodes in the firewall, and check that the server listens there"
+        lines = [f"tested from {probe.origin}"]
+        if probe.port == "bus":
+            lines += describe_one_way_links(self.evidence, probe.node)
+        return Finding(probe.node, cause, message, repair, evidence=tuple(lines))
 
-    def _stale(self, dial: PortProbe) -> Finding | None:
+    def _check_stale_address(self, probe: PortProbe) -> Finding | None:
         """Report an address that the node had before it was restarted."""
-        if not dial.among_servers:
+        if not probe.among_servers:
             return None
-        node = responding_servers(self.evidence.views).get(dial.node)
-        now = self.evidence.addresses_now(dial.node)
-        if node is None or not now or dial.address.host in now or self._is_hostname(dial):
+        node = responding_servers(self.evidence.views).get(probe.node)
+        current_hosts = self.evidence.current_addresses(probe.node)
+        if node is None or not current_hosts or probe.address.host in current_hosts or self._is_hostname(probe):
             return None
-        return self._introduce(dial)
+        return self._report_stale_address(probe)
 
-    def _introduce(self, dial: PortProbe) -> Finding:
-        words = "moved to another address, and the other nodes still look for it at the old one"
-        need = CompleteFormation("give it a fixed address if it can move again, and introduce it")
-        return Finding(dial.node, "stale-address", words, setting=ANNOUNCE_IP, evidence=(str(dial),), needs=(need,))
+    def _report_stale_address(self, probe: PortProbe) -> Finding:
+        message = "moved to another address, and the other nodes still look for it at the old one"
+        action = CompleteFormation("give it a fixed address if it can move again, and introduce it")
+        return Finding(
+            probe.node, "stale-address", message, setting=ANNOUNCE_IP, evidence=(str(probe),), needs=(action,)
+        )
 
-    def _moved(self, dial: PortProbe) -> Finding | None:
+    def _check_moved_server(self, probe: PortProbe) -> Finding | None:
         """Report an external server that responds at a different address from the one its peers know."""
-        where = self.evidence.nodes.get(dial.node)
-        if self.evidence.cluster or where is None or dial.node not in self.ids or _ip(dial.address.host) is None:
+        addresses = self.evidence.nodes.get(probe.node)
+        if (
+            self.evidence.cluster
+            or addresses is None
+            or probe.node not in self.ids
+            or _parse_ip(probe.address.host) is None
+        ):
             return None
-        node_id = self.ids[dial.node]
-        known = dial.address.host
+        node_id = self.ids[probe.node]
+        known_host = probe.address.host
         others = [
             view.peers.get(node_id)
             for name, view in responding_servers(self.evidence.views).items()
-            if name != dial.node
+            if name != probe.node
         ]
-        reached = any(peer and peer.address.host == known and peer.connected and not peer.faults for peer in others)
+        reached = any(
+            peer and peer.address.host == known_host and peer.connected and not peer.faults for peer in others
+        )
         # A loopback address is reachable only from the server's own machine.
-        local = where.meet.loopback and not all(each.meet.loopback for each in self.evidence.nodes.values())
-        now = where.bus if dial.port == "bus" else where.meet
-        if reached or local or now == dial.address:
+        local = addresses.meet.loopback and not all(other.meet.loopback for other in self.evidence.nodes.values())
+        current = addresses.bus if probe.port == "bus" else addresses.meet
+        if reached or local or current == probe.address:
             return None
-        if self.evidence.setting(dial.node, ANNOUNCE_IP) == known != now.host:
-            return self._announces_wrong(dial, where.meet.host)
-        return self._introduce(dial)
+        if self.evidence.setting(probe.node, ANNOUNCE_IP) == known_host != current.host:
+            return self._report_wrong_announced_ip(probe, addresses.meet.host)
+        return self._report_stale_address(probe)
 
-    def _is_hostname(self, dial: PortProbe) -> bool:
-        return self.evidence.setting(dial.node, ANNOUNCE_HOSTNAME) == dial.address.host
-
-
-def _port_text(dial: PortProbe) -> str:
-    if dial.port == "bus":
-        return f"bus port {dial.address.port}"
-    return f"port {dial.address.port}"
+    def _is_hostname(self, probe: PortProbe) -> bool:
+        return self.evidence.setting(probe.node, ANNOUNCE_HOSTNAME) == probe.address.host
 
 
-def _of_container(evidence: Evidence, dial: PortProbe, server: Server, own_port: _OwnPort) -> Finding | None:
+def _describe_port(probe: PortProbe) -> str:
+    if probe.port == "bus":
+        return f"bus port {probe.address.port}"
+    return f"port {probe.address.port}"
+
+
+def _check_published_port(
+    evidence: Evidence, probe: PortProbe, server: Server, listening: _ListeningPort
+) -> Finding | None:
     """Report a container port that is not published, or is published under a different number."""
-    host, port = dial.address.host, dial.address.port
-    everything = [place for places in server.published.values() for place in places]
-    if host in server.addresses or any(place.port == port for place in everything):
+    host, port = probe.address.host, probe.address.port
+    bindings = [binding for addresses in server.published.values() for binding in addresses]
+    if host in server.addresses or any(binding.port == port for binding in bindings):
         return None
-    setting = own_port.announce_setting
-    seen_as = (str(dial), f"{server.container} publishes {_published(server.published)}")
-    published = server.published.get(own_port.number)
+    setting = listening.announce_setting
+    observed = (str(probe), f"{server.container} publishes {_format_port_mappings(server.published)}")
+    published = server.published.get(listening.number)
     if published:
-        words = f"announces {_port_text(dial)}, but is published as {published[0].port}"
-        change = evidence.change(f"CONFIG SET {setting} {published[0].port}", nodes=[dial.node])
+        message = f"announces {_describe_port(probe)}, but is published as {published[0].port}"
+        change = evidence.config_command(f"CONFIG SET {setting} {published[0].port}", nodes=[probe.node])
         repair = f"announce the published port: {change}"
-        return Finding(dial.node, "announced-port-differs", words, repair, setting, seen_as)
+        return Finding(probe.node, "announced-port-differs", message, repair, setting, observed)
     # Ports can be published only when a container is created. Recreating it would lose any data outside volumes.
     repair = f"publish {port} when you create the container"
     if server.addresses:
-        own = evidence.change(f"CONFIG SET cluster-announce-ip {server.addresses[0]}", nodes=[dial.node])
-        repair = f"announce the container's own address, if clients are on this machine: {own}; or {repair}"
-    if dial.port == "bus":
-        words = f"announces the bus port {dial.address}, which is not published"
-        return Finding(dial.node, "bus-port-not-published", words, repair, setting, seen_as)
-    words = f"announces {dial.address}, but that port is not published"
-    return Finding(dial.node, "data-port-not-published", words, repair, setting, seen_as)
+        command = evidence.config_command(f"CONFIG SET cluster-announce-ip {server.addresses[0]}", nodes=[probe.node])
+        repair = f"announce the container's own address, if clients are on this machine: {command}; or {repair}"
+    if probe.port == "bus":
+        message = f"announces the bus port {probe.address}, which is not published"
+        return Finding(probe.node, "bus-port-not-published", message, repair, setting, observed)
+    message = f"announces {probe.address}, but that port is not published"
+    return Finding(probe.node, "data-port-not-published", message, repair, setting, observed)
 
 
-def _published(published: Mapping[int, tuple[Address, ...]]) -> str:
-    pairs = [f"{place} -> {port}" for port, places in sorted(published.items()) for place in places]
+def _format_port_mappings(published: Mapping[int, tuple[Address, ...]]) -> str:
+    pairs = [f"{address} -> {port}" for port, addresses in sorted(published.items()) for address in addresses]
     return ", ".join(pairs) or "nothing"
 
 
-def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Parse an IP address. Return None for a hostname."""
     try:
         return ipaddress.ip_address(host)

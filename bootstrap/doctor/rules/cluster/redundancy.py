@@ -14,55 +14,55 @@ from valkey_bootstrap.doctor.repair_actions import (
     Turn,
     Wait,
 )
-from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, Shard, failover_needs
-from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap, lost_redundancy
+from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, Shard, failover_requirements
+from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap, find_cluster_gaps
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 
 
-def topology(evidence: Evidence, agreement: HealthReport) -> Iterator[Finding]:
+def check_topology(evidence: Evidence, report: HealthReport) -> Iterator[Finding]:
     """Find too few primaries, and replicas on their primary's machine."""
-    layout = agreement.layout
+    layout = report.layout
     if layout is None:
         return
     serving = [shard for shard in layout.shards if shard.slots]
     # Primaries that are unresponsive or have lost their slots are missing from `serving`, but still count.
-    if 0 < len(serving) < FAILOVER_PRIMARIES and not agreement.of("silent", "mode", "coverage"):
-        yield _few_primaries(evidence, serving)
-    hosts = hosts_of(evidence)
+    if 0 < len(serving) < FAILOVER_PRIMARIES and not report.of("silent", "mode", "coverage"):
+        yield _report_too_few_primaries(evidence, serving)
+    hosts = hosts_by_node(evidence)
     if len(set(hosts.values())) < 2:
         return
     for shard in serving:
         for replica in shard.replicas:
             if hosts.get(replica) is not None and hosts.get(replica) == hosts.get(shard.primary):
-                words = f"is on the same machine as its primary {shard.primary}: {hosts[replica]}"
-                yield Finding(replica, "shares-host", words, level="warning", needs=(ReassignReplicas(),))
+                message = f"is on the same machine as its primary {shard.primary}: {hosts[replica]}"
+                yield Finding(replica, "shares-host", message, level="warning", needs=(ReassignReplicas(),))
 
 
-def _few_primaries(evidence: Evidence, serving: Sequence[Shard]) -> Finding:
-    words = "use 3 primaries or more, with replicas"
-    need: RepairAction = ManualAction(words, Turn.GROW)
+def _report_too_few_primaries(evidence: Evidence, serving: Sequence[Shard]) -> Finding:
+    advice = "use 3 primaries or more, with replicas"
+    action: RepairAction = ManualAction(advice, Turn.GROW)
     if evidence.cluster:
-        _, flags = failover_needs([len(shard.replicas) for shard in serving])
-        need = RunCommand(words, "scale", tuple(flags.split()))
-    text = "there is no automatic failover: that needs 3 primaries"
-    return Finding("", "few-primaries", text, level="warning", needs=(need,))
+        _, flags = failover_requirements([len(shard.replicas) for shard in serving])
+        action = RunCommand(advice, "scale", tuple(flags.split()))
+    message = "there is no automatic failover: that needs 3 primaries"
+    return Finding("", "few-primaries", message, level="warning", needs=(action,))
 
 
-def redundancy(evidence: Evidence, agreement: HealthReport, stuck: Collection[str]) -> Iterator[Finding]:
+def check_redundancy(evidence: Evidence, report: HealthReport, stuck: Collection[str]) -> Iterator[Finding]:
     """Find primaries that have lost their replicas, and nodes that could replace the lost replicas.
 
     The `stuck` replicas are skipped: other findings explain why their full sync does not finish.
     """
-    for gap in lost_redundancy(evidence.views, agreement):
+    for gap in find_cluster_gaps(evidence.views, report):
         if gap.node in evidence.refused_replicas or gap.node in stuck:
             continue
         # A primary without slots may still be assigned the unowned ones.
-        if gap.primary and agreement.of("coverage"):
+        if gap.primary and report.of("coverage"):
             continue
-        yield Finding(gap.node, "redundancy", gap.text, level="warning", needs=(_restoring(evidence, gap),))
+        yield Finding(gap.node, "redundancy", gap.text, level="warning", needs=(_action_for_gap(evidence, gap),))
 
 
-def _restoring(evidence: Evidence, gap: RedundancyGap) -> RepairAction:
+def _action_for_gap(evidence: Evidence, gap: RedundancyGap) -> RepairAction:
     if gap.spare == gap.node:
         return CompleteFormation("make it a replica")
     if gap.spare:
@@ -74,8 +74,8 @@ def _restoring(evidence: Evidence, gap: RedundancyGap) -> RepairAction:
     return ManualAction("start an empty server, and give the doctor its address, too", Turn.GROW)
 
 
-def hosts_of(evidence: Evidence) -> Mapping[str, str]:
+def hosts_by_node(evidence: Evidence) -> Mapping[str, str]:
     """Map each node to its machine: the declared one, or for an external server the host of its address."""
-    if evidence.places:
-        return {name: place.host for name, place in evidence.places.items()}
-    return {name: where.meet.host for name, where in evidence.nodes.items()}
+    if evidence.failure_domains:
+        return {name: domain.host for name, domain in evidence.failure_domains.items()}
+    return {name: addresses.meet.host for name, addresses in evidence.nodes.items()}

@@ -9,51 +9,51 @@ from dataclasses import replace
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, Level
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, Configure
 from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
-from valkey_bootstrap.planning.field_values import looks_like_an_address
+from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.text import listing, short_id
-from valkey_bootstrap.reconcile.rules.ping_interval import left_by_command
-from valkey_bootstrap.reconcile.rules.views import nameless, responding_servers
+from valkey_bootstrap.reconcile.rules.ping_interval import confirmed_leftovers
+from valkey_bootstrap.reconcile.rules.views import nodes_without_hostname, responding_servers
 
 
-def host_names(evidence: Evidence) -> Iterator[Finding]:
+def check_hostnames(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes whose hostname is unknown although clients are redirected by hostname."""
     nodes = responding_servers(evidence.views)
-    for name in nameless(nodes):
+    for name in nodes_without_hostname(nodes):
         if nodes[name].myself.hostname:
-            words = "not all nodes have heard its host name: clients get `?`"
-            yield Finding(name, "no-hostname", words, needs=(CompleteFormation("let the nodes tell each other"),))
+            message = "not all nodes have heard its host name: clients get `?`"
+            yield Finding(name, "no-hostname", message, needs=(CompleteFormation("let the nodes tell each other"),))
             continue
-        words = "announces no host name, but its clients are sent to one: they get `?`"
-        by_ip = evidence.change(f"CONFIG SET {ENDPOINT_TYPE} ip")
+        message = "announces no host name, but its clients are sent to one: they get `?`"
+        by_ip = evidence.config_command(f"CONFIG SET {ENDPOINT_TYPE} ip")
         repair = f"give it a name with `{ANNOUNCE_HOSTNAME}`, or send clients to IP addresses: {by_ip}"
-        finding = Finding(name, "no-hostname", words, repair, ANNOUNCE_HOSTNAME)
-        if name in evidence.announced and not looks_like_an_address(evidence.announced[name].host):
+        finding = Finding(name, "no-hostname", message, repair, ANNOUNCE_HOSTNAME)
+        if name in evidence.announced and not looks_like_ipv4(evidence.announced[name].host):
             finding = evidence.restart_if_managed(finding, "restores its name")
         yield finding
 
 
-def settings(evidence: Evidence) -> Iterator[Finding]:
+def check_settings(evidence: Evidence) -> Iterator[Finding]:
     """Find settings that were left behind by an interrupted formation, or that differ between nodes."""
     timeouts: dict[str, str] = {}
     for name, details in evidence.details.items():
-        left = left_by_command(details.settings, evidence.expected.get(name, {}))
-        if left:
-            words = "still has temporary settings of a command that was interrupted"
-            lines = tuple(f"{key} is {details.settings[key]} instead of {value}" for key, value in left.items())
-            finding = Finding(name, "formation-settings", words, "", listing(sorted(left)), lines, "warning")
+        leftovers = confirmed_leftovers(details.settings, evidence.expected_settings.get(name, {}))
+        if leftovers:
+            message = "still has temporary settings of a command that was interrupted"
+            lines = tuple(f"{key} is {details.settings[key]} instead of {value}" for key, value in leftovers.items())
+            finding = Finding(name, "formation-settings", message, "", listing(sorted(leftovers)), lines, "warning")
             repair = "restore them" if evidence.cluster else "finish that command, which restores them"
             yield replace(finding, needs=(CompleteFormation(repair),))
         timeout = details.settings.get("cluster-node-timeout")
         if timeout:
-            timeouts[name] = left.get("cluster-node-timeout", timeout)
-    common, others = _unlike_most(timeouts)
-    for name in others:
-        words = f"has another node timeout than most: {timeouts[name]} ms instead of {common} ms"
-        need = Configure("make them equal", "cluster-node-timeout", common, (name,))
-        yield Finding(name, "node-timeout", words, setting=need.key, level="warning", needs=(need,))
+            timeouts[name] = leftovers.get("cluster-node-timeout", timeout)
+    common, outliers = _find_outliers(timeouts)
+    for name in outliers:
+        message = f"has another node timeout than most: {timeouts[name]} ms instead of {common} ms"
+        action = Configure("make them equal", "cluster-node-timeout", common, (name,))
+        yield Finding(name, "node-timeout", message, setting=action.key, level="warning", needs=(action,))
 
 
-def encryption(evidence: Evidence) -> Iterator[Finding]:
+def check_tls_settings(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes whose use of TLS for node-to-node connections differs from the majority's.
 
     A bus port accepts either TLS or plaintext, never both. A replica may still reach a primary that listens on both
@@ -63,33 +63,33 @@ def encryption(evidence: Evidence) -> Iterator[Finding]:
     for setting, level in levels.items():
         values = {name: evidence.setting(name, setting) for name in evidence.details}
         known = {name: value for name, value in values.items() if value}
-        common, others = _unlike_most(known)
-        for name in others:
-            words = f"has `{setting} {known[name]}`, but most nodes have `{setting} {common}`"
-            repair = f"make them equal: {evidence.change(f'CONFIG SET {setting} {common}', nodes=[name])}"
-            yield Finding(name, "tls-differs", words, repair, setting, level=level)
+        common, outliers = _find_outliers(known)
+        for name in outliers:
+            message = f"has `{setting} {known[name]}`, but most nodes have `{setting} {common}`"
+            repair = f"make them equal: {evidence.config_command(f'CONFIG SET {setting} {common}', nodes=[name])}"
+            yield Finding(name, "tls-differs", message, repair, setting, level=level)
 
 
-def _unlike_most(values: Mapping[str, str]) -> tuple[str, list[str]]:
+def _find_outliers(values: Mapping[str, str]) -> tuple[str, list[str]]:
     """Return the most common value of a setting, and the nodes that have a different one."""
     counts = Counter(values.values())
     common = max(counts, key=lambda value: counts[value], default="")
     return common, [name for name, value in values.items() if value != common]
 
 
-def no_failover(evidence: Evidence) -> Iterator[Finding]:
+def check_failover_disabled(evidence: Evidence) -> Iterator[Finding]:
     """Find shards with failover disabled on all replicas, which is common during maintenance and easily forgotten."""
     setting = "cluster-replica-no-failover"
-    barred = {name for name, details in evidence.details.items() if details.settings.get(setting) == "yes"}
+    disabled = {name for name, details in evidence.details.items() if details.settings.get(setting) == "yes"}
     replicas: dict[str, set[str]] = {}
     nodes = responding_servers(evidence.views)
     for name, view in nodes.items():
         if view.myself.primary:
             replicas.setdefault(view.myself.primary, set()).add(name)
     names = {view.id: name for name, view in nodes.items()}
-    unprotected = [primary for primary, followers in replicas.items() if followers <= barred]
-    alone = sorted(names.get(primary, short_id(primary)) for primary in unprotected)
-    if alone:
-        words = f"no replica may take over from {listing(alone, 3)}"
-        need = Configure("allow it", setting, "no", tuple(sorted(barred)))
-        yield Finding("", "no-failover", words, setting=setting, level="warning", needs=(need,))
+    unprotected = [primary for primary, shard_replicas in replicas.items() if shard_replicas <= disabled]
+    primary_names = sorted(names.get(primary, short_id(primary)) for primary in unprotected)
+    if primary_names:
+        message = f"no replica may take over from {listing(primary_names, 3)}"
+        action = Configure("allow it", setting, "no", tuple(sorted(disabled)))
+        yield Finding("", "no-failover", message, setting=setting, level="warning", needs=(action,))

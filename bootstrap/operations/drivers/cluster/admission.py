@@ -13,121 +13,125 @@ from valkey_bootstrap.reconcile.nodes import Connect
 from valkey_bootstrap.reconcile.rules.admission import (
     Rejection,
     RejectionKind,
-    admit,
-    announced_places,
-    leads_elsewhere,
+    announced_endpoints,
+    check_can_form,
+    is_misrouted,
 )
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 
-async def refuse_unfit_servers(ctx: OperationContext[D], views: Views, *, by_shards: bool) -> None:
+async def require_admissible_servers(ctx: OperationContext[D], views: Views, *, by_shards: bool) -> None:
     """Raise a single error that lists every rejection of a planned server. For `by_shards`, see the admission rules."""
     plan = ctx.plan
-    suspected = admit(plan, views, managed=ctx.deployment.runtime is not None, by_shards=by_shards)
-    faults = await without_forwarded(suspected, plan.nodes, views, ctx.deployment.access.connect)
-    if faults:
-        raise refusal(faults, plan.name if ctx.deployment.runtime else "")
+    suspected = check_can_form(plan, views, managed=ctx.deployment.runtime is not None, by_shards=by_shards)
+    rejections = await confirm_rejections(suspected, plan.nodes, views, ctx.deployment.access.connect)
+    if rejections:
+        raise rejection_error(rejections, plan.name if ctx.deployment.runtime else "")
 
 
-async def without_forwarded(
-    faults: Sequence[Rejection], servers: Iterable[PlannedNode], views: Views, connect: Connect
+async def confirm_rejections(
+    rejections: Sequence[Rejection], servers: Iterable[PlannedNode], views: Views, connect: Connect
 ) -> tuple[Rejection, ...]:
     """Drop the rejections of announced ports that are forwarded correctly. Each port is queried for its node id."""
-    suspects = {fault.node for fault in faults if fault.kind == "port"}
+    suspects = {rejection.node for rejection in rejections if rejection.kind == "port"}
     if not suspects:
-        return tuple(faults)
+        return tuple(rejections)
     nodes = responding_servers(views)
-    places = {node: announced_places(node, nodes[node.name]) for node in servers if node.name in suspects}
-    async with open_clients(connect, {str(place): place for own in places.values() for place in own}) as clients:
-        answers = await clients.poll_patiently()
-    wrong = {node.name for node in places if leads_elsewhere(node, nodes[node.name], answers)}
-    return tuple(fault for fault in faults if fault.kind != "port" or fault.node in wrong)
+    announced = {node: announced_endpoints(node, nodes[node.name]) for node in servers if node.name in suspects}
+    async with open_clients(
+        connect, {str(address): address for addresses in announced.values() for address in addresses}
+    ) as clients:
+        probed = await clients.poll_with_retries()
+    misrouted = {node.name for node in announced if is_misrouted(node, nodes[node.name], probed)}
+    return tuple(rejection for rejection in rejections if rejection.kind != "port" or rejection.node in misrouted)
 
 
-def refusal(faults: Sequence[Rejection], cluster: str = "") -> Conflict | NodeFailed:
+def rejection_error(rejections: Sequence[Rejection], cluster: str = "") -> Conflict | NodeFailed:
     """Return a single error that lists the rejections of all nodes. `cluster` is "" for external servers."""
-    texts: dict[str, list[str]] = {}
-    for fault in faults:
-        texts.setdefault(fault.node, []).append(fault.text)
-    nodes = {node: "; ".join(own) for node, own in texts.items()}
+    reasons_by_node: dict[str, list[str]] = {}
+    for rejection in rejections:
+        reasons_by_node.setdefault(rejection.node, []).append(rejection.text)
+    nodes = {node: "; ".join(reasons) for node, reasons in reasons_by_node.items()}
     if len(nodes) == 1:
-        [(node, text)] = nodes.items()
-        message = f"{node} {text}"
+        [(node, reason)] = nodes.items()
+        message = f"{node} {reason}"
     else:
         message = f"{len(nodes)} servers cannot be used"
     # The kind that comes first in `_ERROR_TEMPLATES` determines the code and the hint. Nodes that could not be queried
     # come first, because the other rejections may disappear once they respond.
-    kind = min((fault.kind for fault in faults), key=list(_REFUSALS).index)
-    affected = list(dict.fromkeys(fault.node for fault in faults if fault.kind == kind))
-    code = _REFUSALS[kind].code
-    hint = _refusal_hint(kind, affected, cluster)
+    kind = min((rejection.kind for rejection in rejections), key=list(_ERROR_TEMPLATES).index)
+    affected = list(dict.fromkeys(rejection.node for rejection in rejections if rejection.kind == kind))
+    code = _ERROR_TEMPLATES[kind].code
+    hint = _rejection_hint(kind, affected, cluster)
     if kind in ("unreachable", "login", "protected"):
         return NodeFailed(message, code=code, nodes=nodes, hint=hint)
     return Conflict(message, code=code, nodes=nodes, hint=hint)
 
 
-def _refusal_hint(kind: RejectionKind, affected: Sequence[str], cluster: str) -> str:
+def _rejection_hint(kind: RejectionKind, affected: Sequence[str], cluster: str) -> str:
     """Return the hint for the nodes with this kind of rejection. `cluster` is "" for external servers."""
-    usual = _REFUSALS[kind]
+    template = _ERROR_TEMPLATES[kind]
     if not cluster:
         # External servers are named by their addresses, which `status` accepts.
-        return usual.hint.format(node=affected[0])
+        return template.hint.format(node=affected[0])
     node_flags = " ".join(f"--node {node}" for node in affected)
     restart = f"`valkey-bootstrap restart {cluster} {node_flags}`"
     if kind == "unreachable":
         return f"restart what hangs: {restart}"
     if kind == "login":
         return f"a restart restores users and passwords unless `ACL SAVE` stored others: {restart}"
-    if usual.code in ("not-empty", "other-shards"):
+    if template.code in ("not-empty", "other-shards"):
         return f"see what is wrong: `valkey-bootstrap doctor {cluster}`"
-    return usual.hint
+    return template.hint
 
 
-class _Refusal(NamedTuple):
+class _ErrorTemplate(NamedTuple):
     """The code and hint of an error. In the hint, ``{node}`` is replaced by the first affected server."""
 
     code: str
     hint: str
 
 
-_OTHER_CLUSTER = (
+_OTHER_CLUSTER_HINT = (
     "see its cluster: `valkey-bootstrap status {node}`; to use the server for another one, reset it first with "
     "`CLUSTER RESET`, which can delete its data"
 )
 
-_REFUSALS: Mapping[RejectionKind, _Refusal] = {
-    "login": _Refusal(code="login-failed", hint="give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD"),
-    "protected": _Refusal(
+_ERROR_TEMPLATES: Mapping[RejectionKind, _ErrorTemplate] = {
+    "login": _ErrorTemplate(
+        code="login-failed", hint="give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD"
+    ),
+    "protected": _ErrorTemplate(
         code="protected-mode",
         hint="start them with a password, and give it with --password-file; "
         "or in a safe network with `protected-mode no`",
     ),
-    "unreachable": _Refusal(code="unreachable", hint="start the servers, or correct the addresses"),
-    "mode": _Refusal(code="no-cluster-mode", hint="start the servers with `cluster-enabled yes`"),
-    "version": _Refusal(code="server-too-old", hint="use Valkey 7.2 or newer, or Redis 7.0"),
-    "clash": _Refusal(code="incompatible-servers", hint="use either Valkey or Redis on all nodes"),
-    "copy": _Refusal(
+    "unreachable": _ErrorTemplate(code="unreachable", hint="start the servers, or correct the addresses"),
+    "mode": _ErrorTemplate(code="no-cluster-mode", hint="start the servers with `cluster-enabled yes`"),
+    "version": _ErrorTemplate(code="server-too-old", hint="use Valkey 7.2 or newer, or Redis 7.0"),
+    "clash": _ErrorTemplate(code="incompatible-servers", hint="use either Valkey or Redis on all nodes"),
+    "copy": _ErrorTemplate(
         code="same-node-id",
         hint="stop these servers, delete the `nodes.conf` in the directory of each, and start them again",
     ),
-    "twice": _Refusal(code="same-node-twice", hint="give every server once"),
-    "loopback": _Refusal(
+    "twice": _ErrorTemplate(code="same-node-twice", hint="give every server once"),
+    "loopback": _ErrorTemplate(
         code="loopback-address",
         hint="give an address at which the other nodes reach it; `ip -4 address` lists the addresses of this machine",
     ),
-    "port": _Refusal(
+    "port": _ErrorTemplate(
         code="announced-port-differs",
         hint="give the address and port at which the other nodes reach it, or announce a port that is forwarded to it",
     ),
-    "shard": _Refusal(
+    "shard": _ErrorTemplate(
         code="other-shards", hint="name the shards as they are: `valkey-bootstrap status {node}` shows them"
     ),
-    "keys": _Refusal(
+    "keys": _ErrorTemplate(
         code="not-empty", hint="use empty servers; to see what these belong to: `valkey-bootstrap status {node}`"
     ),
-    "functions": _Refusal(
+    "functions": _ErrorTemplate(
         code="not-empty", hint="use empty servers; `FUNCTION FLUSH` deletes functions that are not needed any more"
     ),
-    "slots": _Refusal(code="not-empty", hint=_OTHER_CLUSTER),
-    "peers": _Refusal(code="not-empty", hint=_OTHER_CLUSTER),
+    "slots": _ErrorTemplate(code="not-empty", hint=_OTHER_CLUSTER_HINT),
+    "peers": _ErrorTemplate(code="not-empty", hint=_OTHER_CLUSTER_HINT),
 }

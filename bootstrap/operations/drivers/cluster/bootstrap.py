@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, FirstWrite, Meet, Replicate, SetEpoch, Step
-from valkey_bootstrap.reconcile.rules.next_steps import Goal, meet_command, meeting_pairs
-from valkey_bootstrap.reconcile.rules.placeholder_primary import follows_placeholder, in_transactions
+from valkey_bootstrap.reconcile.rules.next_steps import Goal, meet_command, meet_pairs
+from valkey_bootstrap.reconcile.rules.placeholder_primary import in_transactions, is_placeholder_replica
 from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, responding_servers
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ async def bootstrap_cluster(loop: ReconcileLoop, goal: Goal, views: Views) -> No
     nodes = goal.members
     if _are_new(nodes, views):
         # 1. Epochs and slots.
-        loop.report(views)
+        loop.report_progress(views)
         steps = missing_epochs_and_slots(nodes, views)
         if steps:
             await loop.send(steps)
@@ -37,13 +37,13 @@ async def bootstrap_cluster(loop: ReconcileLoop, goal: Goal, views: Views) -> No
 
     if _are_ready_to_meet(nodes, views):
         # 2. MEET.
-        agreement = loop.report(views)
+        health = loop.report_progress(views)
         await loop.send(meet_commands(nodes))
 
         # 3. REPLICATE, on each replica as soon as it knows its primary. Other nodes may still be meeting.
         node_ids = {name: view.id for name, view in responding_servers(views).items()}
         await loop.send_when_known(replicate_commands(nodes, node_ids))
-        await loop.pause(goal, agreement, met=True)
+        await loop.pause(goal, health, met=True)
 
     # 4. Convergence: every node reports the same members, slots and roles (`reconcile/rules/convergence.py`).
     # The loop also sends any missing commands, for example after a lost message, an interrupted run or a restart.
@@ -71,15 +71,15 @@ def missing_epochs_and_slots(nodes: Sequence[PlannedNode], views: Views) -> list
     `create` sends them to each server as soon as it responds. Its primaries need the reset: they start as replicas of a
     placeholder, which saves two seconds (`startup_delay.py`).
     """
-    answers = responding_servers(views)
-    unused = [node for node in nodes if node.name in answers and _is_unused(answers[node.name])]
-    reset = [node.name for node in unused if follows_placeholder(answers[node.name])]
+    servers = responding_servers(views)
+    unused = [node for node in nodes if node.name in servers and _is_unused(servers[node.name])]
+    reset = [node.name for node in unused if is_placeholder_replica(servers[node.name])]
     return epoch_and_slot_commands(unused, reset)
 
 
 def meet_commands(nodes: Sequence[PlannedNode]) -> list[Meet]:
     """Return the commands of step 2. They use each node's peer address, which may differ from its client address."""
-    return [meet_command(node, peer) for node, peer in meeting_pairs(nodes)]  # CLUSTER MEET 172.28.0.3 6380
+    return [meet_command(node, peer) for node, peer in meet_pairs(nodes)]  # CLUSTER MEET 172.28.0.3 6380
 
 
 def replicate_commands(nodes: Sequence[PlannedNode], node_ids: Mapping[str, str]) -> list[Replicate]:
@@ -103,7 +103,7 @@ def _are_ready_to_meet(nodes: Sequence[PlannedNode], views: Views) -> bool:
 def _is_unused(view: View) -> bool:
     if not isinstance(view, NodeView) or view.keys:
         return False
-    return follows_placeholder(view) or (view.blank and view.epoch == 0)
+    return is_placeholder_replica(view) or (view.blank and view.epoch == 0)
 
 
 def _has_only_epoch_and_slots(node: PlannedNode, view: View) -> bool:

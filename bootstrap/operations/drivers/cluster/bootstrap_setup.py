@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.operations.drivers.base import FormResult
-from valkey_bootstrap.operations.drivers.cluster.admission import refuse_unfit_servers
+from valkey_bootstrap.operations.drivers.cluster.admission import require_admissible_servers
 from valkey_bootstrap.operations.drivers.cluster.bootstrap import bootstrap_cluster
 from valkey_bootstrap.operations.drivers.cluster.convergence import readiness_deadline
 from valkey_bootstrap.operations.drivers.cluster.startup_delay import show_cluster_state
@@ -19,25 +19,25 @@ from valkey_bootstrap.planning.slots import expand, slots_text
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
-from valkey_bootstrap.reconcile.probe import read_holders
+from valkey_bootstrap.reconcile.probe import find_key_holders
 from valkey_bootstrap.reconcile.progress import formation_phases
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, check_converged
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
-from valkey_bootstrap.reconcile.rules.views import Views, only_loading, responding_servers
+from valkey_bootstrap.reconcile.rules.views import Views, is_only_loading, responding_servers
 from valkey_bootstrap.reconcile.tuning import (
     ConfigOverride,
     OverrideFactory,
-    fast_window,
-    foreign_window,
-    in_use,
-    own_window,
-    patient_window,
-    restore,
-    while_forming,
+    apply_migration_override,
+    apply_override,
+    external_override,
+    formation_settings,
+    live_change_settings,
+    managed_override,
+    restore_settings,
 )
 
-_SOLVED_LATER: tuple[HealthIssueKind, ...] = ("forbidden", "hidden", "open")
+_DEFERRED_ISSUES: tuple[HealthIssueKind, ...] = ("forbidden", "hidden", "open")
 """Issues resolved after the bootstrap: a hidden `cluster_state`, replicas missing from `CLUSTER SLOTS`, open slots."""
 
 
@@ -49,22 +49,24 @@ async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards
     """
     async with readiness_deadline(ctx) as stalls:
         before = await _poll_when_loaded(ctx.clients, ctx.reporter)
-        await refuse_unfit_servers(ctx, before, by_shards=by_shards)
-        window = await _window(ctx, command, in_use if _serves(before) else while_forming)
+        await require_admissible_servers(ctx, before, by_shards=by_shards)
+        override = await _config_override(
+            ctx, command, live_change_settings if _is_serving(before) else formation_settings
+        )
         if not ctx.fresh and _is_complete(ctx.plan, before):
             # An interrupted command may have left the config override in place.
-            await restore(window, ctx.clients, ctx.reporter)
+            await restore_settings(override, ctx.clients, ctx.reporter)
             return FormResult(before, changed=False, new=False, allows_test_key=False)
         goal = Goal(ctx.plan.nodes, holders=await _find_slot_holders(ctx, before))
-        async with fast_window(window, ctx.clients, ctx.reporter) as tempo:
-            with formation_phases(ctx.plan, ctx.reporter) as tell:
+        async with apply_override(override, ctx.clients, ctx.reporter) as tuner:
+            with formation_phases(ctx.plan, ctx.reporter) as on_round:
                 loop = ReconcileLoop(
-                    ctx.clients, ctx.reporter, tell, ctx.plan.announced, tempo, _SOLVED_LATER, stalls=stalls
+                    ctx.clients, ctx.reporter, on_round, ctx.plan.announced, tuner, _DEFERRED_ISSUES, stalls=stalls
                 )
                 await bootstrap_cluster(loop, goal, before)
                 views = await _open_to_clients(ctx, loop, goal)
     if any(view.myself.open_slots for view in responding_servers(views).values()):
-        views = await _finish_moves(ctx, views, command)
+        views = await _finish_migrations(ctx, views, command)
     servers = responding_servers(before).values()
     return FormResult(
         views,
@@ -77,7 +79,7 @@ async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards
 async def _find_slot_holders(ctx: OperationContext[D], views: Views) -> Mapping[int, str]:
     """Return the primaries that hold keys of unassigned slots. Warn about unassigned slots whose keys are gone."""
     nodes = responding_servers(views)
-    holders = await read_holders(ctx.clients, views)
+    holders = await find_key_holders(ctx.clients, views)
     if any(view.keys for view in nodes.values()):
         lost = expand(unowned_slots(nodes)) - holders.keys()
         if lost:
@@ -87,54 +89,56 @@ async def _find_slot_holders(ctx: OperationContext[D], views: Views) -> Mapping[
 
 async def _open_to_clients(ctx: OperationContext[D], loop: ReconcileLoop, goal: Goal) -> Views:
     """Show `cluster_state` to clients, and wait until `CLUSTER SLOTS` lists every replica."""
-    if loop.agreement(goal).only("open"):
-        return loop.last
-    await show_cluster_state(ctx, loop.last)
-    loop.may_remain = ["open"]
+    if loop.check_converged(goal).only("open"):
+        return loop.last_views
+    await show_cluster_state(ctx, loop.last_views)
+    loop.tolerated = ["open"]
     return await loop.run(goal)
 
 
-async def _window(ctx: OperationContext[D], command: str, opening: OverrideFactory) -> ConfigOverride:
+async def _config_override(ctx: OperationContext[D], command: str, factory: OverrideFactory) -> ConfigOverride:
     if ctx.deployment.runtime:
-        return own_window(ctx.plan, opening)
-    return await foreign_window(ctx.clients, ctx.reporter, command, opening)
+        return managed_override(ctx.plan, factory)
+    return await external_override(ctx.clients, ctx.reporter, command, factory)
 
 
-async def _finish_moves(ctx: OperationContext[D], views: Views, command: str) -> Views:
+async def _finish_migrations(ctx: OperationContext[D], views: Views, command: str) -> Views:
     """Finish interrupted slot migrations, and return the views of the last poll."""
-    from valkey_bootstrap.reconcile.move_slots import settle
+    from valkey_bootstrap.reconcile.move_slots import finish_pending_moves
 
     clients = ctx.clients
     reporter = ctx.reporter
     cluster = Deployment(ctx.plan.name, None, ctx.deployment.access, ctx.plan.nodes)
     await check_writes(ctx, views)  # a migration writes keys
     with reporter.phase("settle", "Finishing interrupted moves", "Finished interrupted moves") as phase:
-        window = await _window(ctx, command, in_use)
-        async with patient_window(window, clients, reporter, views):
+        override = await _config_override(ctx, command, live_change_settings)
+        async with apply_migration_override(override, clients, reporter, views):
             while check_converged(views).of("open"):
-                if not await settle(cluster, clients, views, phase, timeout=ctx.timeout):
+                if not await finish_pending_moves(cluster, clients, views, phase, timeout=ctx.timeout):
                     break
                 views = await clients.poll()
-    ctx.deadline.begin_again()  # migrations have their own timeout
+    ctx.deadline.restart()  # migrations have their own timeout
     return views
 
 
 async def _poll_when_loaded(clients: Clients, reporter: Reporter) -> Views:
     """Poll all nodes, waiting for any that are still loading their data."""
-    views = await clients.poll_patiently()
-    if only_loading(views):
+    views = await clients.poll_with_retries()
+    if is_only_loading(views):
         with reporter.phase("load", "Waiting until all data is loaded", "All data is loaded"):
-            views = await until_loaded(clients, views)
+            views = await wait_until_loaded(clients, views)
     return views
 
 
-async def until_loaded(clients: Clients, views: Views, seconds: float = math.inf) -> Views:
+async def wait_until_loaded(clients: Clients, views: Views, seconds: float = math.inf) -> Views:
     """Poll while nodes are loading their data, unless others fail to respond. `views` are from the last poll."""
-    last = await poll_until(clients, lambda now: still_loading(now) if only_loading(now) else "", seconds, first=views)
-    return last.views
+    result = await poll_until(
+        clients, lambda polled: still_loading(polled) if is_only_loading(polled) else "", seconds, first=views
+    )
+    return result.views
 
 
-def _serves(views: Views) -> bool:
+def _is_serving(views: Views) -> bool:
     """Return whether clients may be using the cluster: a primary that holds keys accepts commands for them."""
     return any(
         view.keys and view.state == "ok" and view.myself.role == "primary"
@@ -144,5 +148,5 @@ def _serves(views: Views) -> bool:
 
 def _is_complete(plan: Plan, views: Views) -> bool:
     """Return whether the cluster is healthy, and each of its nodes has slots or a primary."""
-    found = check_converged(views, plan.announced)
-    return found.healthy and found.layout is not None and all(shard.slots for shard in found.layout.shards)
+    health = check_converged(views, plan.announced)
+    return health.healthy and health.layout is not None and all(shard.slots for shard in health.layout.shards)

@@ -12,15 +12,15 @@ from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.commands import BumpEpoch
-from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, outranking
+from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, epoch_bump_steps
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 
-OUTRANK_SECONDS = 30.0
+BUMP_EPOCH_SECONDS = 30.0
 """The timeout for bumping config epochs. Nodes learn each other's epochs from pings, a second or more apart."""
 
 
-async def outrank(
+async def bump_config_epochs(
     claims: Collection[SlotClaim], clients: Clients, reporter: Reporter, layout: Layout | None = None
 ) -> None:
     """Give the new owners of slots higher config epochs than the old owners claim, before an old owner rejoins.
@@ -28,12 +28,12 @@ async def outrank(
     `layout` names the future owners of the slots. None means the current owners.
     """
     steps: Sequence[BumpEpoch] = ()
-    with anyio.move_on_after(OUTRANK_SECONDS):
+    with anyio.move_on_after(BUMP_EPOCH_SECONDS):
         while claims:
-            nodes = responding_servers(await clients.poll_patiently())
+            nodes = responding_servers(await clients.poll_with_retries())
             if not nodes:
                 break
-            steps = outranking(claims, layout or current_layout(nodes), nodes)
+            steps = epoch_bump_steps(claims, layout or current_layout(nodes), nodes)
             if not steps:
                 return
             await run_steps(clients, reporter, steps)

@@ -11,7 +11,7 @@ import anyio
 from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.operations.context import D, ManagedContext, OperationContext
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
-from valkey_bootstrap.operations.observe.status import not_in_time
+from valkey_bootstrap.operations.observe.status import goal_timeout_error
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
@@ -22,7 +22,7 @@ from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, Health
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector
-from valkey_bootstrap.reconcile.tuning import fast_window, in_use, own_window
+from valkey_bootstrap.reconcile.tuning import apply_override, live_change_settings, managed_override
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 
 if TYPE_CHECKING:
@@ -34,18 +34,18 @@ async def readiness_deadline(ctx: OperationContext[D]) -> AsyncIterator[StallDet
     """Abort the block with a diagnosis of what is missing and why: at the deadline, or on a permanent failure."""
     stalls = StallDetector()
 
-    async def watch() -> None:
+    async def fail_fast() -> None:
         await stalls.wait_for_stall()
-        raise await _inquiry(ctx).lasting_cause(stalls)
+        raise await _make_diagnoser(ctx).detect_permanent_failure(stalls)
 
     with anyio.move_on_after(ctx.deadline.remaining) as scope:
-        async with background_task(watch):
+        async with background_task(fail_fast):
             yield stalls
     if scope.cancelled_caught:
-        raise await _inquiry(ctx).explain_timeout(ctx.timeout, ctx.reporter)
+        raise await _make_diagnoser(ctx).explain_timeout(ctx.timeout, ctx.reporter)
 
 
-def _inquiry(ctx: OperationContext[D]) -> TimeoutDiagnoser:
+def _make_diagnoser(ctx: OperationContext[D]) -> TimeoutDiagnoser:
     # Imported here, because most formations do not need the doctor.
     from valkey_bootstrap.operations.observe.timeout_causes import TimeoutDiagnoser
 
@@ -59,59 +59,59 @@ def _inquiry(ctx: OperationContext[D]) -> TimeoutDiagnoser:
 
 def fast_gossip(ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
     """Make these servers ping more often during a block. Clients may be using them."""
-    return fast_window(own_window(ctx.plan, in_use), clients, ctx.reporter)
+    return apply_override(managed_override(ctx.plan, live_change_settings), clients, ctx.reporter)
 
 
-async def converge(
-    ctx: ManagedContext, layout: Layout | None, tell: ProgressCallback, may_remain: Collection[HealthIssueKind]
+async def converge_cluster(
+    ctx: ManagedContext, layout: Layout | None, on_progress: ProgressCallback, tolerated: Collection[HealthIssueKind]
 ) -> Views:
     """Apply the roles of a layout, and wait for convergence. A `layout` of None keeps the current roles."""
     plan = ctx.plan
     goal = Goal(plan.nodes, layout)
 
-    def tell_agreement(agreement: HealthReport, *_: object) -> None:
-        tell(summarize(agreement, len(plan.nodes)))
+    def report_progress(health: HealthReport, *_: object) -> None:
+        on_progress(summarize(health, len(plan.nodes)))
 
-    loop = ReconcileLoop(ctx.clients, ctx.reporter, tell_agreement, plan.announced, may_remain=may_remain)
+    loop = ReconcileLoop(ctx.clients, ctx.reporter, report_progress, plan.announced, tolerated=tolerated)
     with anyio.move_on_after(ctx.deadline.remaining):
         # Reapply the override after each restart, because a restarted server has its configured settings.
-        async with fast_gossip(ctx, ctx.clients), ctx.failing_early(loop.stalls, ctx.clients.names):
+        async with fast_gossip(ctx, ctx.clients), ctx.fail_fast(loop.stalls, ctx.clients.names):
             return await loop.run(goal)
-    text = f"the nodes did not agree after {ctx.timeout:g} s"
-    raise not_in_time(ctx.deployment.command("doctor"), text, loop, goal)
+    message = f"the nodes did not agree after {ctx.timeout:g} s"
+    raise goal_timeout_error(ctx.deployment.command("doctor"), message, loop, goal)
 
 
-async def join(ctx: ManagedContext, names: Collection[str]) -> None:
+async def join_cluster(ctx: ManagedContext, names: Collection[str]) -> None:
     """Wait until started nodes have rejoined their cluster. Other nodes may be stopped or unresponsive."""
     plan = ctx.plan
     reporter = ctx.reporter
     deadline = ctx.deadline
     others = ctx.clients.only(ctx.running.difference(names))
-    working = {*names, *responding_servers(await others.poll_patiently())}
-    members = [node for node in plan.nodes if node.name in working]
+    responding = {*names, *responding_servers(await others.poll_with_retries())}
+    members = [node for node in plan.nodes if node.name in responding]
     goal = Goal(members, absent=[node for node in plan.nodes if node not in members])
-    clients = ctx.clients.only(working)
+    clients = ctx.clients.only(responding)
     joined = anyio.CancelScope()
 
-    def stop_when_joined(agreement: HealthReport, todo: NextSteps, _steps: Sequence[Step]) -> None:
+    def stop_when_joined(health: HealthReport, pending: NextSteps, _steps: Sequence[Step]) -> None:
         # Other nodes may have problems that no command solves.
-        if not todo.steps and not _still_joining(agreement, names, loop.last):
+        if not pending.steps and not _is_still_joining(health, names, loop.last_views):
             joined.cancel()
 
     loop = ReconcileLoop(clients, reporter, stop_when_joined, plan.announced)
     # The diagnosis would also blame absent nodes, which the started nodes do not wait for.
-    failing_early = nullcontext() if goal.absent else ctx.failing_early(loop.stalls, names)
+    fail_fast = nullcontext() if goal.absent else ctx.fail_fast(loop.stalls, names)
     with reporter.phase("join", "Joining", "Joined the cluster"):
         with anyio.move_on_after(deadline.remaining):
-            async with fast_gossip(ctx, clients), failing_early:
+            async with fast_gossip(ctx, clients), fail_fast:
                 with joined:
                     await loop.run(goal)
             return
-        text = f"{listing(sorted(names))} did not join the cluster within {deadline.seconds:g} s"
-        raise not_in_time(f"`valkey-bootstrap doctor {plan.name}`", text, loop, goal)
+        message = f"{listing(sorted(names))} did not join the cluster within {deadline.seconds:g} s"
+        raise goal_timeout_error(f"`valkey-bootstrap doctor {plan.name}`", message, loop, goal)
 
 
-def _still_joining(agreement: HealthReport, names: Collection[str], views: Views) -> bool:
+def _is_still_joining(health: HealthReport, names: Collection[str], views: Views) -> bool:
     """Return whether the started nodes are not part of the cluster yet.
 
     They and the other nodes must know each other and their roles. If every slot has a running owner, the cluster must
@@ -121,11 +121,11 @@ def _still_joining(agreement: HealthReport, names: Collection[str], views: Views
     nodes = responding_servers(views)
     ids = {view.id for view in nodes.values()}
     kinds: tuple[HealthIssueKind, ...] = ("silent", "unknown", "belief", "replication", "hidden", "address")
-    if not agreement.of("silent", "coverage"):
+    if not health.of("silent", "coverage"):
         kinds += ("state", "flag", "link")
     return any(
-        doubt.kind == "state" or doubt.node in names or doubt.about in names
-        for doubt in agreement.of(*kinds)
+        issue.kind == "state" or issue.node in names or issue.about in names
+        for issue in health.of(*kinds)
         # A replica cannot be in sync while its primary is stopped.
-        if not (doubt.kind == "replication" and nodes[doubt.node].myself.primary not in ids)
+        if not (issue.kind == "replication" and nodes[issue.node].myself.primary not in ids)
     )

@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from valkey_bootstrap.operations.context import ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.base import FormResult, ModeDriver
 from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster
-from valkey_bootstrap.operations.drivers.cluster.convergence import converge, fast_gossip, join
+from valkey_bootstrap.operations.drivers.cluster.convergence import converge_cluster, fast_gossip, join_cluster
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.drivers.cluster.start import start_cluster
 from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
@@ -35,7 +35,7 @@ class ClusterDriver(ModeDriver):
         return await verify_cluster(ctx, formed)
 
     async def join(self, ctx: ManagedContext, names: Collection[str]) -> None:
-        await join(ctx, names)
+        await join_cluster(ctx, names)
 
     async def stop(self, ctx: ManagedContext, names: Sequence[str]) -> None:
         from valkey_bootstrap.operations.nodes.shutdown import stop_servers
@@ -46,10 +46,10 @@ class ClusterDriver(ModeDriver):
         self,
         ctx: ManagedContext,
         layout: Layout | None,
-        tell: ProgressCallback,
-        may_remain: Collection[HealthIssueKind],
+        on_progress: ProgressCallback,
+        tolerated: Collection[HealthIssueKind],
     ) -> Views:
-        return await converge(ctx, layout, tell, may_remain)
+        return await converge_cluster(ctx, layout, on_progress, tolerated)
 
     async def promote(self, ctx: OperationContext[Deployment], ref: str | int) -> Status:
         from valkey_bootstrap.operations.drivers.cluster.failover import fail_over
@@ -71,18 +71,18 @@ class ClusterDriver(ModeDriver):
     async def update_credentials(self, ctx: ManagedContext) -> None:
         """Do nothing, since every cluster node supports `CONFIG SET`."""
 
-    def require_successor(self, ctx: ManagedContext, victims: FaultTargets) -> None:
+    def require_successor(self, ctx: ManagedContext, targets: FaultTargets) -> None:
         from valkey_bootstrap.operations.drivers.cluster.faults import require_successor
 
         del ctx
-        require_successor(victims.names, victims.all_views)
+        require_successor(targets.names, targets.all_views)
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
         """Do nothing, since every cluster node stores the roles in its `nodes.conf`."""
 
     async def await_failover(
-        self, ctx: ManagedContext, kind: FaultKind, victims: FaultTargets, tell: ProgressCallback
+        self, ctx: ManagedContext, kind: FaultKind, targets: FaultTargets, on_progress: ProgressCallback
     ) -> Mapping[str, str]:
         from valkey_bootstrap.operations.drivers.cluster.faults import await_failover
 
-        return await await_failover(kind, victims, tell, ctx.timeout)
+        return await await_failover(kind, targets, on_progress, ctx.timeout)

@@ -8,62 +8,62 @@ import anyio
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.context import OperationContext
-from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
+from valkey_bootstrap.operations.drivers.cluster.config_epochs import bump_config_epochs
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.lookup.find import find_node
-from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, not_in_time
+from valkey_bootstrap.operations.observe.status import Status, goal_timeout_error, make_status, not_healthy_error
 from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged, summarize
-from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, promoted
+from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
-from valkey_bootstrap.reconcile.rules.topology import LostNode, current_layout, lost_nodes, without
-from valkey_bootstrap.reconcile.rules.views import LATE, PollFailure, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.topology import LostNode, current_layout, exclude_nodes, lost_nodes
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, Views, responding_servers
 
 
 async def fail_over(ctx: OperationContext[Deployment], ref: str | int) -> Status:
     deployment = ctx.deployment
     reporter = ctx.reporter
-    views = await ctx.clients.poll_patiently()
+    views = await ctx.clients.poll_with_retries()
     node = (await find_node(deployment, ref)).name
     dead = _require_healthy_or_dead_primary(node, deployment, views)
     dead_name = next(iter(dead), "")
-    bring_back = _hint_to_bring_back(dead_name, deployment)
+    restart_hint = _restart_hint(dead_name, deployment)
     if dead and not dead[dead_name].slots:
         message = f"{dead_name} does not answer, but owns no slots, so no replica has to take over"
-        reporter.warn(f"{message}; {bring_back}")
+        reporter.warn(f"{message}; {restart_hint}")
         return make_status(deployment, ctx.state, views)
     replica = best_replica(node, views, dead)
     if replica is None:
-        hint = bring_back if dead else _hint_to_add_replica(node, deployment)
+        hint = restart_hint if dead else _add_replica_hint(node, deployment)
         message = f"{node} is a primary without a replica, so no node can take over"
         raise UsageError(message, code="no-replica", hint=hint)
     if dead:
         loss = "writes that it had not received are lost"
-        reporter.warn(f"{dead_name} does not answer: {replica} takes over, and {loss}; {bring_back}")
+        reporter.warn(f"{dead_name} does not answer: {replica} takes over, and {loss}; {restart_hint}")
     return await _promote(ctx, views, replica, dead)
 
 
 def _require_healthy_or_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, LostNode]:
     """Return the dead primary of this node's shard, if any. Raises `Conflict` for any other health issue."""
-    agreement = check_converged(views, deployment.announced)
-    if agreement.healthy:
+    health = check_converged(views, deployment.announced)
+    if health.healthy:
         return {}
-    dead = dead_primary(node, deployment, views)
+    dead = find_dead_primary(node, deployment, views)
     if not dead:
-        raise not_healthy(deployment, agreement, len(views))
+        raise not_healthy_error(deployment, health, len(views))
     return dead
 
 
-def _hint_to_bring_back(node: str, deployment: Deployment) -> str:
+def _restart_hint(node: str, deployment: Deployment) -> str:
     if deployment.runtime:
         return f"to bring {node} back, run `valkey-bootstrap start {deployment.name}`"
     return f"to bring {node} back, start its server"
 
 
-def _hint_to_add_replica(primary: str, deployment: Deployment) -> str:
+def _add_replica_hint(primary: str, deployment: Deployment) -> str:
     command = "add-node" if deployment.runtime else "add-node HOST:PORT"
     return f"add a replica first: `valkey-bootstrap {command} --replica-of {primary}`"
 
@@ -74,65 +74,67 @@ async def _promote(
     """Promote the replica, and return the status once all live nodes have converged."""
     deployment = ctx.deployment
     reporter = ctx.reporter
-    goal = _goal(deployment, views, replica, dead)
+    goal = _failover_goal(deployment, views, replica, dead)
     # Do not poll a dead node again: on a container network, each poll would block until it times out.
-    living = ctx.clients.only([member.name for member in goal.members])
+    live_clients = ctx.clients.only([member.name for member in goal.members])
     with reporter.phase("failover", f"Promoting {replica}", f"Promoted {replica}") as phase:
 
-        def report_progress(now: HealthReport, todo: NextSteps, _steps: Sequence[Step]) -> None:
-            if now.layout is not None and any(shard.primary == replica for shard in now.layout.shards):
-                phase.progress(1, summarize(now, len(views)))
+        def report_progress(health: HealthReport, pending: NextSteps, _steps: Sequence[Step]) -> None:
+            if health.layout is not None and any(shard.primary == replica for shard in health.layout.shards):
+                phase.progress(1, summarize(health, len(views)))
             else:
-                phase.progress(0, todo.waiting_for or f"{replica} is not a primary yet")
+                phase.progress(0, pending.waiting_for or f"{replica} is not a primary yet")
 
-        loop = ReconcileLoop(living, reporter, report_progress, deployment.announced)
+        loop = ReconcileLoop(live_clients, reporter, report_progress, deployment.announced)
         with anyio.move_on_after(ctx.timeout):
             views = {**views, **await loop.run(goal)}
             if deployment.runtime:
                 claims = await read_claims(deployment.runtime, deployment.name, dead)
-                await outrank(claims.values(), living, reporter)
+                await bump_config_epochs(claims.values(), live_clients, reporter)
             return make_status(deployment, ctx.state, views)
-        text = f"the failover to {replica} was not complete after {ctx.timeout:g} s"
-        raise not_in_time(deployment.command("doctor"), text, loop, goal)
+        message = f"the failover to {replica} was not complete after {ctx.timeout:g} s"
+        raise goal_timeout_error(deployment.command("doctor"), message, loop, goal)
 
 
-def _goal(deployment: Deployment, views: Views, replica: str, dead: Mapping[str, LostNode]) -> Goal:
+def _failover_goal(deployment: Deployment, views: Views, replica: str, dead: Mapping[str, LostNode]) -> Goal:
     """Return the goal in which this replica is the primary. A dead primary is absent, and may come back later."""
     members = [as_member(node) for node in deployment.nodes]
     return Goal(
         [member for member in members if member.name not in dead],
-        promoted(current_layout(responding_servers(views), dead), replica, absent=dead),
+        layout_after_failover(current_layout(responding_servers(views), dead), replica, absent=dead),
         absent=[member for member in members if member.name in dead],
     )
 
 
-def dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, LostNode]:
+def find_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[str, LostNode]:
     """Return the dead primary of this node's shard, keyed by name. Empty if it is alive, or there are other issues.
 
     `node` may be that primary itself. The dead primary has no slots if a replica has already been promoted.
     """
-    members = {each.name: as_member(each) for each in deployment.nodes}
+    members = {member.name: as_member(member) for member in deployment.nodes}
     nodes = responding_servers(views)
-    silent = {name: view.code for name, view in views.items() if isinstance(view, PollFailure)}
-    lost = lost_nodes([members[name] for name, code in silent.items() if code in ("unreachable", *LATE)], views)
+    failures = {name: view.code for name, view in views.items() if isinstance(view, PollFailure)}
+    lost = lost_nodes(
+        [members[name] for name, code in failures.items() if code in ("unreachable", *TIMEOUT_CODES)], views
+    )
     if node in nodes:
         primary = nodes[node].myself.primary
     elif node in lost:
         primary = lost[node].id
     else:
         primary = None
-    dead = {name: each for name, each in lost.items() if each.id == primary and each.primary is None}
-    doubts = check_converged(without([members[name] for name in dead], views), deployment.announced).doubts
-    if any(each.slots for each in dead.values()):
+    dead = {name: member for name, member in lost.items() if member.id == primary and member.primary is None}
+    issues = check_converged(exclude_nodes([members[name] for name in dead], views), deployment.announced).doubts
+    if any(member.slots for member in dead.values()):
         # Without this primary, the cluster state is not ok and its replicas are disconnected. Slot coverage by the
         # other primaries is checked below.
         orphans = {name for name, view in nodes.items() if view.myself.primary == primary}
-        doubts = tuple(
-            doubt
-            for doubt in doubts
-            if doubt.kind not in ("state", "coverage") and not (doubt.kind == "replication" and doubt.node in orphans)
+        issues = tuple(
+            issue
+            for issue in issues
+            if issue.kind not in ("state", "coverage") and not (issue.kind == "replication" and issue.node in orphans)
         )
     slots = sorted(pair for shard in current_layout(nodes, dead).shards for pair in shard.slots)
-    if doubts or not is_partition(slots):
+    if issues or not is_partition(slots):
         return {}
     return dead

@@ -9,7 +9,7 @@ from valkey_bootstrap.errors import Conflict, NotConverged
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, FaultTargets
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.rules.manual_failover import owner_of
+from valkey_bootstrap.reconcile.rules.manual_failover import find_slot_owner
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 
 
@@ -17,9 +17,9 @@ def require_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> 
     """Raise `Conflict` unless each primary among the named nodes has a replica that the other primaries can elect."""
     hint = "to lose its slots for a while, add --no-wait"
     survivors = [view for name, view in nodes.items() if name not in names]
-    followed = {view.myself.primary for view in survivors if view.link == "up"}
+    replicated_ids = {view.myself.primary for view in survivors if view.link == "up"}
     for name in names:
-        if nodes[name].myself.slots and nodes[name].id not in followed:
+        if nodes[name].myself.slots and nodes[name].id not in replicated_ids:
             raise Conflict(f"{name} has no replica that could take over", code="no-successor", hint=hint)
 
     # At least one replica survives, or the loop above would have raised. It also knows the primaries lost to earlier
@@ -33,22 +33,24 @@ def require_successor(names: Collection[str], nodes: Mapping[str, NodeView]) -> 
 
 
 async def await_failover(
-    kind: FaultKind, victims: FaultTargets, tell: ProgressCallback, timeout: float
+    kind: FaultKind, targets: FaultTargets, on_progress: ProgressCallback, timeout: float
 ) -> dict[str, str]:
     """Wait until the cluster works without the targets. Return a mapping of lost primary to successor."""
-    lost_ids = {name: victims.all_views[name].id for name in victims.names}
-    asked = set(victims.all_views)
-    if kind.silences:
-        asked -= set(victims.names)
-    last = await poll_until(kind.clients.only(asked), partial(missing_effect, lost_ids), timeout, tell)
-    if last.missing:
+    lost_ids = {name: targets.all_views[name].id for name in targets.names}
+    to_poll = set(targets.all_views)
+    if kind.makes_unresponsive:
+        to_poll -= set(targets.names)
+    result = await poll_until(
+        kind.clients.only(to_poll), partial(describe_pending_failover, lost_ids), timeout, on_progress
+    )
+    if result.missing:
         hint = f"undo it: {kind.cluster.command('heal')}; or allow more time with --timeout"
-        raise NotConverged(f"after {timeout:g} s, {last.missing}", hint=hint)
-    survivors = {name: view for name, view in responding_servers(last.views).items() if name not in victims.names}
-    return {name: _successor(victims.all_views[name], survivors) for name in victims.primaries}
+        raise NotConverged(f"after {timeout:g} s, {result.missing}", hint=hint)
+    survivors = {name: view for name, view in responding_servers(result.views).items() if name not in targets.names}
+    return {name: _find_successor(targets.all_views[name], survivors) for name in targets.primaries}
 
 
-def missing_effect(lost_ids: Mapping[str, str], views: Views) -> str:
+def describe_pending_failover(lost_ids: Mapping[str, str], views: Views) -> str:
     """Return why the failover from the lost nodes (name -> id) is incomplete, or "" if it is complete.
 
     All other nodes must serve clients, and redirect none to a lost node. A lost node that still responds must refuse
@@ -62,15 +64,15 @@ def missing_effect(lost_ids: Mapping[str, str], views: Views) -> str:
                 return f"{name} still serves clients"
             continue
         owners = {peer.id for peer in view.peers.values() if peer.slots}
-        still_leading = [lost for lost, node_id in lost_ids.items() if node_id in owners]
-        if still_leading:
-            return f"no replica has taken over from {listing(still_leading)} yet, as far as {name} knows"
+        still_primary = [lost for lost, node_id in lost_ids.items() if node_id in owners]
+        if still_primary:
+            return f"no replica has taken over from {listing(still_primary)} yet, as far as {name} knows"
         if view.state != "ok":
             return f"{name} does not serve clients"
     return ""
 
 
-def _successor(primary: NodeView, survivors: Mapping[str, NodeView]) -> str:
+def _find_successor(primary: NodeView, survivors: Mapping[str, NodeView]) -> str:
     """Return the node that now owns the slots of a lost primary."""
     first_slot, _ = primary.myself.slots[0]
-    return owner_of(first_slot, survivors)
+    return find_slot_owner(first_slot, survivors)

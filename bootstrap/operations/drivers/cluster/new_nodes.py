@@ -11,9 +11,9 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError
-from valkey_bootstrap.reconcile.rules.users import Users, commands_towards, typical_node
+from valkey_bootstrap.reconcile.rules.users import Users, acl_sync_commands, representative_node
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
-from valkey_bootstrap.reconcile.users import give_users, users_of
+from valkey_bootstrap.reconcile.users import read_node_users, sync_users
 
 
 async def copy_users(clients: Clients, reporter: Reporter, *, managed: bool) -> None:
@@ -22,22 +22,22 @@ async def copy_users(clients: Clients, reporter: Reporter, *, managed: bool) -> 
     An external server keeps its other users, since other applications may need them. A server that refuses the change
     only causes a warning.
     """
-    nodes = responding_servers(await clients.poll_patiently())
-    newcomers = [name for name, view in nodes.items() if view.blank]
+    nodes = responding_servers(await clients.poll_with_retries())
+    new_nodes = [name for name, view in nodes.items() if view.blank]
     owners = [name for name, view in nodes.items() if view.myself.slots]
-    if not newcomers or not owners:
+    if not new_nodes or not owners:
         return
     # Primaries come first so that they break ties: theirs are the users that clients use.
-    members = dict.fromkeys([*owners, *(name for name in nodes if name not in newcomers)])
-    found, errors = await run_per_node(members, partial(users_of, clients=clients))
-    if not found:
+    members = dict.fromkeys([*owners, *(name for name in nodes if name not in new_nodes)])
+    users, errors = await run_per_node(members, partial(read_node_users, clients=clients))
+    if not users:
         reporter.warn(f"users were not copied to the new nodes: {errors[owners[0]].message}")
         return
-    wanted = found[typical_node({name: found[name] for name in members if name in found})]
-    for name in newcomers:
+    wanted = users[representative_node({name: users[name] for name in members if name in users})]
+    for name in new_nodes:
         try:
             if managed:
-                await give_users(clients.only([name]), wanted)
+                await sync_users(clients.only([name]), wanted)
             else:
                 await _add_users(name, clients, wanted, reporter)
         except NodeFailed as error:
@@ -47,15 +47,17 @@ async def copy_users(clients: Clients, reporter: Reporter, *, managed: bool) -> 
 
 
 async def _add_users(name: str, clients: Clients, wanted: Users, reporter: Reporter) -> None:
-    present = await users_of(name, clients)
-    commands = list(commands_towards(present, {**present, **wanted}))
+    current = await read_node_users(name, clients)
+    commands = list(acl_sync_commands(current, {**current, **wanted}))
     if commands:
         # Otherwise a server with an ACL file would lose these users at its next start. Other servers refuse ACL SAVE.
         save = ("ACL", "SAVE")
         await clients.run_checked({name: [*commands, save]}, optional=[save])
-    own = sorted(present.keys() - wanted.keys())
-    if own:
-        reporter.warn(f"{name} keeps users that the cluster does not have: {listing(own)}; `ACL DELUSER` deletes them")
+    extra = sorted(current.keys() - wanted.keys())
+    if extra:
+        reporter.warn(
+            f"{name} keeps users that the cluster does not have: {listing(extra)}; `ACL DELUSER` deletes them"
+        )
 
 
 async def copy_functions(clients: Clients, views: Views, targets: Collection[str]) -> None:
@@ -66,23 +68,25 @@ async def copy_functions(clients: Clients, views: Views, targets: Collection[str
     """
     nodes = responding_servers(views)
     owners = [name for name, view in nodes.items() if view.myself.slots]
-    bare = [name for name in targets if name in nodes and not (nodes[name].myself.slots or nodes[name].functions)]
-    if not owners or not bare:
+    empty_nodes = [
+        name for name in targets if name in nodes and not (nodes[name].myself.slots or nodes[name].functions)
+    ]
+    if not owners or not empty_nodes:
         return
     source = max(owners, key=lambda name: len(nodes[name].functions))
     (libraries,) = await clients.read(source, ("FUNCTION", "LIST", "WITHCODE"))
-    loads = [("FUNCTION", "LOAD", "REPLACE", code) for code in library_codes(libraries)]
+    loads = [("FUNCTION", "LOAD", "REPLACE", code) for code in parse_library_sources(libraries)]
     # A replica counts towards `min-replicas-to-write` only once it has acknowledged its data.
     await clients.acknowledge(views)
-    await clients.run_checked(dict.fromkeys(bare, loads))
+    await clients.run_checked(dict.fromkeys(empty_nodes, loads))
 
 
-def library_codes(reply: Reply) -> list[str]:
+def parse_library_sources(reply: Reply) -> list[str]:
     """Return the source code of the libraries in a reply to FUNCTION LIST WITHCODE."""
     if isinstance(reply, ServerError):
         raise NodeFailed(f"the functions of the cluster cannot be copied to the new nodes: {reply}", code="refused")
-    found = []
+    sources = []
     for library in reply:
-        table = dict(zip(library[::2], library[1::2], strict=True))
-        found.append(str(table["library_code"]))
-    return found
+        fields = dict(zip(library[::2], library[1::2], strict=True))
+        sources.append(str(fields["library_code"]))
+    return sources

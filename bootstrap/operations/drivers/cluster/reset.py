@@ -23,7 +23,7 @@ from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
-AGREE_SECONDS = 0.5
+CONVERGE_SECONDS = 0.5
 """How long nodes may disagree before the cluster is formed again. Gossip sometimes lags after a failover."""
 
 
@@ -51,19 +51,19 @@ class ClusterRepair:
         """
         await run_per_node(self.ctx.clients.names, lambda name: hide_cluster_state(self.ctx, name))
         while True:
-            last_try = anyio.current_time() > self.ctx.deadline.at
+            last_attempt = anyio.current_time() > self.ctx.deadline.at
             try:
-                all_alone = await self._start_over()
-                if all_alone or last_try:
+                all_alone = await self._reset_nodes()
+                if all_alone or last_attempt:
                     break
             except NodeFailed as error:
                 # A replica with keys was promoted in the meantime.
-                if last_try or "containing keys" not in "".join(error.nodes.values()):
+                if last_attempt or "containing keys" not in "".join(error.nodes.values()):
                     raise
         formed = await form_cluster(self.ctx)
         return await verify_cluster(self.ctx, formed)
 
-    async def _start_over(self) -> bool:
+    async def _reset_nodes(self) -> bool:
         """Give all servers new ids and their planned slots. Return whether none of them knows another node now.
 
         The resets are not simultaneous. A server that has not been reset yet may meet one that has, which then
@@ -72,13 +72,13 @@ class ClusterRepair:
         """
         clients = self.ctx.clients
         # Primaries are emptied first, because a primary with keys refuses CLUSTER RESET. A replica drops its keys.
-        await run_per_node(clients.names, self._clear)
+        await run_per_node(clients.names, self._flush_primary)
         await run_steps(clients, self.ctx.reporter, epoch_and_slot_commands(self.ctx.plan.nodes, reset=clients.names))
         # A server may accept a connection while it replies to the first poll, and read the MEET only afterwards.
         await clients.poll()
-        return all(view.alone for view in responding_servers(await clients.poll_patiently()).values())
+        return all(view.alone for view in responding_servers(await clients.poll_with_retries()).values())
 
-    async def _clear(self, name: str) -> None:
+    async def _flush_primary(self, name: str) -> None:
         """Delete all data of a primary. A replica rejects the writes."""
         node = next(node for node in self.ctx.plan.nodes if node.name == name)
         # With this setting, a primary refuses writes until its replicas are in sync. They may just have been started.
@@ -102,20 +102,25 @@ class ClusterRepair:
             # A forgotten node can be met again, but its ban spreads by gossip for a minute and removes it once more.
             # Only a new id is safe from that.
             return None
-        with anyio.move_on_after(AGREE_SECONDS) as scope:
+        with anyio.move_on_after(CONVERGE_SECONDS) as scope:
 
-            def progressed() -> None:
+            def extend_deadline() -> None:
                 scope.deadline = anyio.current_time() + FAILOVER_SECONDS
 
-            async def move(_moves: Sequence[SlotMove]) -> None:
+            async def abort_on_move(_moves: Sequence[SlotMove]) -> None:
                 scope.cancel()
 
             loop = ReconcileLoop(
-                ctx.clients, ctx.reporter, _tell_nothing, plan.announced, move=move, progressed=progressed
+                ctx.clients,
+                ctx.reporter,
+                _ignore_round,
+                plan.announced,
+                move=abort_on_move,
+                on_progress=extend_deadline,
             )
             return await loop.run(Goal(plan.nodes, plan.layout))
         return None
 
 
-def _tell_nothing(*_look: object) -> None:
+def _ignore_round(*_args: object) -> None:
     """Report nothing, because restoring roles is not a phase of its own."""

@@ -10,37 +10,37 @@ from typing import NamedTuple
 
 import anyio
 
-from valkey_bootstrap.doctor.aof_repair import file_repair_command
+from valkey_bootstrap.doctor.aof_repair import aof_repair_command
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.cluster.bootstrap import missing_epochs_and_slots
-from valkey_bootstrap.operations.drivers.cluster.config_epochs import outrank
-from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_identities
-from valkey_bootstrap.operations.drivers.cluster.startup_delay import first_files, hide_cluster_state
-from valkey_bootstrap.operations.nodes.binary_compat import check_program, refuse_intact_files
+from valkey_bootstrap.operations.drivers.cluster.config_epochs import bump_config_epochs
+from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_nodes_conf
+from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_cluster_state, initial_files
+from valkey_bootstrap.operations.nodes.binary_compat import check_binary, require_readable_format
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files
 from valkey_bootstrap.operations.nodes.file_recovery import (
-    give_empty_files,
-    keep_endangered_files,
-    start_readable,
+    back_up_divergent_files,
+    start_skipping_corrupt,
     with_data_files,
+    write_empty_data_files,
 )
 from valkey_bootstrap.operations.nodes.launch import await_listening, launch
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_ports, taken_ports_error
 from valkey_bootstrap.operations.security.protection import server_files
-from valkey_bootstrap.planning.configuration import NODES_FILE, saves_every_write
+from valkey_bootstrap.planning.configuration import NODES_FILE, aof_enabled
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
-from valkey_bootstrap.reconcile.rules.next_steps import silent_copies, successors
-from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, claim_in, cluster_shards, kept_elsewhere
+from valkey_bootstrap.reconcile.rules.next_steps import required_takeovers, unresponsive_replicas
+from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, claim_from_peers, cluster_shards, is_owned_elsewhere
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
-_Launch = Callable[[Sequence[str]], Awaitable[None]]
+_Launcher = Callable[[Sequence[str]], Awaitable[None]]
 
 
 async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> int:
@@ -52,34 +52,34 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
     record = ctx.deployment.record
     runtime = ctx.deployment.runtime
     primaries_first = (*plan.primaries, *plan.replicas)
-    idle = [node.name for node in primaries_first if node.name in names and node.name not in record.running]
+    stopped = [node.name for node in primaries_first if node.name in names and node.name not in record.running]
     if not ctx.fresh:
         await _resume_paused(runtime, plan.name, names)
         await await_listening(ctx, [name for name in record.running if name in names])
-    if not idle:
+    if not stopped:
         return 0
     if not ctx.fresh:
-        await _refuse_foreign_primaries(plan, runtime, record, idle)
+        await _check_primary_ports(plan, runtime, record, stopped)
 
-    servers = plural(len(idle), "container" if plan.network else "server")
-    with ctx.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(idle)) as phase:
+    servers = plural(len(stopped), "container" if plan.network else "server")
+    with ctx.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(stopped)) as phase:
         if ctx.fresh or disposable:
-            await check_program(plan, idle, record, runtime, ctx.clients, ctx.reporter)
-            order = _StartOrder(idle, {})
+            await check_binary(plan, stopped, record, runtime, ctx.clients, ctx.reporter)
+            order = _StartOrder(stopped, {})
         else:
-            order = await _prepare_return(ctx, idle)
-        start = partial(_launch, ctx, phase, disposable=disposable)
-        failed = await start_readable(ctx, order.first, start)
-        damaged = order.corrupt | {name: error.nodes[name] for name, error in failed.items()}
-        if damaged:
-            await refuse_intact_files(plan, damaged, record, runtime)
-        lost = [name for name in idle if name not in order.first or name in damaged]
+            order = await _prepare_rejoin(ctx, stopped)
+        start = partial(_launch_servers, ctx, phase, disposable=disposable)
+        failed = await start_skipping_corrupt(ctx, order.first, start)
+        corrupt = order.corrupt | {name: error.nodes[name] for name, error in failed.items()}
+        if corrupt:
+            await require_readable_format(plan, corrupt, record, runtime)
+        lost = [name for name in stopped if name not in order.first or name in corrupt]
         if lost:
-            await _start_without_data(ctx, lost, start, damaged)
-    return len(idle)
+            await _start_without_data(ctx, lost, start, corrupt)
+    return len(stopped)
 
 
-async def _refuse_foreign_primaries(plan: Plan, runtime: Runtime, record: Record, starting: Collection[str]) -> None:
+async def _check_primary_ports(plan: Plan, runtime: Runtime, record: Record, starting: Collection[str]) -> None:
     """Raise `PortTaken` if another process holds the port from which one of these nodes would replicate."""
     taken = await find_taken_ports(plan, runtime, {node.name for node in plan.nodes} - record.running)
     if not taken:
@@ -104,27 +104,27 @@ class _StartOrder(NamedTuple):
     corrupt: dict[str, str]  # node -> what is wrong with its files
 
 
-async def _prepare_return(ctx: ManagedContext, idle: Sequence[str]) -> _StartOrder:
+async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _StartOrder:
     """Inspect the files of servers that have run before, and keep them from overwriting newer data."""
     runtime = ctx.deployment.runtime
     record = ctx.deployment.record
-    nodes_files = await read_files(runtime, record.name, idle, NODES_FILE)
-    restored = await restore_identities(runtime, record, nodes_files)
+    nodes_files = await read_files(runtime, record.name, stopped, NODES_FILE)
+    restored = await restore_nodes_conf(runtime, record, nodes_files)
     for name in sorted(restored):
         ctx.reporter.warn(f"the {NODES_FILE} of {name} was damaged or gone: it is rebuilt from another one")
     record = replace(record, empty=record.empty.difference(restored))
-    await check_program(ctx.plan, idle, record, runtime, ctx.clients, ctx.reporter)
+    await check_binary(ctx.plan, stopped, record, runtime, ctx.clients, ctx.reporter)
 
-    aof_enabled = saves_every_write(ctx.plan.spec.settings)
-    data = await inspect_data(runtime, record, [name for name in idle if name not in record.empty])
+    uses_aof = aof_enabled(ctx.plan.spec.settings)
+    data = await inspect_data(runtime, record, [name for name in stopped if name not in record.empty])
     # A server that relies on snapshots may never have saved one.
-    returning = [name for name, files in data.items() if files.usable or not aof_enabled]
+    returning = [name for name, files in data.items() if files.usable or not uses_aof]
     claims = parse_claims({name: restored.get(name, nodes_files[name]) for name in returning})
-    await outrank(claims.values(), ctx.clients.only(record.running), ctx.reporter)
+    await bump_config_epochs(claims.values(), ctx.clients.only(record.running), ctx.reporter)
 
     outdated: set[str] = set()
     # A primary with data in its AOF always remains the primary, so no other node has to be inspected.
-    if not aof_enabled or any(claim.epoch and not data[name].has_data for name, claim in claims.items()):
+    if not uses_aof or any(claim.epoch and not data[name].has_data for name, claim in claims.items()):
         outdated = await _choose_primaries(ctx, returning, claims, data)
     corrupt = {name: files.corruption for name, files in data.items() if files.corruption}
     return _StartOrder([name for name in returning if name not in outdated], corrupt)
@@ -134,21 +134,21 @@ async def _choose_primaries(
     ctx: ManagedContext, returning: Sequence[str], claims: Mapping[str, SlotClaim], data: Mapping[str, DataFiles]
 ) -> set[str]:
     """Promote running replicas with newer writes. Return the nodes that must wait for a stopped one's promotion."""
-    views = responding_servers(await ctx.clients.only(ctx.running).poll_patiently())
+    views = responding_servers(await ctx.clients.only(ctx.running).poll_with_retries())
     behind = {name for name, view in views.items() if view.role == "replica" and (not view.synced or view.offset <= 1)}
     views |= {name: replace(views[name], synced=False) for name in behind}
-    staying = set()
+    unchanged = set()
     outdated: set[str] = set()
     for shard in await _read_shards(ctx, views, claims, data):
         primary = choose_primary(shard)
-        await keep_endangered_files(ctx, shard, primary, returning)
+        await back_up_divergent_files(ctx, shard, primary, returning)
         if primary == shard.last_primary:
-            staying.add(primary)
+            unchanged.add(primary)
         elif shard.last_primary in returning and not shard.is_up_to_date(primary):
             outdated |= shard.files.keys() - {primary}
-    others = [name for name in returning if name not in staying]
-    if others and not saves_every_write(ctx.plan.spec.settings):
-        await _keep_last_copies(ctx, others, ctx.running - behind)
+    others = [name for name in returning if name not in unchanged]
+    if others and not aof_enabled(ctx.plan.spec.settings):
+        await _protect_last_copies(ctx, others, ctx.running - behind)
     return outdated
 
 
@@ -164,7 +164,7 @@ async def _read_shards(
     settings = ctx.plan.spec.settings
     absent = sorted(record.with_files.difference(views, returning))
     claims = {**returning, **await read_claims(runtime, record.name, absent)}
-    claims |= {name: claim for name, view in views.items() if (claim := claim_in(view.peers))}
+    claims |= {name: claim for name, view in views.items() if (claim := claim_from_peers(view.peers))}
     shards = []
     for last_primary, members in cluster_shards(claims, views).items():
         if returning.keys().isdisjoint(members):
@@ -172,7 +172,7 @@ async def _read_shards(
         shard = ShardState(
             last_primary,
             settings,
-            answering={name: views[name] for name in members if name in views},
+            responding={name: views[name] for name in members if name in views},
             unresponsive=[name for name in members if name in ctx.running and name not in views],
             files={name: data[name] for name in members if name in data},
             # A former primary cannot be promoted. It becomes a replica when it learns of its successor.
@@ -183,42 +183,42 @@ async def _read_shards(
 
 
 async def _start_without_data(
-    ctx: ManagedContext, lost: Sequence[str], start: _Launch, damaged: Mapping[str, str]
+    ctx: ManagedContext, lost: Sequence[str], start: _Launcher, corrupt: Mapping[str, str]
 ) -> None:
     """Start servers with missing or corrupt data files, once other nodes serve their keys. They become replicas."""
     record = ctx.deployment.record
     plan = ctx.plan
     names = set(lost)
     others = {node.name for node in plan.nodes} - names
-    nodes = responding_servers(await _keep_last_copies(ctx, lost, others))
+    nodes = responding_servers(await _protect_last_copies(ctx, lost, others))
     claims = await read_claims(ctx.deployment.runtime, plan.name, names)
-    await outrank(claims.values(), ctx.clients.only(nodes), ctx.reporter)
+    await bump_config_epochs(claims.values(), ctx.clients.only(nodes), ctx.reporter)
     for name in sorted(names & claims.keys()):
-        if kept_elsewhere(claims[name], nodes):
+        if is_owned_elsewhere(claims[name], nodes):
             continue
-        if name in damaged:
-            raise _last_copy_damaged(record, name, damaged)
+        if name in corrupt:
+            raise _corrupt_last_copy_error(record, name, corrupt)
         ctx.reporter.warn(f"the data files of {name} were deleted, and no other node has its keys: they are gone")
-    for name in damaged:
+    for name in corrupt:
         ctx.reporter.warn(f"{name} is filled from another node: its own data files are damaged, and are kept")
-    await give_empty_files(ctx, damaged)
+    await write_empty_data_files(ctx, corrupt)
     # Partially deleted files can also prevent a server from starting.
-    unreadable = await start_readable(ctx, lost, start)
+    unreadable = await start_skipping_corrupt(ctx, lost, start)
     if unreadable:
-        await give_empty_files(ctx, unreadable)
+        await write_empty_data_files(ctx, unreadable)
         await start(list(unreadable))
 
 
-def _last_copy_damaged(record: Record, name: str, logs: Mapping[str, str]) -> NodeFailed:
+def _corrupt_last_copy_error(record: Record, name: str, logs: Mapping[str, str]) -> NodeFailed:
     hint = f"give up the keys: `valkey-bootstrap remove-node {name} --lose-data --fewer-replicas -c {record.name}`"
-    repair = file_repair_command(record, name, logs[name])
+    repair = aof_repair_command(record, name, logs[name])
     if repair:
         hint = f"repair them: {repair}; or {hint}"
     message = f"the data files of {name} are damaged, and no other node has its keys"
     return NodeFailed(message, code="server-append-only", nodes=logs, hint=hint)
 
 
-async def _keep_last_copies(ctx: ManagedContext, names: Sequence[str], others: Collection[str]) -> Views:
+async def _protect_last_copies(ctx: ManagedContext, names: Sequence[str], others: Collection[str]) -> Views:
     """Promote the replicas of nodes that lost data, before those nodes restart. Return the views of the last poll.
 
     Raises `Conflict` if one of the `others` is unresponsive, and may have the last copy of the keys.
@@ -226,15 +226,15 @@ async def _keep_last_copies(ctx: ManagedContext, names: Sequence[str], others: C
     plan = ctx.plan
     lost = [node for node in plan.nodes if node.name in names]
     views = await promote_last_copies(ctx.clients.only(others), lost, ctx.reporter)
-    silent = silent_copies(lost, [node for node in plan.nodes if node.name in others], views)
-    if silent:
+    unresponsive = unresponsive_replicas(lost, [node for node in plan.nodes if node.name in others], views)
+    if unresponsive:
         hint = f"start all servers together: `valkey-bootstrap start {plan.name}`"
-        if ctx.deployment.record.running.issuperset(silent):
+        if ctx.deployment.record.running.issuperset(unresponsive):
             hint = f"see why: `valkey-bootstrap doctor {plan.name}`"
         owners = listing(names, 3)
-        verb = "does" if len(silent) == 1 else "do"
+        verb = "does" if len(unresponsive) == 1 else "do"
         raise Conflict(
-            f"{listing(silent, 3)} may have the last copy of the keys of {owners}, but {verb} not answer",
+            f"{listing(unresponsive, 3)} may have the last copy of the keys of {owners}, but {verb} not answer",
             code="data-loss",
             hint=hint,
         )
@@ -244,8 +244,8 @@ async def _keep_last_copies(ctx: ManagedContext, names: Sequence[str], others: C
 async def promote_last_copies(clients: Clients, lost: Sequence[PlannedNode], reporter: Reporter) -> Views:
     """Promote the replicas of stopped primaries whose data is lost or discarded. Return the views of the last poll."""
     while True:
-        views = await clients.poll_patiently()
-        steps = successors(lost, views)
+        views = await clients.poll_with_retries()
+        steps = required_takeovers(lost, views)
         if not steps:
             return views
         for name, step in steps.items():
@@ -254,15 +254,15 @@ async def promote_last_copies(clients: Clients, lost: Sequence[PlannedNode], rep
         await anyio.sleep(poll_seconds(len(clients.names)))
 
 
-async def _launch(ctx: ManagedContext, phase: PhaseReporter, names: Sequence[str], *, disposable: bool) -> None:
+async def _launch_servers(ctx: ManagedContext, phase: PhaseReporter, names: Sequence[str], *, disposable: bool) -> None:
     """Start servers in the given order. If their data is `disposable`, primaries start like new ones."""
 
     async def spawn(node: PlannedNode) -> None:
         files = dict(server_files(node, ctx.plan.spec.user, await ctx.load_secrets()))
         if disposable:
-            files |= first_files(node)
-        first = first_files(node) if ctx.fresh else {}
-        await ctx.deployment.runtime.start(ctx.plan.name, node, files, first=first)
+            files |= initial_files(node)
+        initial = initial_files(node) if ctx.fresh else {}
+        await ctx.deployment.runtime.start(ctx.plan.name, node, files, first=initial)
 
     by_name = {node.name: node for node in ctx.plan.nodes}
     nodes = [by_name[name] for name in names]
@@ -279,8 +279,8 @@ async def _assign_epoch_and_slots(ctx: ManagedContext, node: PlannedNode) -> Non
     clients = ctx.clients
     with suppress(NodeFailed):
         # Another server may have bound the port first. The planned one is identified by its working directory.
-        [answer] = await clients.run(node.name, ("CONFIG", "GET", "dir"))
-        if answer == ["dir", node.setting("dir")]:
+        [reply] = await clients.run(node.name, ("CONFIG", "GET", "dir"))
+        if reply == ["dir", node.setting("dir")]:
             await hide_cluster_state(ctx, node.name)
             views = await clients.only({node.name}).poll()
             await run_steps(clients, ctx.reporter, missing_epochs_and_slots([node], views))

@@ -10,20 +10,20 @@ from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import run_steps
-from valkey_bootstrap.reconcile.rules.placeholder_primary import first_nodes_file, hide_state, hides_state, show_state
+from valkey_bootstrap.reconcile.rules.placeholder_primary import hide_state, hides_state, initial_nodes_conf, show_state
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, Views, responding_servers
-from valkey_bootstrap.reconcile.users import users_of
+from valkey_bootstrap.reconcile.users import read_node_users
 
 _NODE_ID_BYTES = 20
 
 
-def first_files(node: PlannedNode) -> dict[str, bytes]:
+def initial_files(node: PlannedNode) -> dict[str, bytes]:
     """Return a `nodes.conf` that makes a new primary ready immediately. A replica gets no file."""
     if node.primary is not None:
         return {}
     node_id = secrets.token_hex(_NODE_ID_BYTES)
-    return {NODES_FILE: first_nodes_file(node_id, node.addresses.control, node.addresses.bus_port)}
+    return {NODES_FILE: initial_nodes_conf(node_id, node.addresses.control, node.addresses.bus_port)}
 
 
 async def hide_cluster_state(ctx: OperationContext[D], node: str) -> None:
@@ -35,16 +35,16 @@ async def hide_cluster_state(ctx: OperationContext[D], node: str) -> None:
     """
     clients = ctx.clients
     user = ctx.plan.spec.user
-    [answer] = await clients.run(node, ("CONFIG", "GET", "aclfile"))
-    if answer != ["aclfile", ""]:
+    [reply] = await clients.run(node, ("CONFIG", "GET", "aclfile"))
+    if reply != ["aclfile", ""]:
         return
     # A server that received its ACL file while running does not report it in `aclfile` yet.
-    if ctx.fresh or await _may_do_everything(node, clients, user or DEFAULT_USER):
+    if ctx.fresh or await _has_all_permissions(node, clients, user or DEFAULT_USER):
         await run_steps(clients, ctx.reporter, hide_state(node, user))
 
 
-async def _may_do_everything(node: str, clients: Clients, user: str) -> bool:
-    rules = (await users_of(node, clients))[user]
+async def _has_all_permissions(node: str, clients: Clients, user: str) -> bool:
+    rules = (await read_node_users(node, clients))[user]
     return rules.permissions == ALL_PERMISSIONS or hides_state(rules)
 
 

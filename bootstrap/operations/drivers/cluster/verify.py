@@ -13,23 +13,23 @@ from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import replica_counts
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
-from valkey_bootstrap.reconcile.readiness import check_modules, dial_inside, write_everywhere
+from valkey_bootstrap.reconcile.readiness import check_modules, verify_container_network, verify_writes
 from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.reconcile.rules.convergence import (
     HealthIssueKind,
     HealthReport,
     check_converged,
-    conforms,
-    rearranged,
-    same_numbers,
+    describe_replica_drift,
+    has_same_counts,
+    layout_mismatches,
+    promoted_replicas,
     summarize,
-    taken_over,
 )
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
-_HARMLESS: tuple[HealthIssueKind, ...] = ("open", "link")
+_TOLERATED_ISSUES: tuple[HealthIssueKind, ...] = ("open", "link")
 """The health issues that are tolerated in the last poll.
 
 A slot remains open if `form_cluster` could not finish its migration, which the status reports. `form_cluster` has also
@@ -44,20 +44,25 @@ async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
     async with readiness_deadline(ctx) as stalls:
         with ctx.reporter.phase("proof", "Checking every node", "Checked every node", total=total) as phase:
 
-            def report_progress(agreement: HealthReport, _todo: NextSteps, _steps: Sequence[Step]) -> None:
-                lacking = len({doubt.node for doubt in agreement.doubts})
-                phase.progress(total - min(lacking, total), summarize(agreement, total))
+            def report_progress(health: HealthReport, _pending: NextSteps, _steps: Sequence[Step]) -> None:
+                unready = len({issue.node for issue in health.doubts})
+                phase.progress(total - min(unready, total), summarize(health, total))
 
             if formed.allows_test_key:
                 await _write_test_keys(ctx, formed.views)
             loop = ReconcileLoop(
-                ctx.clients, ctx.reporter, report_progress, plan.announced, may_remain=_HARMLESS, stalls=stalls
+                ctx.clients,
+                ctx.reporter,
+                report_progress,
+                plan.announced,
+                tolerated=_TOLERATED_ISSUES,
+                stalls=stalls,
             )
             goal = Goal(plan.nodes)
             views = await loop.run(goal)
-            if loop.agreement(goal).of("link"):
+            if loop.check_converged(goal).of("link"):
                 views = formed.views
-            layout = _agreed(plan, views, exact=formed.new)
+            layout = _converged_layout(plan, views, exact=formed.new)
             await check_modules(plan, ctx.clients)
         for warning in _layout_warnings(plan, layout, exact=formed.new):
             ctx.reporter.warn(warning)
@@ -71,20 +76,20 @@ async def _write_test_keys(ctx: OperationContext[D], views: Views) -> None:
     layout = current_layout(responding_servers(views))
     # If the announced addresses are only for clients on other machines, the control addresses are used.
     unrouted = plan.announcement is not None and not plan.announcement.routed
-    elsewhere = unrouted or any(node.addresses.outward for node in plan.nodes)
-    witnesses = {} if elsewhere else responding_servers(views)
-    await write_everywhere(layout, witnesses, ctx.clients, ctx.deployment.access.connect, ctx.reporter)
+    remote_only = unrouted or any(node.addresses.outward for node in plan.nodes)
+    witnesses = {} if remote_only else responding_servers(views)
+    await verify_writes(layout, witnesses, ctx.clients, ctx.deployment.access.connect, ctx.reporter)
     if plan.network is not None:
-        await dial_inside(plan, layout, ctx.clients)
+        await verify_container_network(plan, layout, ctx.clients)
 
 
-def _agreed(plan: Plan, views: Views, *, exact: bool) -> Layout:
+def _converged_layout(plan: Plan, views: Views, *, exact: bool) -> Layout:
     """Return the layout that all nodes agree on. With `exact`, raise `NodeFailed` if it is not the planned one."""
     layout = check_converged(views).layout
     assert layout is not None, "the loop ends when all nodes agree"
     if not exact:
         return layout
-    differences = conforms(layout, plan.layout)
+    differences = layout_mismatches(layout, plan.layout)
     if differences:
         if plan.runtime == "none":
             cluster = "the cluster"
@@ -102,28 +107,28 @@ def _agreed(plan: Plan, views: Views, *, exact: bool) -> Layout:
 
 def _layout_warnings(plan: Plan, layout: Layout, *, exact: bool) -> Iterator[str]:
     if exact:
-        for planned, leader in taken_over(layout, plan.layout).items():
-            yield f"{leader} took over from {planned}, which did not answer while the cluster formed"
+        for planned, promoted in promoted_replicas(layout, plan.layout).items():
+            yield f"{promoted} took over from {planned}, which did not answer while the cluster formed"
         return
-    warning = _rearranged(plan, layout)
+    warning = _replica_count_warning(plan, layout)
     if warning:
         yield warning
 
 
-def _rearranged(plan: Plan, layout: Layout) -> str:
+def _replica_count_warning(plan: Plan, layout: Layout) -> str:
     """Return a warning if the primaries' replica counts differ from the plan, otherwise "".
 
     The warning names the command that restores the plan. There is no such command for external servers, or after
     individual nodes were added or removed.
     """
-    if plan.runtime == "none" and not same_numbers(layout, plan.layout):
+    if plan.runtime == "none" and not has_same_counts(layout, plan.layout):
         # A broken cluster was repaired. Its counts were not requested, but derived from the number of servers.
         return ""
-    found = rearranged(layout, plan.layout)
+    warning = describe_replica_drift(layout, plan.layout)
     planned = sorted(len(shard.replicas) for shard in plan.layout.shards if shard.slots)
-    if found and plan.runtime != "none" and planned == sorted(replica_counts(plan.spec)):
-        return f"{found}; to get the planned shape back, run {_scale_command(plan)}"
-    return found
+    if warning and plan.runtime != "none" and planned == sorted(replica_counts(plan.spec)):
+        return f"{warning}; to get the planned shape back, run {_scale_command(plan)}"
+    return warning
 
 
 def _scale_command(plan: Plan) -> str:

@@ -8,15 +8,15 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from valkey_bootstrap.operations.context import ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.base import FormResult, ModeDriver
 from valkey_bootstrap.operations.drivers.replication.convergence import await_joined
-from valkey_bootstrap.operations.drivers.replication.failover import converge, fail_over
+from valkey_bootstrap.operations.drivers.replication.failover import converge_replication, fail_over
 from valkey_bootstrap.operations.drivers.replication.faults import await_failover, require_successor
 from valkey_bootstrap.operations.drivers.replication.form import form_replication, verify_replication
-from valkey_bootstrap.operations.drivers.replication.primary_file import note_primary, recall
-from valkey_bootstrap.operations.drivers.replication.sentinels import renew_sentinels
+from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries, record_current_primary
+from valkey_bootstrap.operations.drivers.replication.sentinels import restart_sentinels
 from valkey_bootstrap.operations.drivers.replication.start import start_replication
 from valkey_bootstrap.operations.drivers.replication.stop import stop_replication
 from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
-from valkey_bootstrap.operations.observe.polling import ProgressCallback, tell_nothing
+from valkey_bootstrap.operations.observe.polling import ProgressCallback, ignore_progress
 from valkey_bootstrap.operations.observe.status import Status
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, FaultTargets
 from valkey_bootstrap.planning.layout import Layout
@@ -48,21 +48,21 @@ class ReplicationDriver(ModeDriver):
         self,
         ctx: ManagedContext,
         layout: Layout | None,
-        tell: ProgressCallback,
-        may_remain: Collection[HealthIssueKind],
+        on_progress: ProgressCallback,
+        tolerated: Collection[HealthIssueKind],
     ) -> Views:
-        del may_remain  # a primary may only stop when its successor has complete files
-        return await converge(ctx, layout, tell)
+        del tolerated  # a primary may only stop when its successor has complete files
+        return await converge_replication(ctx, layout, on_progress)
 
     async def promote(self, ctx: OperationContext[Deployment], ref: str | int) -> Status:
         return await fail_over(ctx.as_managed(), ref)
 
     async def restore_plan(self, ctx: ManagedContext, views: Views | None) -> Views:
         del views
-        return await converge(ctx, ctx.plan.layout, tell_nothing)
+        return await converge_replication(ctx, ctx.plan.layout, ignore_progress)
 
     async def stored_primaries(self, ctx: ManagedContext) -> Collection[str]:
-        return [(await recall(ctx.deployment)).lead.primary]
+        return [(await load_primaries(ctx.deployment)).current.primary]
 
     def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
         """Do nothing: these servers have no gossip, and `assign_roles` starts replication immediately."""
@@ -70,17 +70,17 @@ class ReplicationDriver(ModeDriver):
         return nullcontext()
 
     async def update_credentials(self, ctx: ManagedContext) -> None:
-        await renew_sentinels(ctx.for_step())
+        await restart_sentinels(ctx.for_step())
 
-    def require_successor(self, ctx: ManagedContext, victims: FaultTargets) -> None:
-        require_successor(victims, len(ctx.deployment.sentinels))
+    def require_successor(self, ctx: ManagedContext, targets: FaultTargets) -> None:
+        require_successor(targets, len(ctx.deployment.sentinels))
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
-        watched = not ctx.running.isdisjoint(ctx.deployment.sentinels)
-        await note_primary(ctx.deployment, await frozen_nodes(ctx.deployment), watched=watched)
+        monitored = not ctx.running.isdisjoint(ctx.deployment.sentinels)
+        await record_current_primary(ctx.deployment, await frozen_nodes(ctx.deployment), monitored=monitored)
 
     async def await_failover(
-        self, ctx: ManagedContext, kind: FaultKind, victims: FaultTargets, tell: ProgressCallback
+        self, ctx: ManagedContext, kind: FaultKind, targets: FaultTargets, on_progress: ProgressCallback
     ) -> Mapping[str, str]:
         del kind
-        return await await_failover(ctx, victims, tell)
+        return await await_failover(ctx, targets, on_progress)

@@ -16,20 +16,20 @@ from valkey_bootstrap.errors import NotConverged, UsageError
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.convergence import await_links, await_offset, await_ready
 from valkey_bootstrap.operations.drivers.replication.node_config import existing_servers
-from valkey_bootstrap.operations.drivers.replication.primary_file import recall, remember
-from valkey_bootstrap.operations.drivers.replication.roles import FOLLOW_NO_SERVER, demote, give_roles
+from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries, store_primary
+from valkey_bootstrap.operations.drivers.replication.roles import REPLICAOF_NOWHERE, assign_roles, demote
 from valkey_bootstrap.operations.drivers.replication.sentinels import kill_sentinels, start_sentinels
 from valkey_bootstrap.operations.lookup.find import find_node
-from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
+from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
-from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy, with_stopped
+from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped, not_healthy_error
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.rules.replication_health import present_primary
-from valkey_bootstrap.reconcile.rules.replication_views import sentinels_of, servers_of
-from valkey_bootstrap.reconcile.rules.topology import best_copy
+from valkey_bootstrap.reconcile.rules.replication_health import current_primary
+from valkey_bootstrap.reconcile.rules.replication_views import sentinel_views, server_views
+from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import STOPPED, PollFailure, Views, responding_nodes
 
 PAUSE_SECONDS = 10.0
@@ -40,28 +40,28 @@ async def fail_over(ctx: ManagedContext, ref: str | int) -> Status:
     """Promote a replica, or the best replica of a primary."""
     node = await find_node(ctx.deployment, ref)
     await ctx.load_plan()
-    asked = ctx.running - ctx.state.lost_nodes
-    views = await ctx.all_clients.only(asked).poll_patiently()
-    primary = present_primary(views)
+    to_poll = ctx.running - ctx.state.lost_nodes
+    views = await ctx.all_clients.only(to_poll).poll_with_retries()
+    primary = current_primary(views)
     successor = _choose_successor(ctx, node, views, primary)
-    working = responding_nodes(views)
+    responding = responding_nodes(views)
     with ctx.reporter.phase("failover", f"Promoting {successor}", f"Promoted {successor}") as phase:
-        tell = partial(phase.progress, 0)
+        on_progress = partial(phase.progress, 0)
         if primary is None:
             loss = "writes that it had not received are lost"
-            bring_back = f"to bring the other servers back, run {ctx.deployment.command('start')}"
-            ctx.reporter.warn(f"no primary answers: {successor} takes over, and {loss}; {bring_back}")
-            await take_over(ctx, successor, working, tell)
+            restart_hint = f"to bring the other servers back, run {ctx.deployment.command('start')}"
+            ctx.reporter.warn(f"no primary answers: {successor} takes over, and {loss}; {restart_hint}")
+            await force_failover(ctx, successor, responding, on_progress)
         else:
-            await hand_over(ctx, successor, await await_ready(ctx, working, tell), tell)
-        views = await await_ready(ctx, working, tell)
+            await switch_over(ctx, successor, await await_ready(ctx, responding, on_progress), on_progress)
+        views = await await_ready(ctx, responding, on_progress)
     views = {name: views.get(name, PollFailure("does not answer", "no-answer")) for name in ctx.deployment.names}
-    return make_status(ctx.deployment, ctx.state, await with_stopped(ctx.deployment, views))
+    return make_status(ctx.deployment, ctx.state, await mark_stopped(ctx.deployment, views))
 
 
 def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: str | None) -> str:
     cluster = ctx.deployment
-    servers = servers_of(views)
+    servers = server_views(views)
     if node.sentinel:
         hint = f"name a server: {listing(list(cluster.addresses))}"
         raise UsageError(f"{node.name} is a Sentinel, which cannot become the primary", code="no-replica", hint=hint)
@@ -69,57 +69,57 @@ def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: st
         message = f"{node.name} is a primary without a replica, so no node can take over"
         raise UsageError(message, code="no-replica", hint="create it with --replicas 1")
     replicas = [name for name, view in servers.items() if view.follows is not None]
-    agreement = cluster.topology.agree(views)
+    health = cluster.topology.check_converged(views)
     # Without a primary, a replica that was never in sync may still be the last one with keys.
     is_primary = node.name == primary or (primary is None and node.name not in servers)
-    is_disputed = primary is not None and bool(agreement.of("belief"))
+    is_disputed = primary is not None and bool(health.of("belief"))
     if is_disputed or not replicas or not (is_primary or node.name in replicas):
         stopped = {name: STOPPED for name in cluster.names if name not in views}
-        raise not_healthy(cluster, cluster.topology.agree({**stopped, **views}), len(cluster.names))
-    return best_copy(replicas, servers) if is_primary else node.name
+        raise not_healthy_error(cluster, cluster.topology.check_converged({**stopped, **views}), len(cluster.names))
+    return freshest_replica(replicas, servers) if is_primary else node.name
 
 
-async def converge(ctx: ManagedContext, layout: Layout | None, tell: ProgressCallback) -> Views:
+async def converge_replication(ctx: ManagedContext, layout: Layout | None, on_progress: ProgressCallback) -> Views:
     """Wait for convergence, and switch over if the layout names a different primary. None keeps the current one."""
     ctx = await ctx.refreshed()
-    views = await await_ready(ctx, ctx.deployment.names, tell)
-    if layout is None or layout.shards[0].primary == present_primary(views):
+    views = await await_ready(ctx, ctx.deployment.names, on_progress)
+    if layout is None or layout.shards[0].primary == current_primary(views):
         return views
-    await hand_over(ctx, layout.shards[0].primary, views, tell)
-    return await await_ready(ctx, ctx.deployment.names, tell)
+    await switch_over(ctx, layout.shards[0].primary, views, on_progress)
+    return await await_ready(ctx, ctx.deployment.names, on_progress)
 
 
-async def hand_over(ctx: ManagedContext, successor: str, views: Views, tell: ProgressCallback) -> None:
+async def switch_over(ctx: ManagedContext, successor: str, views: Views, on_progress: ProgressCallback) -> None:
     """Swap the roles of a replica and the primary. `views` must come from nodes that are ready."""
-    primary = present_primary(views)
+    primary = current_primary(views)
     assert primary is not None, "the nodes are ready"
     await ctx.load_secrets()
-    servers = list(servers_of(views))
-    sentinels = list(sentinels_of(views))
+    servers = list(server_views(views))
+    sentinels = list(sentinel_views(views))
 
     async def change_roles() -> None:
         # The Sentinels would mistake the pause for a failure.
         await kill_sentinels(ctx, sentinels)
-        memory = await recall(ctx.deployment)
-        lead = memory.next_lead(primary)
+        stored = await load_primaries(ctx.deployment)
+        record = stored.next_record(primary)
         try:
-            async with _paused(ctx, primary):
-                await _await_last_write(ctx, primary, servers, tell)
-                lead = memory.next_lead(successor)
-                await remember(lead, ctx.deployment, existing_servers(ctx))
+            async with _writes_paused(ctx, primary):
+                await _await_last_write(ctx, primary, servers, on_progress)
+                record = stored.next_record(successor)
+                await store_primary(record, ctx.deployment, existing_servers(ctx))
                 # Demote first: if this command is killed, there is no primary rather than two.
-                await demote(ctx, primary, FOLLOW_NO_SERVER)
-                await give_roles(ctx, lead, await ctx.all_clients.only(servers).poll_patiently())
-            await await_links(ctx, successor, servers, tell)
+                await demote(ctx, primary, REPLICAOF_NOWHERE)
+                await assign_roles(ctx, record, await ctx.all_clients.only(servers).poll_with_retries())
+            await await_links(ctx, successor, servers, on_progress)
         finally:
-            ctx.deadline.begin_again()
-            await start_sentinels(ctx, sentinels, lead, tell)
+            ctx.deadline.restart()
+            await start_sentinels(ctx, sentinels, record, on_progress)
 
-    await finish_anyway(change_roles, ctx.reporter, until=f"{successor} has taken over")
+    await run_uninterrupted(change_roles, ctx.reporter, until=f"{successor} has taken over")
 
 
 @asynccontextmanager
-async def _paused(ctx: ManagedContext, primary: str) -> AsyncIterator[None]:
+async def _writes_paused(ctx: ManagedContext, primary: str) -> AsyncIterator[None]:
     await ctx.all_clients.run_checked({primary: [("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")]})
     try:
         yield
@@ -130,12 +130,12 @@ async def _paused(ctx: ManagedContext, primary: str) -> AsyncIterator[None]:
 
 
 async def _await_last_write(
-    ctx: ManagedContext, primary: str, servers: Collection[str], tell: ProgressCallback
+    ctx: ManagedContext, primary: str, servers: Collection[str], on_progress: ProgressCallback
 ) -> None:
     """Wait until the replicas have every write of the paused primary. Time out well before the pause expires."""
     seconds = PAUSE_SECONDS / 2
     with anyio.move_on_after(seconds):
-        await await_offset(ctx, primary, set(servers) - {primary}, tell)
+        await await_offset(ctx, primary, set(servers) - {primary}, on_progress)
         return
     raise NotConverged(
         f"the replicas did not get the last writes of {primary} within {seconds:g} s, so it stays the primary",
@@ -143,18 +143,20 @@ async def _await_last_write(
     )
 
 
-async def take_over(ctx: ManagedContext, successor: str, working: Collection[str], tell: ProgressCallback) -> None:
+async def force_failover(
+    ctx: ManagedContext, successor: str, responding: Collection[str], on_progress: ProgressCallback
+) -> None:
     """Promote a replica whose primary is lost. Only the `responding` nodes are reconfigured."""
     await ctx.load_secrets()
-    servers = [name for name in ctx.deployment.addresses if name in working]
-    sentinels = [name for name in ctx.deployment.sentinels if name in working]
+    servers = [name for name in ctx.deployment.addresses if name in responding]
+    sentinels = [name for name in ctx.deployment.sentinels if name in responding]
 
     async def change_roles() -> None:
         await kill_sentinels(ctx, sentinels)
-        lead = (await recall(ctx.deployment)).next_lead(successor)
-        await remember(lead, ctx.deployment, servers)
-        await give_roles(ctx, lead, await ctx.all_clients.only(servers).poll_patiently())
-        await await_links(ctx, successor, servers, tell)
-        await start_sentinels(ctx, sentinels, lead, tell)
+        record = (await load_primaries(ctx.deployment)).next_record(successor)
+        await store_primary(record, ctx.deployment, servers)
+        await assign_roles(ctx, record, await ctx.all_clients.only(servers).poll_with_retries())
+        await await_links(ctx, successor, servers, on_progress)
+        await start_sentinels(ctx, sentinels, record, on_progress)
 
-    await finish_anyway(change_roles, ctx.reporter, until=f"{successor} has taken over")
+    await run_uninterrupted(change_roles, ctx.reporter, until=f"{successor} has taken over")

@@ -6,13 +6,13 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.base import FormResult
 from valkey_bootstrap.operations.drivers.replication.convergence import await_ready
-from valkey_bootstrap.operations.drivers.replication.sentinels import STEADY
+from valkey_bootstrap.operations.drivers.replication.sentinels import STEADY_PERIODS
 from valkey_bootstrap.operations.nodes.write_check import check_writes
-from valkey_bootstrap.reconcile.progress import AGREE, PhaseSequence
-from valkey_bootstrap.reconcile.readiness import check_modules, write_everywhere
+from valkey_bootstrap.reconcile.progress import CONVERGENCE_PHASE, PhaseSequence
+from valkey_bootstrap.reconcile.readiness import check_modules, verify_writes
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
-from valkey_bootstrap.reconcile.tuning import restore, sync_window
+from valkey_bootstrap.reconcile.tuning import fast_sync_override, restore_settings
 
 
 async def form_replication(ctx: ManagedContext) -> FormResult:
@@ -22,13 +22,13 @@ async def form_replication(ctx: ManagedContext) -> FormResult:
     """
     names = ctx.deployment.names
     # A Sentinel that Docker has restarted has the default periods.
-    await run_per_node(ctx.deployment.sentinels, lambda name: ctx.all_clients.run(name, STEADY))
+    await run_per_node(ctx.deployment.sentinels, lambda name: ctx.all_clients.run(name, STEADY_PERIODS))
     with PhaseSequence(ctx.reporter) as phases:
-        views = await await_ready(ctx, names, lambda missing: phases.show(AGREE).progress(0, missing))
-    window = sync_window(ctx.plan)
-    if window is not None:
+        views = await await_ready(ctx, names, lambda missing: phases.show(CONVERGENCE_PHASE).progress(0, missing))
+    override = fast_sync_override(ctx.plan)
+    if override is not None:
         # A killed command may have left the config override in place.
-        await restore(window, ctx.clients, ctx.reporter)
+        await restore_settings(override, ctx.clients, ctx.reporter)
     return FormResult(views, changed=ctx.fresh, new=ctx.fresh, allows_test_key=ctx.fresh)
 
 
@@ -38,6 +38,6 @@ async def verify_replication(ctx: ManagedContext, formed: FormResult) -> Views:
         await check_writes(ctx, formed.views)
         if formed.allows_test_key:
             layout = current_layout(responding_servers(formed.views))
-            await write_everywhere(layout, {}, ctx.all_clients, ctx.deployment.access.connect, ctx.reporter)
+            await verify_writes(layout, {}, ctx.all_clients, ctx.deployment.access.connect, ctx.reporter)
         await check_modules(ctx.plan, ctx.all_clients)
     return formed.views

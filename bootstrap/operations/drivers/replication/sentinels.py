@@ -8,27 +8,27 @@ from functools import partial
 from valkey_bootstrap.concurrency import run_concurrently, run_per_node, run_shielded
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.drivers.replication.node_config import launch_nodes, refuse_foreign_targets
-from valkey_bootstrap.operations.drivers.replication.primary_file import recall
+from valkey_bootstrap.operations.drivers.replication.node_config import check_target_ports, launch_nodes
+from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries
 from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
-from valkey_bootstrap.operations.nodes.wait_progress import finish_anyway
+from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.replication_views import sentinels_of
+from valkey_bootstrap.reconcile.rules.replication_views import sentinel_views
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS, forbidden_commands
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
-from valkey_bootstrap.runtimes.servers import OUTCOME_WORDS
+from valkey_bootstrap.runtimes.servers import OUTCOME_PHRASES
 
-_DIAL_SECONDS = 10.0
+_PROBE_SECONDS = 10.0
 """How long an announced host may take to resolve and to accept a connection."""
 
-STEADY: Command = (
+STEADY_PERIODS: Command = (
     "SENTINEL", "DEBUG",
     # With the default of 1000, a Sentinel connects to a new primary so late that a short `down-after-milliseconds`
     # triggers another failover. Shorter periods than these two make replica reports look stale, which aborts failovers.
@@ -41,12 +41,12 @@ STEADY: Command = (
 )  # fmt: skip
 """Sets a Sentinel's periods for normal operation, in milliseconds. They do not survive a restart."""
 
-EAGER: Command = ("SENTINEL", "DEBUG", "ping-period", "20", "min-link-reconnect-period", "1000")
+STARTUP_PERIODS: Command = ("SENTINEL", "DEBUG", "ping-period", "20", "min-link-reconnect-period", "1000")
 """Sets the periods of a Sentinel that has just started. The ping period is also the delay between reconnects."""
 
 
 async def start_sentinels(
-    ctx: ManagedContext, names: Collection[str], lead: PrimaryRecord, tell: ProgressCallback
+    ctx: ManagedContext, names: Collection[str], record: PrimaryRecord, on_progress: ProgressCallback
 ) -> None:
     """Start Sentinels, and wait until they have heard from their peers and from the servers.
 
@@ -54,17 +54,17 @@ async def start_sentinels(
     """
     if not names:
         return
-    await launch_nodes(ctx, names, lead)
-    await ctx.all_clients.run_checked({name: [EAGER] for name in names})
+    await launch_nodes(ctx, names, record)
+    await ctx.all_clients.run_checked({name: [STARTUP_PERIODS] for name in names})
     try:
-        await ctx.wait_until(names, partial(_unconnected, names), tell)
+        await ctx.wait_until(names, partial(_describe_unconnected, names), on_progress)
     finally:
         # Errors are ignored: the caller's next poll detects an unresponsive Sentinel.
-        await run_shielded(partial(run_per_node, names, lambda name: ctx.all_clients.run(name, STEADY)))
+        await run_shielded(partial(run_per_node, names, lambda name: ctx.all_clients.run(name, STEADY_PERIODS)))
 
 
-def _unconnected(names: Collection[str], views: Views) -> str:
-    sentinels = sentinels_of(views)
+def _describe_unconnected(names: Collection[str], views: Views) -> str:
+    sentinels = sentinel_views(views)
     for name in names:
         if name not in sentinels:
             return f"{name} does not answer"
@@ -77,12 +77,12 @@ def _unconnected(names: Collection[str], views: Views) -> str:
 async def kill_sentinels(ctx: ManagedContext, names: Collection[str]) -> None:
     """Kill Sentinels in order to restart them. Raises `PortTaken` beforehand if they could not be restarted."""
     if names:
-        await refuse_foreign_targets(ctx, ctx.deployment.names, "the Sentinels")
+        await check_target_ports(ctx, ctx.deployment.names, "the Sentinels")
     await run_concurrently(partial(ctx.deployment.runtime.control, ctx.plan.name, name, "kill") for name in names)
     ctx.running.difference_update(names)
 
 
-async def renew_sentinels(ctx: ManagedContext) -> None:
+async def restart_sentinels(ctx: ManagedContext) -> None:
     """Restart the Sentinels that are running and not frozen, with the stored credentials."""
     running = ctx.running.intersection(ctx.deployment.sentinels)
     if not running:
@@ -93,29 +93,29 @@ async def renew_sentinels(ctx: ManagedContext) -> None:
 
         async def restart() -> None:
             await kill_sentinels(ctx, names)
-            memory = await recall(ctx.deployment)
-            await start_sentinels(ctx, names, memory.next_lead(memory.lead.primary), partial(phase.progress, 0))
+            stored = await load_primaries(ctx.deployment)
+            await start_sentinels(ctx, names, stored.next_record(stored.current.primary), partial(phase.progress, 0))
 
-        await finish_anyway(restart, ctx.reporter, until="the Sentinels run again")
+        await run_uninterrupted(restart, ctx.reporter, until="the Sentinels run again")
 
 
-async def refuse_unreachable_host(ctx: ManagedContext, primary: str) -> None:
+async def require_reachable_host(ctx: ManagedContext, primary: str) -> None:
     """Raise `UsageError` if the host that local processes announce to other machines is unreachable from this one."""
     address = next(node.addresses.outward for node in ctx.plan.servers if node.name == primary)
     if address is None:
         return
-    contact = await LocalOrigin().dial(address.host, address.port, timeout=_DIAL_SECONDS)
-    if contact.outcome == "open":
+    probe = await LocalOrigin().dial(address.host, address.port, timeout=_PROBE_SECONDS)
+    if probe.outcome == "open":
         return
     hint = "give --announce-host a name or an address that also leads from here to these servers"
-    if contact.outcome == "unresolvable":
+    if probe.outcome == "unresolvable":
         hint = f"add the name to /etc/hosts; for a container, use `--add-host {address.host}:{LOOPBACK}`"
-    fault = f"{address} {OUTCOME_WORDS[contact.outcome]}"
-    message = f"Sentinels connect to the addresses that they hand out, but here {fault}"
+    problem = f"{address} {OUTCOME_PHRASES[probe.outcome]}"
+    message = f"Sentinels connect to the addresses that they hand out, but here {problem}"
     raise UsageError(message, code="announce-impossible", hint=hint)
 
 
-async def refuse_missing_permissions(ctx: ManagedContext, server: str) -> None:
+async def require_sentinel_permissions(ctx: ManagedContext, server: str) -> None:
     """Raise `UsageError` if a server would deny the Sentinels' commands. They would only report a lost link."""
     user = ctx.plan.spec.user or DEFAULT_USER
     refused = await forbidden_commands(ctx.all_clients, server, user, MANAGED_SENTINEL_COMMANDS)

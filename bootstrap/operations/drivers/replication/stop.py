@@ -7,8 +7,8 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.drivers.replication.primary_file import note_primary
-from valkey_bootstrap.operations.drivers.replication.unfreeze import end_freezes, frozen_nodes
+from valkey_bootstrap.operations.drivers.replication.primary_file import record_current_primary
+from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes, unfreeze_servers
 from valkey_bootstrap.operations.nodes.shutdown import stop_servers
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
@@ -23,9 +23,11 @@ async def stop_replication(ctx: ManagedContext, running: Sequence[str]) -> None:
 
     servers = [name for name in running if name in cluster.addresses]
     if servers:
-        primary = await note_primary(cluster, frozen, watched=not set(sentinels) >= _running_sentinels(cluster))
+        primary = await record_current_primary(
+            cluster, frozen, monitored=not set(sentinels) >= _running_sentinels(cluster)
+        )
         # A primary waits until its replicas have all writes, and for ten seconds if one of them is frozen.
-        killed = await end_freezes(cluster, frozen.intersection(servers), primary)
+        killed = await unfreeze_servers(cluster, frozen.intersection(servers), primary)
         await stop_servers(cluster, [name for name in servers if name == primary], ctx.reporter)
         await stop_servers(cluster, [name for name in servers if name != primary and name not in killed], ctx.reporter)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from valkey_bootstrap.planning.configuration import CONFIG_FILE, role_lines
+from valkey_bootstrap.planning.configuration import CONFIG_FILE, replicaof_lines
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
 
-async def end_freezes(cluster: ManagedDeployment, frozen: Iterable[str], primary: str) -> list[str]:
+async def unfreeze_servers(cluster: ManagedDeployment, frozen: Iterable[str], primary: str) -> list[str]:
     """Resume frozen servers, and return those that had to be killed instead.
 
     A former primary would execute the writes queued on its connections, and then lose them. It is recognised by its
@@ -16,7 +16,7 @@ async def end_freezes(cluster: ManagedDeployment, frozen: Iterable[str], primary
     """
     killed = []
     for name in frozen:
-        is_replica = bool(role_lines(await cluster.runtime.read(cluster.name, name, CONFIG_FILE)))
+        is_replica = bool(replicaof_lines(await cluster.runtime.read(cluster.name, name, CONFIG_FILE)))
         if name == primary or is_replica:
             await cluster.runtime.control(cluster.name, name, "resume")
         else:
