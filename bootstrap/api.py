@@ -272,7 +272,7 @@ class Cluster(Handle):
             from valkey_bootstrap.reconcile.client import cluster_client
 
             return cluster_client(self.endpoints(audience), **arguments)
-        from valkey_bootstrap.reconcile.user_clients import primary_client
+        from valkey_bootstrap.reconcile.application_clients import primary_client
 
         return cast("RedisCluster", primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 

@@ -180,7 +180,7 @@ class Cluster(Handle):
             from valkey_bootstrap.reconcile.client import blocking_cluster_client
 
             return blocking_cluster_client(self.endpoints(audience), **arguments)
-        from valkey_bootstrap.reconcile.user_clients import blocking_primary_client
+        from valkey_bootstrap.reconcile.application_clients import blocking_primary_client
 
         return cast("RedisCluster", blocking_primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 

@@ -1,6 +1,6 @@
 """Forms many clusters while injecting faults, and verifies each result without the package's own code.
 
-Called by scripts/soak. tests/support/soak/soaking.py implements a single run, and is shared with the tests.
+Called by scripts/soak. tests/support/soak/runner.py implements a single run, and is shared with the tests.
 """
 # ruff: noqa: INP001 - a standalone script
 
@@ -22,9 +22,9 @@ from typing import Any
 
 import click
 
-from tests.support.needs import VERSIONS, server_path
+from tests.support.prerequisites import VERSIONS, server_path
+from tests.support.soak.runner import SoakFailure, SoakResult, soak
 from tests.support.soak.scenarios import Scenario, generate_scenario
-from tests.support.soak.soaking import SoakFailure, SoakResult, soak
 
 
 class Summary:

@@ -9,9 +9,9 @@ from dataclasses import replace
 from valkey_bootstrap.cli.style import format_table
 from valkey_bootstrap.operations.observe.status import Status
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
-from valkey_bootstrap.planning.configuration import CA_FILE, DATA_DIR
 from valkey_bootstrap.planning.modes import entry_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
+from valkey_bootstrap.planning.server_config import CA_FILE, DATA_DIR
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
 from valkey_bootstrap.reconcile.nodes import Credentials

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from valkey_bootstrap.cli import options, render, signals, style
-from valkey_bootstrap.cli.environment import hosts_line
+from valkey_bootstrap.cli.client_env import hosts_line
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import log_events, make_progress
 from valkey_bootstrap.errors import UsageError

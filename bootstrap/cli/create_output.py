@@ -6,9 +6,9 @@ import shlex
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap.cli import render, style
+from valkey_bootstrap.cli.client_env import client_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.cli.connection_hints import connection_hint_lines
 from valkey_bootstrap.cli.context import CliContext, print_json, print_lines
-from valkey_bootstrap.cli.environment import client_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.events import LEGACY_READY_FIELDS
 from valkey_bootstrap.planning.text import plural

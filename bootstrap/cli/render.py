@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from valkey_bootstrap.cli.environment import AddressedNode
+from valkey_bootstrap.cli.client_env import AddressedNode
 from valkey_bootstrap.cli.style import Style, format_table
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY
 from valkey_bootstrap.planning.modes import ModeInfo

@@ -6,7 +6,7 @@ import re
 import shlex
 from pathlib import PurePosixPath
 
-from valkey_bootstrap.planning.configuration import DATA_DIR, aof_manifest_path
+from valkey_bootstrap.planning.server_config import DATA_DIR, aof_manifest_path
 from valkey_bootstrap.runtimes.base import Record
 
 _CORRUPT_INCR_AOF = re.compile(r"reading the append only file (?P<file>[^\s/]+\.incr\.aof)")

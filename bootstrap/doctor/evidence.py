@@ -20,7 +20,7 @@ from valkey_bootstrap.reconcile.rules.topology import is_peer_at
 from valkey_bootstrap.reconcile.rules.users import Users
 from valkey_bootstrap.reconcile.rules.views import Peer, Views, responding_nodes, responding_servers
 from valkey_bootstrap.redaction import redact
-from valkey_bootstrap.runtimes.servers import OUTCOME_PHRASES, ProbeOutcome, ProbeResult, Server
+from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES, ProbeOutcome, ProbeResult, Server
 
 PortKind = Literal["data", "bus"]
 

@@ -13,7 +13,7 @@ from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.doctor.evidence import EvidenceT, NodeDetails
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure
 from valkey_bootstrap.runtimes.base import LOG_LINES
-from valkey_bootstrap.runtimes.servers import Server
+from valkey_bootstrap.runtimes.server_state import Server
 
 _LOG_TAIL_BYTES = 200_000
 
@@ -63,7 +63,7 @@ def _find_frozen_servers(ports: Mapping[str, int]) -> dict[str, Server]:
     """Return the nodes on these ports whose processes were suspended by a signal."""
     if not ports:
         return {}
-    from valkey_bootstrap.runtimes.listening import frozen_listeners
+    from valkey_bootstrap.runtimes.local_ports import frozen_listeners
 
     pids = frozen_listeners()
     return {name: Server("paused", f"pid {pids[port]}", pid=pids[port]) for name, port in ports.items() if port in pids}

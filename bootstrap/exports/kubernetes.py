@@ -18,8 +18,8 @@ from jinja2 import Environment, StrictUndefined
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.text import string_literal, yaml_scalar
-from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS
 from valkey_bootstrap.planning.field_values import memory_bytes, split_module_args
+from valkey_bootstrap.planning.server_config import DEFAULT_SETTINGS
 from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, TOOL_IMAGE, ClusterSpec, replica_counts
 from valkey_bootstrap.planning.text import plural

@@ -30,7 +30,7 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState, build_
 from valkey_bootstrap.operations.state.data_loss_check import DataLossCheck
 from valkey_bootstrap.operations.state.fault_kinds import FAULT_KINDS
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
-from valkey_bootstrap.operations.state.table import (
+from valkey_bootstrap.operations.state.policy_table import (
     SKIP_DATA_LOSS_CHECK,
     Admission,
     Condition,

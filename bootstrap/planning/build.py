@@ -24,12 +24,12 @@ from valkey_bootstrap.planning.build_common import (
     setting_warnings,
 )
 from valkey_bootstrap.planning.build_replication import build_replication_plan
-from valkey_bootstrap.planning.configuration import server_modules, server_settings
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_requirements
 from valkey_bootstrap.planning.members import assign_roles, check_members, new_node, with_epochs
 from valkey_bootstrap.planning.placement import FailureDomain, describe_placement, explicit_placement, place_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import choose_block
+from valkey_bootstrap.planning.server_config import server_modules, server_settings
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.planning.subnets import choose_network

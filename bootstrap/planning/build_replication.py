@@ -21,18 +21,18 @@ from valkey_bootstrap.planning.build_common import (
     require_password_for_bind,
     setting_warnings,
 )
-from valkey_bootstrap.planning.configuration import (
+from valkey_bootstrap.planning.members import new_node
+from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, GLOBAL_SENTINEL_SETTINGS, PER_PRIMARY_SETTINGS
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
+from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, choose_data_block
+from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
+from valkey_bootstrap.planning.server_config import (
     CONTAINER_SETTINGS,
     REPLICATION_DEFAULTS,
     port_settings,
     process_settings,
     server_modules,
 )
-from valkey_bootstrap.planning.members import new_node
-from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, GLOBAL_SENTINEL_SETTINGS, PER_PRIMARY_SETTINGS
-from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
-from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, choose_data_block
-from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports, sentinel_name

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import NamedTuple
 
-from valkey_bootstrap.planning.configuration import DEFAULT_SETTINGS, aof_enabled, persistence_disabled
 from valkey_bootstrap.planning.modes import Mode
 from valkey_bootstrap.planning.resource_usage import ResourceUsage
+from valkey_bootstrap.planning.server_config import DEFAULT_SETTINGS, aof_enabled, persistence_disabled
 from valkey_bootstrap.planning.settings import BUFFER_LIMITS, canonical_name, limits_by_class, normalize_settings
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.text import MEGABYTE, listing, megabytes, plural

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import ConfigLine
 from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.modes import (
     DEFAULT_SENTINEL_SETTINGS,
@@ -20,6 +19,7 @@ from valkey_bootstrap.planning.modes import (
     majority,
 )
 from valkey_bootstrap.planning.plan import Node, Plan, PlannedNode
+from valkey_bootstrap.planning.server_config import ConfigLine
 from valkey_bootstrap.planning.spec import ClusterSpec
 
 _MONITOR = re.compile(rb"^sentinel monitor \S+ \S+ (?P<port>\d+) ", re.MULTILINE)

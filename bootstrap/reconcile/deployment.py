@@ -12,9 +12,9 @@ from typing import Self
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import NODE_TIMEOUT, default_settings, persistence_disabled
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Node, PlannedNode
+from valkey_bootstrap.planning.server_config import NODE_TIMEOUT, default_settings, persistence_disabled
 from valkey_bootstrap.planning.spec import DEFAULT_USER, ClusterSpec
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields
@@ -23,7 +23,7 @@ from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
 from valkey_bootstrap.reconcile.health_checkers.cluster import ClusterHealthChecker
 from valkey_bootstrap.reconcile.journal import read_entries, unrestored_settings
 from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
-from valkey_bootstrap.reconcile.ownership import verifying_connect
+from valkey_bootstrap.reconcile.server_identity import verifying_connect
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, fetch_run_ids
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_from_record

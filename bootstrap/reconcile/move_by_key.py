@@ -26,7 +26,7 @@ from valkey_bootstrap.concurrency import run_concurrently, run_shielded
 from valkey_bootstrap.errors import BootstrapError, NodeFailed
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import slots_text
-from valkey_bootstrap.reconcile.move_links import (
+from valkey_bootstrap.reconcile.move_connections import (
     MigrationConnection,
     MigrationConnector,
     MigrationEndpoints,

@@ -93,7 +93,7 @@ async def move_slots(  # noqa: PLR0913 - the last five are optional
 
         async def move_by_key(source: str) -> None:
             from valkey_bootstrap.reconcile.move_by_key import move_keys
-            from valkey_bootstrap.reconcile.move_links import MigrationConnector
+            from valkey_bootstrap.reconcile.move_connections import MigrationConnector
 
             connector = MigrationConnector(deployment, responding_servers(views))
             for move in (move for move in by_key if move.source == source):

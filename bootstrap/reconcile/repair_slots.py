@@ -11,7 +11,7 @@ from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.move_by_key import move_keys, move_keys_to_owner
-from valkey_bootstrap.reconcile.move_links import MigrationConnector, run_setslots, setslot_commands
+from valkey_bootstrap.reconcile.move_connections import MigrationConnector, run_setslots, setslot_commands
 from valkey_bootstrap.reconcile.rules.open_slots import (
     ClaimSlot,
     FinishMigration,

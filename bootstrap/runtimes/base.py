@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.node_names import NodeNames
-from valkey_bootstrap.runtimes.servers import ProbeResult, Server
+from valkey_bootstrap.runtimes.server_state import ProbeResult, Server
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ import anyio
 
 from valkey_bootstrap.redaction import escape_control_chars
 from valkey_bootstrap.runtimes.base import ProbeTransport
-from valkey_bootstrap.runtimes.servers import ProbeResult
+from valkey_bootstrap.runtimes.server_state import ProbeResult
 
 MAX_REPLY_BYTES = 1024
 """The maximum number of bytes to read. Every reply to `MYID_COMMAND` is shorter."""

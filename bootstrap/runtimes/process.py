@@ -26,7 +26,9 @@ import anyio
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.configuration import (
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
+from valkey_bootstrap.planning.ports import port_taken_error, without_time_wait
+from valkey_bootstrap.planning.server_config import (
     ACL_FILE,
     CONFIG_FILE,
     NODES_FILE,
@@ -34,8 +36,6 @@ from valkey_bootstrap.planning.configuration import (
     identity_file,
     server_arguments,
 )
-from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
-from valkey_bootstrap.planning.ports import port_taken_error, without_time_wait
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import Pull, explicit_ports
 from valkey_bootstrap.runtimes import daemons
@@ -72,7 +72,7 @@ from valkey_bootstrap.runtimes.records import (
     with_binaries,
 )
 from valkey_bootstrap.runtimes.secret_files import SECRETS_DIR, read_secret_files, write_secret_files
-from valkey_bootstrap.runtimes.servers import Server, ServerState
+from valkey_bootstrap.runtimes.server_state import Server, ServerState
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
 RECORD_FILE = "cluster.json"
@@ -125,7 +125,7 @@ class ProcessRuntime:
 
     @_threaded
     def survey(self, record: Record | None = None, *, names: Collection[str] = ()) -> Site:
-        from valkey_bootstrap.runtimes import listening
+        from valkey_bootstrap.runtimes import local_ports
 
         del names  # local processes announce no names
         server = self._find_server(record)
@@ -135,9 +135,9 @@ class ProcessRuntime:
             runtime=self.kind,
             hosts=(Host(platform.node() or "localhost"),),
             server=server,
-            taken_ports=_with_cluster_names(listening.taken_ports(), records),
+            taken_ports=_with_cluster_names(local_ports.taken_ports(), records),
             reserved_ports=reserved_ports(records),
-            ephemeral_ports=listening.ephemeral_ports(),
+            ephemeral_ports=local_ports.ephemeral_ports(),
             seed=int.from_bytes(os.urandom(4)),
         )
 
@@ -173,9 +173,9 @@ class ProcessRuntime:
 
     @_threaded
     def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
-        from valkey_bootstrap.runtimes import listening
+        from valkey_bootstrap.runtimes import local_ports
 
-        return without_time_wait(listening.busy_port_holders(ports))
+        return without_time_wait(local_ports.busy_port_holders(ports))
 
     def claim(self, name: str) -> AbstractAsyncContextManager[None]:
         return cluster_file_lock(self.root, f".{name}.lock", name)
@@ -506,10 +506,10 @@ def _check_ports_free(
     nodes: Sequence[PlannedNode], reserved: Mapping[int, str], *, allow_transient: bool = False
 ) -> None:
     """Raise `PortTaken` if a port is in use or reserved. `allow_transient` accepts ports that free up on their own."""
-    from valkey_bootstrap.runtimes import listening
+    from valkey_bootstrap.runtimes import local_ports
 
     ports = [port for node in nodes for port in node.ports]
-    taken = listening.busy_port_holders(ports)
+    taken = local_ports.busy_port_holders(ports)
     if allow_transient:
         taken = without_time_wait(taken)
     taken |= {port: reserved[port] for port in ports if port in reserved and port not in taken}

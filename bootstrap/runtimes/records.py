@@ -8,11 +8,11 @@ from dataclasses import asdict, replace
 from typing import Any, TypeVar
 
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses, ports_used, served_audiences
-from valkey_bootstrap.planning.configuration import default_settings
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_SETTINGS, majority
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import block_ports
+from valkey_bootstrap.planning.server_config import default_settings
 from valkey_bootstrap.planning.settings import merge_settings, normalize_settings
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange

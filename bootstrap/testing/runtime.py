@@ -15,15 +15,15 @@ import anyio.lowlevel
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import (
+from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
+from valkey_bootstrap.planning.ports import port_taken_error
+from valkey_bootstrap.planning.server_config import (
     ACL_FILE,
     CONFIG_FILE,
     NODES_FILE,
     aof_manifest_path,
     persistence_disabled,
 )
-from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
-from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.server_versions import rdb_version_of
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.runtimes import daemons
@@ -46,7 +46,7 @@ from valkey_bootstrap.runtimes.records import (
     reserved_ports,
     unrecorded_nodes,
 )
-from valkey_bootstrap.runtimes.servers import ProbeResult, Server
+from valkey_bootstrap.runtimes.server_state import ProbeResult, Server
 from valkey_bootstrap.runtimes.stored_state import StoredState
 from valkey_bootstrap.testing.command_handlers import FakeServer, render_nodes_file
 from valkey_bootstrap.testing.servers import FakeServers

@@ -18,8 +18,8 @@ from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Taken
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.configuration import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.plan import Plan, fill_symbols
+from valkey_bootstrap.planning.server_config import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes.daemons import LOG_FILE
 from valkey_bootstrap.runtimes.process import ProcessRuntime

@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.contract_world import ContractWorld, eventually, responds_to_ping, view_of
 from valkey_bootstrap.operations.drivers.cluster.startup_delay import initial_files
-from valkey_bootstrap.planning.configuration import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_config import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.slots import covering_key
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps

@@ -16,8 +16,8 @@ from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, NodeFailed, PortTaken, RuntimeUnavailable
 from valkey_bootstrap.events import Event, Reporter
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE, render_config
 from valkey_bootstrap.planning.plan import PlannedNode, fill_symbols
+from valkey_bootstrap.planning.server_config import ACL_FILE, CONFIG_FILE, render_config
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.runtimes.base import ControlAction

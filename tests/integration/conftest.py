@@ -22,9 +22,9 @@ from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from tests.support.doc_reader import DocReader
-from tests.support.commands.pace import FASTEST_POLL
 from tests.support.commands.real import Command, kill_servers
-from tests.support.needs import VERSIONS, cli_path, find_server, require_root, skip_or_fail
+from tests.support.commands.timing import FASTEST_POLL
+from tests.support.prerequisites import VERSIONS, cli_path, find_server, require_root, skip_or_fail
 
 if not hasattr(RedisCluster, "aclose"):
     RedisCluster.aclose = RedisCluster.close  # its name in redis-py 5.0.0, which `scripts/test lowest` has

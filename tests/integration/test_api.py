@@ -17,9 +17,9 @@ import psutil
 import pytest
 
 import valkey_bootstrap
-from tests.support.asking import nodes_known_to
 from tests.support.commands.real import Command
 from tests.support.paths import PROJECT
+from tests.support.raw_client import nodes_known_to
 from valkey_bootstrap import Event, Timeline
 
 pytestmark = pytest.mark.servers

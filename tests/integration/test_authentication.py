@@ -16,12 +16,12 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import valkey_bootstrap
-from tests.support.asking import ask
 from tests.support.clients.libraries import LIBRARIES, round_trip_command, run_client
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import KEYS, MODES, every_mode, open_rig, port_of
 from tests.support.engine.containers import CLUSTER, cluster_params, run_inside
-from tests.support.needs import VERSIONS, find_server
+from tests.support.prerequisites import VERSIONS, find_server
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers

@@ -15,9 +15,9 @@ import pytest
 
 from tests.support.commands.failures import assert_fails_cleanly, listening
 from tests.support.commands.real import Command
-from tests.support.needs import find_server, require_root
 from tests.support.network.free_ports import free_block
 from tests.support.paths import PROJECT
+from tests.support.prerequisites import find_server, require_root
 
 pytestmark = pytest.mark.servers
 

@@ -15,16 +15,16 @@ import anyio.abc
 import pytest
 from anyio.abc import SocketStream
 
-from tests.support.asking import ask
 from tests.support.commands.real import Command
-from tests.support.engine.own_engine import NetnsCommand
+from tests.support.engine.isolated_engine import NetnsCommand
 from tests.support.external_servers import ExternalServers
-from tests.support.needs import find_server
 from tests.support.network.namespaces import isolated_network, run_in_netns, verify_in_netns
 from tests.support.network.relay import Relay
-from tests.support.soak.judge import ExpectedCluster, ExpectedNode, read_settings
+from tests.support.prerequisites import find_server
+from tests.support.raw_client import ask
+from tests.support.soak.oracle import ExpectedCluster, ExpectedNode, read_settings
+from tests.support.soak.runner import assert_ready
 from tests.support.soak.scenarios import fault_free_scenario
-from tests.support.soak.soaking import assert_ready
 from tests.support.soak.worlds import ManagedWorld
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.client import connector

@@ -17,7 +17,7 @@ from scripts._bench.failures import BenchmarkError
 from scripts._bench.machine import MAX_CONNTRACK_USAGE, max_connections, wait_for_conntrack
 from scripts._bench.witness import CLOCKS, ExpectedLayout, read_view
 from tests.support.bench import bench
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
 from valkey_bootstrap import ClusterSpec
 
 VIEW = """\

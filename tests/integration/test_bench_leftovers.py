@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.bench import bench
 from tests.support.engine.containers import image_of
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 

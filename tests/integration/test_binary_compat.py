@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import every_mode, open_rig
 from tests.support.engine.containers import image_of
 from tests.support.external_servers import ExternalServers
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
+from tests.support.raw_client import ask
 
 pytestmark = pytest.mark.servers
 

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 import valkey_bootstrap
-from tests.support.asking import ask
-from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import open_rig, port_of, replicas
-from tests.support.needs import find_server
+from tests.support.commands.timing import FAILOVER_TIMEOUT
+from tests.support.prerequisites import find_server
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("operating")]

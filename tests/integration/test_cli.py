@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.asking import setting
 from tests.support.commands.real import Command
 from tests.support.paths import GOLDEN, PROJECT
+from tests.support.raw_client import setting
 from tests.support.waiting import wait_for_exit
 
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("cli")]

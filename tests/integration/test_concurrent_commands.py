@@ -15,10 +15,10 @@ from pathlib import Path
 import docker
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.engine.containers import PROJECT, ContainerRig, make_container_rig, remove_container_rig
-from tests.support.needs import require_root
+from tests.support.prerequisites import require_root
+from tests.support.raw_client import ask
 
 pytestmark = pytest.mark.servers
 

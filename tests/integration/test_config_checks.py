@@ -6,8 +6,8 @@ import re
 import pytest
 import redis
 
-from tests.support.asking import ask, setting
 from tests.support.commands.rigs import every_mode, open_rig, primary_ports
+from tests.support.raw_client import ask, setting
 from valkey_bootstrap import blocking
 
 pytestmark = pytest.mark.servers

@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 import pytest
 import redis
 
-from tests.support.needs import THOROUGH
+from tests.support.prerequisites import THOROUGH
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 

@@ -21,8 +21,8 @@ from docker.models.containers import Container
 from tests.support.commands.failures import LONG_TIMEOUT, assert_fails_cleanly, listening, run_with_trigger
 from tests.support.commands.real import Command
 from tests.support.engine.containers import ContainerRig, image_of, mapped_name
-from tests.support.needs import require_root
 from tests.support.network.free_ports import free_block
+from tests.support.prerequisites import require_root
 from valkey_bootstrap import blocking
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker]

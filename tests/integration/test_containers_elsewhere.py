@@ -25,8 +25,8 @@ from tests.support.engine.containers import (
     remove_container_rig,
     run_inside,
 )
-from tests.support.engine.own_engine import PORT, IsolatedEngine, attach_to_network, isolated_engine
-from tests.support.needs import require_root
+from tests.support.engine.isolated_engine import PORT, IsolatedEngine, attach_to_network, isolated_engine
+from tests.support.prerequisites import require_root
 
 pytestmark = [
     pytest.mark.servers, pytest.mark.docker, pytest.mark.root, pytest.mark.xdist_group("engines-elsewhere"),

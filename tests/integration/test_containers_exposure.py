@@ -29,8 +29,8 @@ from tests.support.engine.containers import (
     mapped_name,
     remove_container_rig,
 )
-from tests.support.needs import require_root
 from tests.support.network.free_ports import free_block
+from tests.support.prerequisites import require_root
 
 # One group for all that touches interfaces or the firewall.
 pytestmark = [

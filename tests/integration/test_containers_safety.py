@@ -13,10 +13,10 @@ import docker
 import pytest
 import redis
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import open_rig
 from tests.support.engine.containers import ContainerRig, docker_cli, image_of
-from tests.support.needs import require_root
+from tests.support.prerequisites import require_root
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker]

@@ -10,8 +10,8 @@ from contextlib import suppress
 import pytest
 import redis
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import every_mode
+from tests.support.raw_client import ask
 from tests.support.waiting import until, wait_for_exit
 
 pytestmark = [pytest.mark.servers, pytest.mark.thorough]

@@ -6,7 +6,6 @@ from contextlib import suppress
 
 import pytest
 
-from tests.support.asking import ask, nodes_known_to, setting
 from tests.support.commands.rigs import KEYS, fields, open_rig, port_of
 from tests.support.engine.containers import (
     STRATEGIES,
@@ -17,6 +16,7 @@ from tests.support.engine.containers import (
     slots_listed,
 )
 from tests.support.network.free_ports import free_block
+from tests.support.raw_client import ask, nodes_known_to, setting
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers

@@ -15,15 +15,15 @@ from typing import Any
 import pytest
 import redis
 
-from tests.support.asking import ask, nodes_known_to, setting
-from tests.support.commands.pace import FAILOVER_TIMEOUT, FORGET_TIMEOUT
 from tests.support.commands.real import Command, kill_servers
+from tests.support.commands.timing import FAILOVER_TIMEOUT, FORGET_TIMEOUT
 from tests.support.doctor_case import DoctorCase
-from tests.support.engine.own_engine import NetnsCommand, netns_prefix
+from tests.support.engine.isolated_engine import NetnsCommand, netns_prefix
 from tests.support.external_servers import ExternalServer, ExternalServers
-from tests.support.needs import find_server, require_root
 from tests.support.network.free_ports import free_block
 from tests.support.network.namespaces import isolated_network, run_in_netns
+from tests.support.prerequisites import find_server, require_root
+from tests.support.raw_client import ask, nodes_known_to, setting
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers

@@ -19,16 +19,16 @@ import redis
 from docker.models.containers import Container
 
 import valkey_bootstrap
-from tests.support.asking import ask
 from tests.support.clients.libraries import CLIENTS, SNIPPETS, snippet_command
 from tests.support.commands.failures import run_with_trigger
 from tests.support.doctor_case import DoctorCase
 from tests.support.engine.containers import CLIENT, ContainerRig, make_container_rig, remove_container_rig
-from tests.support.engine.own_engine import NetnsCommand, netns_prefix
+from tests.support.engine.isolated_engine import NetnsCommand, netns_prefix
 from tests.support.golden_findings import check_golden_finding, extract_finding, normalize_output, run_repair
-from tests.support.needs import THOROUGH, require_root
 from tests.support.network.free_ports import free_block
 from tests.support.network.namespaces import isolated_network, run_in_netns
+from tests.support.prerequisites import THOROUGH, require_root
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap.runtimes.engine.sidecar import PROBE_LABEL
 

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.commands.shell import run_line
+from tests.support.doctor_advice import advice_in, causes_in, doctor_report
 from tests.support.external_servers import ExternalServers
-from tests.support.needs import VERSIONS, cli_path, find_server
-from tests.support.pasting import advice_in, causes_in, doctor_report
+from tests.support.prerequisites import VERSIONS, cli_path, find_server
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers

@@ -6,12 +6,12 @@ import shutil
 import pytest
 import redis
 
-from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import every_mode
+from tests.support.doctor_advice import causes_in, run_suggested_commands
 from tests.support.external_servers import ExternalServers
 from tests.support.golden_findings import check_golden_finding, extract_finding, normalize_output, run_repair
-from tests.support.pasting import causes_in, run_suggested_commands
+from tests.support.raw_client import ask
 from tests.support.waiting import read_stderr_until, until
 from valkey_bootstrap import blocking
 from valkey_bootstrap.reconcile.rules.replication_views import _SAME_REPLY_MILLISECONDS

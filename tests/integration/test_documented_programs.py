@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.doc_reader import PROJECT, DocReader
 from tests.support.external_servers import ExternalServers
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
 from tests.support.tls import server_with_tls
 
 pytestmark = pytest.mark.servers

@@ -4,10 +4,10 @@ import re
 
 import pytest
 
-from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.shell import run_line
+from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.doc_reader import PROJECT
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
 
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PAGES = [page for page in sorted((PROJECT / "docs").glob("*.md")) if BLOCK.search(page.read_text())]

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.commands.failures import LONG_TIMEOUT, assert_fails_cleanly, run_with_trigger
 from tests.support.engine.containers import ContainerRig, remove_container_rig
-from tests.support.engine.own_engine import IsolatedEngine, isolated_engine, netns_prefix
+from tests.support.engine.isolated_engine import IsolatedEngine, isolated_engine, netns_prefix
 from tests.support.engine.registries import push_unique_image, registry
 
 pytestmark = [

@@ -17,12 +17,12 @@ import docker
 import pytest
 import yaml
 
-from tests.support.asking import nodes_known_to
 from tests.support.clients.libraries import CLIENTS, node_binary
 from tests.support.doc_reader import EXAMPLES, PROJECT, DocReader, run_suite
 from tests.support.engine.containers import image_of
-from tests.support.needs import PROGRAMS, require_binary, skip_or_fail
 from tests.support.network.free_ports import free_block
+from tests.support.prerequisites import PROGRAMS, require_binary, skip_or_fail
+from tests.support.raw_client import nodes_known_to
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 from valkey_bootstrap.runtimes.engine.connection import engine_endpoint

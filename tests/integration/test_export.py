@@ -16,7 +16,7 @@ from tests.support.clients.libraries import CLIENTS, SNIPPETS, node_binary, run_
 from tests.support.commands.real import Command, kill_servers
 from tests.support.commands.rigs import open_rig
 from tests.support.engine.containers import ContainerRig, run_inside
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
 from valkey_bootstrap import Address, ClientAccess, Credentials, blocking
 from valkey_bootstrap.exports.clients import CLIENTS as ALL
 

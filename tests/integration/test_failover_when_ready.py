@@ -4,8 +4,8 @@ import psutil
 import pytest
 import redis
 
-from tests.support.asking import ask
-from tests.support.needs import THOROUGH
+from tests.support.prerequisites import THOROUGH
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 

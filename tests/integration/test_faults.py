@@ -8,12 +8,12 @@ import pytest
 import redis
 
 import valkey_bootstrap
-from tests.support.asking import ask
-from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.rigs import open_rig, port_of, roles
+from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.doc_reader import PROJECT, run_suite
 from tests.support.engine.containers import image_of, ready_engine
-from tests.support.needs import require_root
+from tests.support.prerequisites import require_root
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 

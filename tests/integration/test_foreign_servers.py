@@ -7,11 +7,11 @@ import sys
 import anyio
 import pytest
 
-from tests.support.asking import ask, setting
 from tests.support.commands.rigs import every_mode
 from tests.support.external_servers import ExternalServer
-from tests.support.needs import find_server
 from tests.support.network.free_ports import free_block
+from tests.support.prerequisites import find_server
+from tests.support.raw_client import ask, setting
 from tests.support.waiting import until, wait_for_exit
 from valkey_bootstrap import blocking
 from valkey_bootstrap.errors import PortTaken

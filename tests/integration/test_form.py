@@ -17,15 +17,15 @@ from pathlib import Path
 import pytest
 
 import valkey_bootstrap.blocking
-from tests.support.asking import ask, nodes_known_to, setting
 from tests.support.clients.libraries import LIBRARIES, round_trip_command, run_client
 from tests.support.commands.failures import LONG_TIMEOUT
-from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
+from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.external_servers import Announce, ExternalServer, ExternalServers
-from tests.support.needs import THOROUGH, VERSIONS, find_server
 from tests.support.network.free_ports import free_block
 from tests.support.network.relay import Relay
+from tests.support.prerequisites import THOROUGH, VERSIONS, find_server
+from tests.support.raw_client import ask, nodes_known_to, setting
 from tests.support.waiting import read_stderr_until, until
 
 pytestmark = pytest.mark.servers

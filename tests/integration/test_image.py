@@ -18,12 +18,12 @@ import pytest
 import redis
 from redis.asyncio.cluster import RedisCluster as AsyncRedisCluster
 
-from tests.support.asking import ask
 from tests.support.clients.libraries import LIBRARIES, round_trip_command, run_client, snippet_command
 from tests.support.engine.containers import MOUNTS, PROJECT, docker_cli
 from tests.support.engine.image import BASE, IMAGE, build_image, make_base
-from tests.support.needs import THOROUGH, require_binary
 from tests.support.network.free_ports import free_block
+from tests.support.prerequisites import THOROUGH, require_binary
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap.planning.spec import TOOL_IMAGE as TAG
 

@@ -8,11 +8,11 @@ import time
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.clients.checker import Checker
-from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.rigs import KEYS, nth_event, open_rig, phase_reached, replicas, roles, slots
-from tests.support.needs import find_server
+from tests.support.commands.timing import FAILOVER_TIMEOUT
+from tests.support.prerequisites import find_server
+from tests.support.raw_client import ask
 from tests.support.waiting import read_stderr_until, until
 
 pytestmark = pytest.mark.servers

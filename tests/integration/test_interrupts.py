@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from tests.support.commands.rigs import fields, nth_event
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
 from tests.support.waiting import read_stderr_until, until
 
 pytestmark = pytest.mark.servers

@@ -4,8 +4,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import open_rig
+from tests.support.raw_client import ask
 from tests.support.snapshots import Entry, snapshot
 from tests.support.waiting import until
 from valkey_bootstrap import NodeFailed, blocking

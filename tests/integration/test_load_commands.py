@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import open_rig
-from tests.support.every_kind import LIBRARY
+from tests.support.raw_client import ask
 from tests.support.snapshots import Entry, snapshot
+from tests.support.value_types import LIBRARY
 from tests.support.waiting import until
 from valkey_bootstrap import Credentials, NodeFailed, blocking
 

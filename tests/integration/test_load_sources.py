@@ -7,11 +7,11 @@ import subprocess
 import pytest
 import redis
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import open_rig
-from tests.support.every_kind import EXPIRY_MS, LIBRARY, address, assert_contents, contents, write_every_type
 from tests.support.network.free_ports import free_block
+from tests.support.raw_client import ask
 from tests.support.snapshots import Entry, snapshot
+from tests.support.value_types import EXPIRY_MS, LIBRARY, address, assert_contents, contents, write_every_type
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 from valkey_bootstrap.operations.security.certificates import make_ca, make_certificate

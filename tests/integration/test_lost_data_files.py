@@ -7,10 +7,10 @@ import subprocess
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import KEYS, every_mode, open_rig
-from tests.support.needs import VERSIONS, find_server
-from valkey_bootstrap.planning.configuration import aof_manifest_path
+from tests.support.prerequisites import VERSIONS, find_server
+from tests.support.raw_client import ask
+from valkey_bootstrap.planning.server_config import aof_manifest_path
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import runtime_for
 

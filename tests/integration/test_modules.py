@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.engine.containers import ContainerRig, image_of
 from tests.support.engine.registries import remove_image
+from tests.support.raw_client import ask
 from tests.support.server_module import build_module
 
 pytestmark = pytest.mark.servers

@@ -15,7 +15,6 @@ import psutil
 import pytest
 import redis
 
-from tests.support.asking import ask, nodes_known_to, setting
 from tests.support.clients.libraries import LIBRARIES, round_trip_command, run_client
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import KEYS, Rig, open_rig, port_of, replicas
@@ -33,8 +32,9 @@ from tests.support.engine.containers import (
     run_inside,
     slots_listed,
 )
-from tests.support.needs import VERSIONS, find_server
 from tests.support.network.free_ports import free_block
+from tests.support.prerequisites import VERSIONS, find_server
+from tests.support.raw_client import ask, nodes_known_to, setting
 from tests.support.server_logs import FORBIDDEN_LOG_PATTERN
 from tests.support.waiting import until
 from valkey_bootstrap.planning.slots import covering_key

@@ -16,11 +16,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.engine.containers import image_of
-from tests.support.needs import find_server
 from tests.support.paths import PROJECT
+from tests.support.prerequisites import find_server
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
@@ -445,7 +445,7 @@ def test_an_interrupted_run_leaves_nothing(suite: Suite) -> None:
         """
         import pathlib, time
 
-        def test_waits(valkey_cluster):
+        def test_early_failures(valkey_cluster):
             pathlib.Path("ready").write_text(str(valkey_cluster.nodes[0].addresses.host.port))
             time.sleep(60)
         """,

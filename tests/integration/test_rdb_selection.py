@@ -4,8 +4,8 @@ import signal
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import KEYS, every_mode
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 
 SHARD = ("--nodes", 2, "--replicas", 1, "--set", "appendonly=no")

@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.asking import ask
-from tests.support.commands.pace import lower_priority
 from tests.support.commands.real import Command
+from tests.support.commands.timing import lower_priority
 from tests.support.golden_findings import check_golden_finding, extract_finding, normalize_output
-from tests.support.needs import VERSIONS, find_server
+from tests.support.prerequisites import VERSIONS, find_server
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers

@@ -10,8 +10,8 @@ import pytest
 import redis
 
 import valkey_bootstrap
-from tests.support.asking import ask
 from tests.support.doc_reader import PROJECT, run_suite
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 

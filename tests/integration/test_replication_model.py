@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from tests.support.commands.replicated_model import STEPS, ReplicatedModel
-from tests.support.needs import THOROUGH
-from valkey_bootstrap.operations.state.table import CLUSTER_ONLY_ROWS, POLICY_TABLE
+from tests.support.commands.replication_model import STEPS, ReplicatedModel
+from tests.support.prerequisites import THOROUGH
+from valkey_bootstrap.operations.state.policy_table import CLUSTER_ONLY_ROWS, POLICY_TABLE
 
 MODES = ["standalone", "sentinel"]
 SEQUENCES = 12 if THOROUGH else 1

@@ -9,8 +9,8 @@ import anyio
 import pytest
 import redis
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import open_rig
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap import NotConverged, blocking
 from valkey_bootstrap.operations.drivers.replication import failover

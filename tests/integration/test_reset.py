@@ -14,11 +14,11 @@ import pytest
 import redis
 
 import valkey_bootstrap
-from tests.support.asking import ask
-from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import MODES, every_mode, open_rig
+from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.engine.containers import cluster_params
+from tests.support.raw_client import ask
 from valkey_bootstrap import Cluster, Status
 from valkey_bootstrap.reconcile.loop import run_steps
 from valkey_bootstrap.runtimes.base import ControlAction

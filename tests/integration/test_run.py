@@ -18,8 +18,8 @@ import pytest
 
 from tests.support.commands.real import Command
 from tests.support.engine.containers import image_of
-from tests.support.needs import find_server
 from tests.support.paths import PROJECT
+from tests.support.prerequisites import find_server
 from tests.support.waiting import read_stderr_until, wait_for_exit
 
 pytestmark = pytest.mark.servers

@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import open_rig
-from tests.support.every_kind import EXPIRY_MS, LIBRARY, address, assert_contents, contents, write_every_type
-from tests.support.needs import VERSIONS
+from tests.support.prerequisites import VERSIONS
+from tests.support.raw_client import ask
+from tests.support.value_types import EXPIRY_MS, LIBRARY, address, assert_contents, contents, write_every_type
 from tests.support.waiting import read_stderr_until
 from valkey_bootstrap import NodeFailed, blocking
 

@@ -4,8 +4,8 @@ import errno
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import open_rig
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap import Conflict, NodeFailed, NotConverged, UsageError, blocking
 from valkey_bootstrap.reconcile.client import NodeConnection

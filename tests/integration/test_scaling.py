@@ -15,7 +15,6 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import valkey_bootstrap
-from tests.support.asking import ask, nodes_known_to
 from tests.support.clients.libraries import round_trip_command
 from tests.support.commands.rigs import (
     assert_knows,
@@ -30,7 +29,8 @@ from tests.support.commands.rigs import (
 )
 from tests.support.engine.containers import cluster_params, run_inside, slots_listed
 from tests.support.external_servers import ExternalServers
-from tests.support.needs import VERSIONS, find_server
+from tests.support.prerequisites import VERSIONS, find_server
+from tests.support.raw_client import ask, nodes_known_to
 
 # A module, since tests that are imported by name would be collected here as well.
 from tests.support.tls import TlsCluster, assert_only_tls, main_server, server_with_tls

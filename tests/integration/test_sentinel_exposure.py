@@ -7,7 +7,7 @@ import pytest
 import redis
 
 from tests.support.commands.rigs import phase_reached, port_of
-from tests.support.needs import require_binary, require_root
+from tests.support.prerequisites import require_binary, require_root
 from valkey_bootstrap import blocking
 
 pytestmark = [pytest.mark.servers, pytest.mark.root, pytest.mark.xdist_group("firewall")]

@@ -13,10 +13,10 @@ import psutil
 import pytest
 import redis
 
-from tests.support.asking import ask
 from tests.support.commands.real import Command, server_dir
-from tests.support.needs import find_server, require_root
 from tests.support.network.free_ports import free_block
+from tests.support.prerequisites import find_server, require_root
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers

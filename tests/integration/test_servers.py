@@ -12,10 +12,10 @@ from itertools import permutations
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import open_rig
-from tests.support.needs import ALL_VERSIONS, find_server
 from tests.support.paths import PROJECT
+from tests.support.prerequisites import ALL_VERSIONS, find_server
+from tests.support.raw_client import ask
 from valkey_bootstrap.planning import server_versions
 from valkey_bootstrap.runtimes.binaries import find_server as read_server
 from valkey_bootstrap.runtimes.binary_probes import accepts_settings, probe_rdb_version

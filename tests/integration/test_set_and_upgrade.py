@@ -15,12 +15,12 @@ from functools import partial
 import pytest
 import redis
 
-from tests.support.asking import ask, setting
 from tests.support.clients.checker import Checker
-from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.rigs import every_mode, nth_event, open_rig, phase_reached
+from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.engine.containers import image_of
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
+from tests.support.raw_client import ask, setting
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 

@@ -19,8 +19,8 @@ import redis
 import valkey_bootstrap
 from tests.support.clients.checker import Checker
 from tests.support.commands.real import Command
-from tests.support.needs import VERSIONS, find_server
 from tests.support.paths import PROJECT
+from tests.support.prerequisites import VERSIONS, find_server
 from tests.support.tls import server_with_tls
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Event, PhaseReporter, Reporter

@@ -11,9 +11,9 @@ import re
 import pytest
 
 import valkey_bootstrap
-from tests.support.asking import ClusterNodesLine, nodes_known_to
 from tests.support.commands.real import Command
 from tests.support.engine.containers import ContainerRig, image_of
+from tests.support.raw_client import ClusterNodesLine, nodes_known_to
 from tests.support.server_logs import FORBIDDEN_LOG_PATTERN
 from valkey_bootstrap.planning.slots import format_ranges
 

@@ -7,9 +7,9 @@ from typing import get_args
 
 import pytest
 
-from tests.support.needs import VERSIONS, find_server
+from tests.support.prerequisites import VERSIONS, find_server
+from tests.support.soak.runner import soak
 from tests.support.soak.scenarios import InitialState, Scenario, SoakFaultKind, generate_scenario
-from tests.support.soak.soaking import soak
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 

@@ -5,11 +5,11 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.asking import ask, nodes_known_to
 from tests.support.clients.checker import Checker
-from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.rigs import KEYS, every_mode, has_keys, write_keys
+from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.external_servers import ExternalServers
+from tests.support.raw_client import ask, nodes_known_to
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 

@@ -5,9 +5,9 @@ from contextlib import suppress
 
 import pytest
 
-from tests.support.asking import ask, setting
 from tests.support.commands.rigs import KEYS, every_mode, open_rig
-from tests.support.needs import require_root
+from tests.support.prerequisites import require_root
+from tests.support.raw_client import ask, setting
 
 pytestmark = pytest.mark.servers
 

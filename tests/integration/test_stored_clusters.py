@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import port_of
 from tests.support.engine.containers import ContainerRig, ready_engine, remove_container_rig
-from tests.support.needs import THOROUGH, find_server
+from tests.support.prerequisites import THOROUGH, find_server
+from tests.support.raw_client import ask
 from tests.support.stored_clusters import (
     CLUSTERS_DIR,
     KEYS,
@@ -33,7 +33,7 @@ from tests.support.stored_clusters import (
     unpack,
 )
 from valkey_bootstrap import blocking
-from valkey_bootstrap.planning.configuration import CA_FILE, CERTIFICATE_FILE, KEY_FILE
+from valkey_bootstrap.planning.server_config import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 
 pytestmark = pytest.mark.servers
 

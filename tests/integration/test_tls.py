@@ -24,14 +24,14 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 import valkey_bootstrap
-from tests.support.asking import ask
 from tests.support.certificates import REFUSED, ROOT
 from tests.support.clients.libraries import CLIENTS, round_trip_command, run_client, snippet_command
 from tests.support.commands.real import Command, kill_servers
 from tests.support.engine.containers import ContainerRig, make_container_rig, remove_container_rig, run_inside
 from tests.support.external_servers import ExternalServers
-from tests.support.needs import VERSIONS, find_server, skip_or_fail
 from tests.support.network.free_ports import free_block
+from tests.support.prerequisites import VERSIONS, find_server, skip_or_fail
+from tests.support.raw_client import ask
 from tests.support.tls import WITHOUT_TLS, TlsCluster, assert_only_tls, main_server, server_with_tls
 from tests.support.waiting import until
 from valkey_bootstrap.operations.security.certificates import certificate_hosts, make_ca, make_certificate

@@ -10,7 +10,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from tests.support.commands.rigs import every_mode, open_rig
-from tests.support.needs import VERSIONS
+from tests.support.prerequisites import VERSIONS
 from valkey_bootstrap import blocking
 
 PAIR = ("--nodes", 2, "--replicas", 1)

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 import redis
 
-from tests.support.asking import ClusterNodesLine, ask, nodes_known_to, setting
-from tests.support.commands.pace import FAILOVER_TIMEOUT
 from tests.support.commands.real import Command
+from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.external_servers import ExternalServer, ExternalServers
 from tests.support.paths import PROJECT
+from tests.support.raw_client import ClusterNodesLine, ask, nodes_known_to, setting
 from tests.support.waiting import until
 
 # One cluster, and the rows in their order.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import port_of
+from tests.support.raw_client import ask
 from tests.support.waiting import read_stderr_until
 
 pytestmark = pytest.mark.servers

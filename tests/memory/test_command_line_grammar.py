@@ -16,7 +16,7 @@ from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
-from valkey_bootstrap.runtimes.servers import ProbeOutcome, ProbeResult
+from valkey_bootstrap.runtimes.server_state import ProbeOutcome, ProbeResult
 
 THEIRS = [f"10.0.0.{number}:7001" for number in (1, 2, 3)]
 

@@ -6,7 +6,7 @@ import pytest
 
 from valkey_bootstrap.operations.drivers.dispatch import converge
 from valkey_bootstrap.operations.maintain.restart import RollingRestart
-from valkey_bootstrap.operations.state import table
+from valkey_bootstrap.operations.state import policy_table
 from valkey_bootstrap.testing.command_handlers import USED_MEMORY
 
 SIX = ("--nodes", 6, "--replicas", 1)
@@ -46,7 +46,7 @@ def test_a_shard_that_clients_have_emptied_is_not_an_error(command, monkeypatch)
 
 
 def test_rows_without_the_data_loss_check_are_rows_of_the_table():
-    assert table.SKIP_DATA_LOSS_CHECK.keys() <= table.POLICY_TABLE.keys()
+    assert policy_table.SKIP_DATA_LOSS_CHECK.keys() <= policy_table.POLICY_TABLE.keys()
 
 
 def test_a_smaller_cache_says_how_many_keys_were_evicted(command):

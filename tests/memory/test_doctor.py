@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.support.commands.in_memory import InMemoryCli
-from tests.support.pasting import advice_in, doctor_report, run_suggested_commands, suggested_commands
+from tests.support.doctor_advice import advice_in, doctor_report, run_suggested_commands, suggested_commands
 from valkey_bootstrap.planning.addressing import Address
 
 pytestmark = pytest.mark.usefixtures("no_pause")

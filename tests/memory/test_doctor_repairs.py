@@ -13,7 +13,7 @@ import anyio
 import pytest
 
 from tests.support.commands.in_memory import InMemoryCli
-from tests.support.pasting import doctor_report, suggested_commands
+from tests.support.doctor_advice import doctor_report, suggested_commands
 from valkey_bootstrap.testing.simulation import Simulation, slot_of
 
 pytestmark = pytest.mark.usefixtures("no_pause")

@@ -13,8 +13,8 @@ from tests.support.commands.cluster_model import NAME, ClusterModel, ModelContex
 from tests.support.commands.model_world import NEW
 from tests.support.hypothesis_examples import examples
 from tests.support.jumping_clock import JumpingLoop
-from tests.support.needs import THOROUGH
-from valkey_bootstrap.operations.state import table
+from tests.support.prerequisites import THOROUGH
+from valkey_bootstrap.operations.state import policy_table
 
 STEPS = [
     "create", "start", "start --node shop0", "start --node shop4", "stop", "stop --node shop1", "serve", "reset",
@@ -115,7 +115,7 @@ def test_each_step_in_each_pending_state(stage, trouble):
 
 
 def test_without_its_refusal_a_reset_would_record_the_old_server_for_upgraded_nodes(stage, monkeypatch):
-    monkeypatch.setitem(table.POLICY_TABLE, "reset", (table.GO,) * len(table.Condition))
+    monkeypatch.setitem(policy_table.POLICY_TABLE, "reset", (policy_table.GO,) * len(policy_table.Condition))
     model = model_in_state(stage, "upgrading")
     for step in ("reset", "stop", "start"):
         assert model.take(step) == "done"

@@ -13,7 +13,7 @@ from valkey_bootstrap.api import make_access
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions
 from valkey_bootstrap.operations.lifecycle.delete import delete_orphan
 from valkey_bootstrap.operations.serve import monitor_cluster, serve_cluster
-from valkey_bootstrap.operations.state import table
+from valkey_bootstrap.operations.state import policy_table
 
 SIX = ("--nodes", 6, "--replicas", 1)
 
@@ -24,7 +24,7 @@ def record_format(command):
 
 def allow(monkeypatch, row):
     """Let a command proceed in every state, to show what its refusal prevents."""
-    monkeypatch.setitem(table.POLICY_TABLE, row, (table.GO,) * len(table.Condition))
+    monkeypatch.setitem(policy_table.POLICY_TABLE, row, (policy_table.GO,) * len(policy_table.Condition))
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import UsageError
 from valkey_bootstrap.operations.security.certificates import certificate_hosts, make_ca, make_certificate
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import KEY_FILE
+from valkey_bootstrap.planning.server_config import KEY_FILE
 from valkey_bootstrap.reconcile.nodes import Credentials, Unreachable
 from valkey_bootstrap.testing import FakeServer, FakeServers
 

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 
 from tests.support.certificates import CLIENT, SERVER, CertKeyPair
 from tests.support.commands.real import Command
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
 from tests.support.server_module import build_module
 from tests.support.stored_clusters import (
     CLUSTERS_DIR,

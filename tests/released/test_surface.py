@@ -13,7 +13,7 @@ from tests.released.surface import PARTS, session
 from tests.released.surface.words import Surface, breaks, collect, parse
 from tests.support.commands import prefork
 from tests.support.engine.containers import ready_engine
-from tests.support.needs import find_server, require_root
+from tests.support.prerequisites import find_server, require_root
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.name for path in (HERE / "offered").iterdir())

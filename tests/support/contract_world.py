@@ -15,10 +15,10 @@ from valkey_bootstrap.errors import Taken
 from valkey_bootstrap.operations.lifecycle.create import CreateResult, create
 from valkey_bootstrap.planning.addressing import Address, ports_used
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.configuration import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.members import with_node_counts
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, fill_symbols
 from valkey_bootstrap.planning.ports import next_ports
+from valkey_bootstrap.planning.server_config import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.spec import ClusterSpec, node_name
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.nodes import Connect, Credentials, NodeClient, Reply, Unreachable

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.commands.real import Command
-from tests.support.needs import find_server
 from tests.support.paths import PROJECT
+from tests.support.prerequisites import find_server
 from valkey_bootstrap import blocking
 
 EXAMPLES = PROJECT / "examples"

@@ -7,7 +7,7 @@ import re
 from typing import Any
 
 from tests.support.commands.real import Command
-from tests.support.engine.own_engine import NetnsCommand, netns_prefix
+from tests.support.engine.isolated_engine import NetnsCommand, netns_prefix
 from tests.support.golden_findings import (
     MANUAL_REPAIRS,
     check_golden_finding,

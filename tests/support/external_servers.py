@@ -8,9 +8,9 @@ from pathlib import Path
 
 import redis
 
-from tests.support.asking import ask
-from tests.support.needs import find_server
 from tests.support.network.free_ports import free_block
+from tests.support.prerequisites import find_server
+from tests.support.raw_client import ask
 from tests.support.waiting import until
 
 Announce = Callable[[int], Iterable[str]]

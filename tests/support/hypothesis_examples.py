@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import settings
 
-from tests.support.needs import THOROUGH
+from tests.support.prerequisites import THOROUGH
 
 DIVISOR = 1 if THOROUGH else 4
 

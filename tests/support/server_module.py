@@ -5,8 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from tests.support.needs import require_binary
 from tests.support.paths import PROJECT
+from tests.support.prerequisites import require_binary
 
 
 def build_module(directory: Path) -> Path:

@@ -12,8 +12,8 @@ from typing import Any
 import docker
 from docker.errors import APIError
 
-from tests.support.needs import find_server
 from tests.support.paths import PROJECT
+from tests.support.prerequisites import find_server
 from tests.support.server_module import build_module
 from tests.support.waiting import until
 

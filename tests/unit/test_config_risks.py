@@ -3,8 +3,8 @@
 import pytest
 
 from valkey_bootstrap.planning.config_risks import RISK_RULES, ConfigChange, find_risks, tightened_settings
-from valkey_bootstrap.planning.configuration import persistence_disabled
 from valkey_bootstrap.planning.resource_usage import ResourceUsage
+from valkey_bootstrap.planning.server_config import persistence_disabled
 from valkey_bootstrap.planning.settings import merge_settings, normalize_settings, parse_rewritten_config
 from valkey_bootstrap.planning.text import MEGABYTE
 

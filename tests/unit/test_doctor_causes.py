@@ -26,7 +26,7 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
-from valkey_bootstrap.runtimes.servers import ProbeOutcome, ProbeResult, Server
+from valkey_bootstrap.runtimes.server_state import ProbeOutcome, ProbeResult, Server
 from valkey_bootstrap.testing.simulation import Simulation, healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())

@@ -26,7 +26,7 @@ from valkey_bootstrap.reconcile.rules.replication_views import (
 )
 from valkey_bootstrap.reconcile.rules.users import UNRESTRICTED_RULES
 from valkey_bootstrap.reconcile.rules.views import STOPPED, PollFailure
-from valkey_bootstrap.runtimes.servers import ProbeResult, Server
+from valkey_bootstrap.runtimes.server_state import ProbeResult, Server
 
 SOFTWARE = {"flavor": "valkey", "version": (9, 1, 0)}
 PORTS = {"a": 7000, "b": 7001, "s": 27000, "t": 27001}

@@ -17,8 +17,8 @@ from docker.utils import kwargs_from_env
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.runtimes.engine import connection
 from valkey_bootstrap.runtimes.engine.connection import connect, engine_endpoint
-from valkey_bootstrap.runtimes.engine.failures import engine_errors
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
+from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
 
 
 class StubHandler(BaseHTTPRequestHandler):

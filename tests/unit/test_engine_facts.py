@@ -32,7 +32,7 @@ from valkey_bootstrap.runtimes.engine.inventory import survey_engine
 from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin
 from valkey_bootstrap.runtimes.engine.sidecar import parse_probe_log
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
-from valkey_bootstrap.runtimes.servers import ProbeResult
+from valkey_bootstrap.runtimes.server_state import ProbeResult
 
 SOCKET = "unix:///var/run/docker.sock"
 LINUX = {"OperatingSystem": "Debian GNU/Linux 12 (bookworm)", "Name": "me", "SecurityOptions": ["name=seccomp"]}

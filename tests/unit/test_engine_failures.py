@@ -29,7 +29,8 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
 from valkey_bootstrap.runtimes.engine.connection import connect
-from valkey_bootstrap.runtimes.engine.failures import (
+from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
+from valkey_bootstrap.runtimes.engine.sdk_errors import (
     control_error,
     engine_errors,
     image_name_error,
@@ -40,7 +41,6 @@ from valkey_bootstrap.runtimes.engine.failures import (
     start_error,
     unavailable_error,
 )
-from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
 NODE = build_plan(ClusterSpec(nodes=2, replicas=0), Site.assumed()).nodes[0]
 

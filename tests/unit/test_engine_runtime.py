@@ -22,8 +22,8 @@ from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.configuration import NODES_FILE
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_config import NODES_FILE
 from valkey_bootstrap.planning.site import Engine as EngineFacts
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -39,7 +39,7 @@ from valkey_bootstrap.runtimes.engine.preparation import prepare_network
 from valkey_bootstrap.runtimes.engine.removal import list_owned_resources
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 from valkey_bootstrap.runtimes.engine.sidecar import SidecarOrigin
-from valkey_bootstrap.runtimes.servers import Server
+from valkey_bootstrap.runtimes.server_state import Server
 
 
 class Engine:

@@ -17,7 +17,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
 from valkey_bootstrap import blocking
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.spec import ClusterSpec

@@ -24,7 +24,7 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.ports import TIME_WAIT_HOLDER, without_time_wait
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.runtimes import daemons, exit_wait, listening, process
+from valkey_bootstrap.runtimes import daemons, exit_wait, local_ports, process
 from valkey_bootstrap.runtimes.file_locks import state_error
 from valkey_bootstrap.runtimes.process import ProcessRuntime
 
@@ -32,7 +32,7 @@ from valkey_bootstrap.runtimes.process import ProcessRuntime
 async def prepared(root: Path) -> ProcessRuntime:
     """Record a cluster of two nodes, which never ran."""
     server = ServerInfo("valkey", (9, 1, 0), "/bin/valkey-server")
-    site = Site("process", (Host("here"),), server, listening.taken_ports(), seed=os.getpid())
+    site = Site("process", (Host("here"),), server, local_ports.taken_ports(), seed=os.getpid())
     runtime = ProcessRuntime(root)
     await runtime.prepare(build_plan(ClusterSpec(name="t", nodes=2, replicas=0, base_port="auto"), site))
     return runtime
@@ -296,17 +296,17 @@ def test_a_port_is_free_again_while_a_client_is_still_connected() -> None:
         port = server.getsockname()[1]
         client = socket.create_connection(("127.0.0.1", port))
         server.accept()[0].close()
-        assert port in listening.taken_ports()
+        assert port in local_ports.taken_ports()
     with client:
-        assert port not in listening.taken_ports()
+        assert port not in local_ports.taken_ports()
 
 
 def test_a_port_of_any_address_is_busy_where_local_ones_can_be_bound_beside_it(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.2", 0)) as server:
         port = server.getsockname()[1]
-        assert not listening.busy_ports([port])
+        assert not local_ports.busy_ports([port])
         monkeypatch.setattr(sys, "platform", "darwin")
-        assert listening.busy_ports([port]) == (port,)
+        assert local_ports.busy_ports([port]) == (port,)
 
 
 def test_the_port_of_a_closed_connection_is_not_tried() -> None:
@@ -314,9 +314,9 @@ def test_the_port_of_a_closed_connection_is_not_tried() -> None:
         client = socket.create_connection(server.getsockname())
         port = client.getsockname()[1]
         with server.accept()[0]:
-            assert port in listening.taken_ports()
+            assert port in local_ports.taken_ports()
             client.close()
-        assert port not in listening.taken_ports()
+        assert port not in local_ports.taken_ports()
 
 
 def test_a_port_that_only_a_closed_connection_holds_becomes_free() -> None:
@@ -325,5 +325,5 @@ def test_a_port_that_only_a_closed_connection_holds_becomes_free() -> None:
         port = client.getsockname()[1]
         with server.accept()[0]:
             client.close()
-    assert listening.busy_port_holders([port]) == {port: TIME_WAIT_HOLDER}
+    assert local_ports.busy_port_holders([port]) == {port: TIME_WAIT_HOLDER}
     assert not without_time_wait({port: TIME_WAIT_HOLDER})

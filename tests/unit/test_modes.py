@@ -9,15 +9,15 @@ import pytest
 import yaml
 
 from valkey_bootstrap import ClusterSpec, PortTaken, Site, SpecError, UsageError, plan
-from valkey_bootstrap.operations.state.table import CLUSTER_ONLY_ROWS, POLICY_TABLE, require_supported_mode
+from valkey_bootstrap.operations.state.policy_table import CLUSTER_ONLY_ROWS, POLICY_TABLE, require_supported_mode
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.configuration import render_config, replicaof_lines
 from valkey_bootstrap.planning.sentinel_file import (
     PrimaryRecord,
     parse_current_epoch,
     parse_monitored_primary,
     sentinel_lines,
 )
+from valkey_bootstrap.planning.server_config import render_config, replicaof_lines
 from valkey_bootstrap.planning.site import Engine
 from valkey_bootstrap.planning.spec import SENTINEL_FIELDS
 from valkey_bootstrap.planning.spec_parsing import parse_spec

@@ -11,9 +11,9 @@ import pytest
 from valkey_bootstrap.errors import Conflict, PortTaken
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY, Address, Announcement, Strategy
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.configuration import render_config
 from valkey_bootstrap.planning.plan import Container, Plan, RetainedChoices, SymbolValues, fill_symbols
 from valkey_bootstrap.planning.ports import block_ports
+from valkey_bootstrap.planning.server_config import render_config
 from valkey_bootstrap.planning.site import Engine, Host, ResolvedAddress, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.subnets import Network

@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 from valkey_bootstrap.reconcile.rules.writes import PROBE_TIMED_OUT, filter_refusals, is_read_only_user, write_probes
-from valkey_bootstrap.runtimes.servers import Server
+from valkey_bootstrap.runtimes.server_state import Server
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(name="shop", nodes=6, replicas=1), Site.assumed())

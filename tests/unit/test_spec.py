@@ -9,9 +9,9 @@ import pytest
 
 from valkey_bootstrap.errors import SpecError
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.configuration import render_config
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS, WARNED_SETTINGS
+from valkey_bootstrap.planning.server_config import render_config
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import (
     DEFAULT_IMAGE,

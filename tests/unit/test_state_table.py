@@ -4,7 +4,7 @@ import pytest
 
 from valkey_bootstrap import Conflict
 from valkey_bootstrap.cli.app import COMMANDS
-from valkey_bootstrap.operations.state.table import (
+from valkey_bootstrap.operations.state.policy_table import (
     EXEMPT_COMMANDS,
     POLICY_TABLE,
     Condition,

@@ -8,8 +8,8 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options, render
+from valkey_bootstrap.cli.client_env import hosts_line
 from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, CliContext, ClusterCliContext, Exit, reject_positional_count
-from valkey_bootstrap.cli.environment import hosts_line
 from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter

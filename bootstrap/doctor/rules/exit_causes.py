@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from valkey_bootstrap.planning.configuration import ACL_FILE
+from valkey_bootstrap.planning.server_config import ACL_FILE
 
 UNREADABLE_DATA = "append-only"
 """The name shared by all causes that prevent a server from loading its own data files, including RDB snapshots."""

@@ -12,7 +12,7 @@ from valkey_bootstrap.errors import log_hint
 from valkey_bootstrap.planning.text import MEGABYTE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_nodes, responding_servers
-from valkey_bootstrap.runtimes.servers import Server
+from valkey_bootstrap.runtimes.server_state import Server
 
 LAST_LOG_LINES = 2
 """The number of trailing log lines shown as evidence of why a server stopped."""

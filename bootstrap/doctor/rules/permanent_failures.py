@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
+from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.reconcile.rules.replication_views import ServerView
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_servers
 

@@ -26,7 +26,7 @@ from valkey_bootstrap.operations.security.auth_check import (
 )
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.operations.state.fault_kinds import describe_effect
-from valkey_bootstrap.operations.state.table import Condition
+from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.planning.addressing import ALL_INTERFACES, LOOPBACK, Address
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
 from valkey_bootstrap.planning.sentinel_exposure import describe_open_sentinels, sentinel_auth_command

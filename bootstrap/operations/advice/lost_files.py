@@ -10,7 +10,7 @@ from valkey_bootstrap.doctor.evidence import Evidence, LostFiles
 from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA, find_exit_cause
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims, rebuild_lost_nodes_confs
 from valkey_bootstrap.operations.nodes.data_files import find_nodes_without_aof, inspect_data, read_files
-from valkey_bootstrap.planning.configuration import NODES_FILE, aof_enabled
+from valkey_bootstrap.planning.server_config import NODES_FILE, aof_enabled
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.replication_views import server_views
 from valkey_bootstrap.reconcile.rules.slot_claims import cluster_shards

@@ -14,7 +14,7 @@ from valkey_bootstrap.operations.reshape.change import intent_of
 from valkey_bootstrap.operations.reshape.decision import ChangeInputs, decide_change
 from valkey_bootstrap.operations.reshape.managed import recorded_plan
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes
-from valkey_bootstrap.operations.state.table import Intent, PendingState, admit_command
+from valkey_bootstrap.operations.state.policy_table import Intent, PendingState, admit_command
 from valkey_bootstrap.planning.build import build_external_plan
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.placement import FailureDomain

@@ -11,7 +11,10 @@ from collections.abc import Sequence
 from valkey_bootstrap.doctor.planner import Planner, RepairBlocked
 from valkey_bootstrap.doctor.repair_actions import AwaitFailover, CompleteFormation, Promote
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, SentinelAccess
-from valkey_bootstrap.doctor.rules.replication.monitoring import sentinel_monitor_commands, sentinel_remove_commands
+from valkey_bootstrap.doctor.rules.replication.monitor_commands import (
+    sentinel_monitor_commands,
+    sentinel_remove_commands,
+)
 from valkey_bootstrap.doctor.rules.replication.sentinels import has_unknown_sentinels
 from valkey_bootstrap.doctor.steps import RequestedAction
 from valkey_bootstrap.operations.drivers.replication.roles import REPLICAOF_NOWHERE

@@ -13,11 +13,11 @@ from valkey_bootstrap.operations.nodes.certificate_reload import reload_certific
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.plan_inputs import prepare_resources
 from valkey_bootstrap.operations.security.protection import ensure_certificates
-from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address, local_addresses
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.configuration import client_port_setting, client_settings
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_config import client_port_setting, client_settings
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients

@@ -39,7 +39,7 @@ from valkey_bootstrap.operations.security.protection import (
     with_saved_users,
 )
 from valkey_bootstrap.operations.state.cluster_state import loading_command, loading_subject
-from valkey_bootstrap.operations.state.table import Condition, Intent
+from valkey_bootstrap.operations.state.policy_table import Condition, Intent
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports

@@ -21,8 +21,8 @@ from valkey_bootstrap.operations.lifecycle.unblock import recover_servers, unpau
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
 from valkey_bootstrap.operations.nodes.shutdown import delete_nodes
 from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
-from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.text import plural

@@ -13,7 +13,7 @@ from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped
 from valkey_bootstrap.operations.security.protection import login_from_access, open_deployment
-from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Deployment, require_managed, require_record
 

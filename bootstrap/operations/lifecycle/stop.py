@@ -10,7 +10,7 @@ from valkey_bootstrap.operations.drivers.dispatch import stop_nodes
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.nodes.safeguards import rewrite_deleted_aof
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_changes
-from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.reconcile.deployment import Deployment, require_managed
 
 

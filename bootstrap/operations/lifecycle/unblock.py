@@ -10,7 +10,7 @@ from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, Views, responding_servers
-from valkey_bootstrap.runtimes.servers import Server
+from valkey_bootstrap.runtimes.server_state import Server
 
 
 async def recover_servers(ctx: ManagedContext, servers: Mapping[str, Server], *, disposable: bool) -> Views | None:

@@ -120,7 +120,7 @@ async def _run_with_retries(address: Address, access: Access, commands: Sequence
         return await clients.run(name, *commands)
 
 
-class _ListedNode(NamedTuple):
+class _ReportedNode(NamedTuple):
     """A node as a Sentinel lists it."""
 
     address: Address
@@ -137,7 +137,7 @@ async def discover_monitored(seeds: SentinelSeeds, primary_name: str | None = No
     access = seeds.access
     identities = dict(seeds.identities)
     name = await _choose_primary_name(seeds, primary_name)
-    listed: list[_ListedNode] = []
+    listed: list[_ReportedNode] = []
     own_ids: dict[Address, str] = {}
     # Query the seeds and then their peers: a Sentinel that cannot authenticate to the primary finds no replicas.
     for _ in ("seeds", "peers"):
@@ -195,12 +195,12 @@ async def _choose_primary_name(seeds: SentinelSeeds, requested: str | None) -> s
 
 async def _query_sentinels(
     sentinels: Mapping[Address, _NodeIdentity], access: Access, name: str
-) -> dict[Address, tuple[str, list[_ListedNode]]]:
+) -> dict[Address, tuple[str, list[_ReportedNode]]]:
     """Return the id of each responding Sentinel, and the nodes that it lists."""
     commands = [("SENTINEL", "MYID"), *(("SENTINEL", kind, name) for kind in ("MASTER", "REPLICAS", "SENTINELS"))]
     by_name = {str(address): address for address in sentinels}
 
-    async def query(node: str) -> tuple[str, list[_ListedNode]]:
+    async def query(node: str) -> tuple[str, list[_ReportedNode]]:
         address = by_name[node]
         own_id, primary, replicas, peers = await _run_with_retries(
             address, access.with_login(sentinels[address].credentials), commands
@@ -212,18 +212,18 @@ async def _query_sentinels(
     return {address: results[node] for node, address in by_name.items() if node in results}
 
 
-def _parse_node_list(reply: Reply, *, sentinel: bool) -> Iterator[_ListedNode]:
+def _parse_node_list(reply: Reply, *, sentinel: bool) -> Iterator[_ReportedNode]:
     if not isinstance(reply, list):
         return
     for fields in map(as_map, reply):
         port = str(fields.get("port", ""))
         # A peer whose address now belongs to another Sentinel is listed with port 0.
         if port.isdecimal() and int(port):
-            yield _ListedNode(Address(str(fields.get("ip", "")), int(port)), str(fields.get("runid", "")), sentinel)
+            yield _ReportedNode(Address(str(fields.get("ip", "")), int(port)), str(fields.get("runid", "")), sentinel)
 
 
 def _node_names(
-    identities: Mapping[Address, _NodeIdentity | None], own_ids: Mapping[Address, str], listed: Iterable[_ListedNode]
+    identities: Mapping[Address, _NodeIdentity | None], own_ids: Mapping[Address, str], listed: Iterable[_ReportedNode]
 ) -> dict[Address, str]:
     """Map each address to a node name. A node with several addresses is named by the first at which it responds."""
     ids = {node.address: node.id for node in listed if node.id}

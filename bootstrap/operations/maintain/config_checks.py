@@ -23,8 +23,8 @@ from valkey_bootstrap.planning.config_risks import (
     find_risks,
     tightened_settings,
 )
-from valkey_bootstrap.planning.configuration import aof_enabled, relies_on_snapshots
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_config import aof_enabled, relies_on_snapshots
 from valkey_bootstrap.planning.settings import merge_settings
 from valkey_bootstrap.planning.slots import gaps
 from valkey_bootstrap.planning.text import plural

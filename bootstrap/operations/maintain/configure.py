@@ -29,15 +29,15 @@ from valkey_bootstrap.operations.observe.status import require_responses
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_recorded
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
-from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.planning.configuration import (
-    aof_enabled,
-    relies_on_snapshots,
-)
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS, warned_settings
 from valkey_bootstrap.planning.secret_values import SecretValues, is_concealed
+from valkey_bootstrap.planning.server_config import (
+    aof_enabled,
+    relies_on_snapshots,
+)
 from valkey_bootstrap.planning.settings import (
     FILE_SETTINGS,
     canonical_name,

@@ -24,7 +24,7 @@ from valkey_bootstrap.operations.nodes.availability_warnings import (
 )
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.state.fault_kinds import FAULT_KINDS, FaultKind, FaultTargets
-from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import listing

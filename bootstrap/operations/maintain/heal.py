@@ -12,7 +12,7 @@ from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for, s
 from valkey_bootstrap.operations.lifecycle.start import start
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.state.cluster_state import read_state
-from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.probe import probe_writes

@@ -22,10 +22,10 @@ from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_c
 from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy_error
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
-from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.planning.configuration import NODES_FILE, persistence_disabled
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_config import NODES_FILE, persistence_disabled
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed

@@ -23,10 +23,10 @@ from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_c
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources
 from valkey_bootstrap.operations.security.protection import write_configuration
-from valkey_bootstrap.operations.state.table import Condition, Intent
+from valkey_bootstrap.operations.state.policy_table import Condition, Intent
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, UnfinishedChange
+from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.server_versions import can_read_rdb, can_transfer_keys
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import Pull

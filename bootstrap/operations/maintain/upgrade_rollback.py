@@ -8,7 +8,7 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.nodes.binary_compat import stored_rdb_version, with_rdb_version
-from valkey_bootstrap.planning.configuration import aof_enabled, empty_data_files
+from valkey_bootstrap.planning.server_config import aof_enabled, empty_data_files
 from valkey_bootstrap.planning.server_versions import can_read_rdb, can_transfer_keys
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.reconcile.capabilities import with_rdb_versions

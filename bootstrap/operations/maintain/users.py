@@ -43,10 +43,10 @@ from valkey_bootstrap.operations.security.protection import (
     with_stored_credentials,
     write_configuration,
 )
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
-from valkey_bootstrap.operations.state.table import Intent
-from valkey_bootstrap.planning.configuration import ACL_FILE, CONFIG_FILE
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_config import ACL_FILE, CONFIG_FILE
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients

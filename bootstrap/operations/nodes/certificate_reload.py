@@ -10,8 +10,8 @@ from valkey_bootstrap.operations.security.protection import (
     certificate_files,
     credentials_from_secrets,
 )
-from valkey_bootstrap.planning.configuration import CA_FILE, CERTIFICATE_FILE, KEY_FILE, persistence_disabled
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_config import CA_FILE, CERTIFICATE_FILE, KEY_FILE, persistence_disabled
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.runtimes.base import Secrets

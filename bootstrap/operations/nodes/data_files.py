@@ -12,8 +12,8 @@ from typing import NamedTuple, TypeVar
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.data.rdb_format import parse_rdb_version
 from valkey_bootstrap.data.rdb_header import HEADER_READ_BYTES, parse_rdb_header
-from valkey_bootstrap.planning.configuration import aof_enabled, aof_manifest_path, rdb_filename
 from valkey_bootstrap.planning.quoting import split_args
+from valkey_bootstrap.planning.server_config import aof_enabled, aof_manifest_path, rdb_filename
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_from_record

@@ -12,7 +12,7 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.data_files import inspect_data
 from valkey_bootstrap.operations.observe.liveness import read_exit_causes
-from valkey_bootstrap.planning.configuration import DATA_DIR, empty_data_files, persistence_disabled
+from valkey_bootstrap.planning.server_config import DATA_DIR, empty_data_files, persistence_disabled
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, files_to_keep
 

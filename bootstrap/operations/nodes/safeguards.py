@@ -13,7 +13,7 @@ from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.data_files import find_nodes_without_aof, inspect_data
 from valkey_bootstrap.operations.nodes.persistence import AOF, persist_to_disk
-from valkey_bootstrap.planning.configuration import relies_on_snapshots
+from valkey_bootstrap.planning.server_config import relies_on_snapshots
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment

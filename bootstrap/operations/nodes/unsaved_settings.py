@@ -10,12 +10,12 @@ from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.persistence import cannot_save_error, enable_aof, is_disk_full_error
 from valkey_bootstrap.operations.nodes.unsaved_users import warn_of_lost_users
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
-from valkey_bootstrap.planning.configuration import (
+from valkey_bootstrap.planning.secret_values import is_concealed
+from valkey_bootstrap.planning.server_config import (
     CONFIG_FILE,
     persistence_disabled,
     relies_on_snapshots,
 )
-from valkey_bootstrap.planning.secret_values import is_concealed
 from valkey_bootstrap.planning.settings import (
     canonical_name,
     find_config_drift,

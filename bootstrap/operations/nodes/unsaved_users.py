@@ -11,7 +11,7 @@ from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.security.acl_file import render_acl_file, users_at_start
 from valkey_bootstrap.operations.security.protection import configured_users
-from valkey_bootstrap.planning.configuration import ACL_FILE
+from valkey_bootstrap.planning.server_config import ACL_FILE
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients

@@ -14,7 +14,7 @@ from valkey_bootstrap.errors import Conflict, NotConverged, RuntimeUnavailable
 from valkey_bootstrap.operations.security.auth_check import find_open_nodes, open_warning
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
-from valkey_bootstrap.operations.state.table import Condition
+from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role

@@ -43,7 +43,7 @@ from valkey_bootstrap.operations.reshape.requests import (
 )
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions, ClusterServers, external_servers
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
-from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.scaling import Change

@@ -6,7 +6,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.observe.status import Status
-from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.reconcile.deployment import Deployment
 
 

@@ -15,8 +15,8 @@ from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_functions
 from valkey_bootstrap.operations.nodes.persistence import RDB, persist_to_disk
 from valkey_bootstrap.operations.observe.status import goal_timeout_error
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions
-from valkey_bootstrap.planning.configuration import relies_on_snapshots
 from valkey_bootstrap.planning.moves import SlotMove
+from valkey_bootstrap.planning.server_config import relies_on_snapshots
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment

@@ -17,7 +17,10 @@ from secrets import token_urlsafe
 from valkey_bootstrap.concurrency import in_thread, run_concurrently
 from valkey_bootstrap.errors import Conflict, Problem, SpecError, UsageError
 from valkey_bootstrap.operations.security.acl_file import complete_acl_file, users_at_start
-from valkey_bootstrap.planning.configuration import (
+from valkey_bootstrap.planning.plan import Plan, PlannedNode
+from valkey_bootstrap.planning.secret_values import SecretValues
+from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, sentinel_lines
+from valkey_bootstrap.planning.server_config import (
     ACL_FILE,
     CA_FILE,
     CERTIFICATE_FILE,
@@ -28,9 +31,6 @@ from valkey_bootstrap.planning.configuration import (
     render_config,
     replicaof_lines,
 )
-from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.secret_values import SecretValues
-from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, sentinel_lines
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE, ClusterSpec
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.operations.security.protection import rotated_password
 from valkey_bootstrap.operations.state.fault_kinds import FAULT_KINDS, MEMORY_SETTINGS, describe_fault
-from valkey_bootstrap.operations.state.table import Condition, PendingState
+from valkey_bootstrap.operations.state.policy_table import Condition, PendingState
 from valkey_bootstrap.planning.plan import UnfinishedChange
 from valkey_bootstrap.planning.settings import format_set_command, merge_settings
 from valkey_bootstrap.reconcile.clients import Clients

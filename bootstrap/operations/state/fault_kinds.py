@@ -10,7 +10,7 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.state.table import Condition
+from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment

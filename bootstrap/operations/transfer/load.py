@@ -19,8 +19,8 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import D, OperationContext, begin_operation
 from valkey_bootstrap.operations.state.cluster_state import loading_subject
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
-from valkey_bootstrap.operations.state.table import Intent
 from valkey_bootstrap.operations.transfer.broadcast import Broadcaster
 from valkey_bootstrap.operations.transfer.check_script import check_permissions, check_script
 from valkey_bootstrap.operations.transfer.command_table import CommandTable

@@ -12,8 +12,8 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.operations.transfer.broadcast import Broadcaster
 from valkey_bootstrap.operations.transfer.command_table import CommandTable, Keys
-from valkey_bootstrap.operations.transfer.dispatch import Dispatcher, DispatchResult
 from valkey_bootstrap.operations.transfer.resume_hint import DEFAULT_REMEDY
+from valkey_bootstrap.operations.transfer.routing import Dispatcher, DispatchResult
 from valkey_bootstrap.operations.transfer.script_groups import format_lines, pipelined_groups, safe_groups
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.nodes import Reply

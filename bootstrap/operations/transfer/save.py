@@ -23,7 +23,7 @@ from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged, UsageErr
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.observe.status import not_healthy_error
-from valkey_bootstrap.operations.state.table import Intent
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.planning.text import listing, plural

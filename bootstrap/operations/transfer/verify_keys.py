@@ -47,7 +47,7 @@ class _ExpiryGroup(NamedTuple):
     minute: int
 
 
-class _KeySample(NamedTuple):
+class _SampledKey(NamedTuple):
     database: int
     name: bytes
     kind: int
@@ -103,7 +103,7 @@ class KeyVerifier:
         self.expected_key_counts: Counter[_ExpiryGroup] = Counter()
         self._primaries = primaries
         self._sample_interval = total_keys // SAMPLES + 1
-        self._samples: list[_KeySample] = []
+        self._samples: list[_SampledKey] = []
 
     def expect_keys(self, batch: Batch | StringBatch) -> None:
         """Count the keys of a batch. Hashes whose fields expire do not count: they may be gone at any time."""
@@ -125,7 +125,7 @@ class KeyVerifier:
         self.add_samples(database, written[first :: self._sample_interval])
 
     def add_samples(self, database: int, written: Sequence[SentKey]) -> None:
-        self._samples += (_KeySample(database, *key) for key in written)
+        self._samples += (_SampledKey(database, *key) for key in written)
 
     async def check(self, evictions: EvictionBaseline) -> None:
         """Raise `NodeFailed` unless the key counts and samples match, or evictions explain the difference."""
@@ -153,7 +153,7 @@ class KeyVerifier:
 
     async def _check_samples(self, cutoff: float) -> list[str]:
         """Describe the samples that differ from their source. Skip those that may be gone by `cutoff`."""
-        samples: defaultdict[str, list[_KeySample]] = defaultdict(list)
+        samples: defaultdict[str, list[_SampledKey]] = defaultdict(list)
         for key in self._samples:
             if not _expires_before(key.expiry, cutoff) and key.kind not in EXPIRING_FIELDS:
                 samples[self._primaries.owner_of[key_slot(key.name)]].append(key)
@@ -173,14 +173,14 @@ def _expires_before(expiry: int, cutoff: float) -> bool:
     return _NEVER < expiry < cutoff
 
 
-def _sample_queries(keys: Sequence[_KeySample]) -> list[RawCommand]:
+def _sample_queries(keys: Sequence[_SampledKey]) -> list[RawCommand]:
     queries: list[RawCommand] = []
     for key in keys:
         queries += [("SELECT", str(key.database)), ("TYPE", key.name), ("PEXPIRETIME", key.name)]
     return queries
 
 
-def _differs_from_source(key: _KeySample, actual_type: Reply, actual_expiry: Reply) -> bool:
+def _differs_from_source(key: _SampledKey, actual_type: Reply, actual_expiry: Reply) -> bool:
     if actual_expiry != (key.expiry or _NO_EXPIRY_REPLY):
         return True
     # The type names of module values are not known here.

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.data.rdb_header import UNKNOWN_HEADER, RdbHeader
-from valkey_bootstrap.planning.configuration import aof_enabled, persistence_disabled
+from valkey_bootstrap.planning.server_config import aof_enabled, persistence_disabled
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import NodeView
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
 from typing import Any
 
-from valkey_bootstrap.planning.configuration import NODES_FILE, SENTINEL_FILE
+from valkey_bootstrap.planning.server_config import NODES_FILE, SENTINEL_FILE
 
 SERVER_UID = 999
 """The UID that servers run as. It matches the server's user in the official images."""

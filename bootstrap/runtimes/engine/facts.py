@@ -12,10 +12,10 @@ from typing import Any
 
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.site import EngineLocation
-from valkey_bootstrap.runtimes import listening
+from valkey_bootstrap.runtimes import local_ports
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.connection import engine_endpoint, engine_hostname
-from valkey_bootstrap.runtimes.servers import Server, ServerState
+from valkey_bootstrap.runtimes.server_state import Server, ServerState
 
 _SHORT_ID_DIGITS = 12
 _CONTAINER_HOSTNAME = re.compile("[0-9a-f]{12}")
@@ -99,7 +99,7 @@ def taken_ports(containers: Sequence[Mapping[str, Any]], location: EngineLocatio
     """
     taken: dict[int, str] = {}
     if location in PUBLISHES_LOCALLY:
-        taken = listening.taken_ports()
+        taken = local_ports.taken_ports()
     for container in containers:
         holder = _holder_name(container)
         ports = [port for port in container["Ports"] or () if port.get("Type", "tcp") == "tcp"]

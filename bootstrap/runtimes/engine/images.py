@@ -36,7 +36,7 @@ from valkey_bootstrap.runtimes.binary_probes import (
     wait_for_rdb_version,
 )
 from valkey_bootstrap.runtimes.engine.archives import unpack_file
-from valkey_bootstrap.runtimes.engine.failures import (
+from valkey_bootstrap.runtimes.engine.sdk_errors import (
     API_SECONDS,
     engine_errors,
     image_name_error,

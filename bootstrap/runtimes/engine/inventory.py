@@ -19,7 +19,7 @@ from docker.errors import APIError, NotFound
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import Engine, EngineLocation, Host, ServerInfo, Site
-from valkey_bootstrap.runtimes import addresses, listening
+from valkey_bootstrap.runtimes import addresses, local_ports
 from valkey_bootstrap.runtimes.base import LOG_LINES, Record
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.connection import engine_endpoint, engine_hostname
@@ -32,10 +32,10 @@ from valkey_bootstrap.runtimes.engine.facts import (
     server_from_inspect,
     taken_ports,
 )
-from valkey_bootstrap.runtimes.engine.failures import engine_errors, is_container_gone
 from valkey_bootstrap.runtimes.engine.images import Images
+from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors, is_container_gone
 from valkey_bootstrap.runtimes.records import load_binary_info, reserved_ports
-from valkey_bootstrap.runtimes.servers import Server
+from valkey_bootstrap.runtimes.server_state import Server
 
 RUNTIME_KIND = "docker"
 """The name of this kind of runtime."""
@@ -97,7 +97,7 @@ def survey_engine(
         server=replace(server, modules=modules),
         taken_ports=taken_ports(containers, location),
         reserved_ports=reserved_ports(list_records(api)),
-        ephemeral_ports=listening.ephemeral_ports(),
+        ephemeral_ports=local_ports.ephemeral_ports(),
         seed=secrets.randbelow(2**32),
         assumptions=assumptions,
         engine=_describe_engine(location, version, machine, network_subnets(networks)),

@@ -20,7 +20,7 @@ from docker.errors import NotFound
 
 from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.runtimes import daemons
-from valkey_bootstrap.runtimes.engine.failures import engine_errors
+from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
 
 LOCK_ID_LABEL = "valkey-bootstrap.claim"
 OWNER_LABEL = "valkey-bootstrap.owner"

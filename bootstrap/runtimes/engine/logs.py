@@ -7,8 +7,8 @@ from typing import Literal
 
 from docker import APIClient
 
-from valkey_bootstrap.runtimes.engine.failures import engine_errors
 from valkey_bootstrap.runtimes.engine.inventory import find_container, read_log
+from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
 
 
 def read_node_log(api: APIClient, name: str, node: str, tail: int | None) -> str:

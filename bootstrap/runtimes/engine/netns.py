@@ -18,7 +18,7 @@ from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.runtimes.addresses import find_in_hosts_file
 from valkey_bootstrap.runtimes.base import ProbeTransport
 from valkey_bootstrap.runtimes.port_probes import node_id_query, probe_address
-from valkey_bootstrap.runtimes.servers import ProbeResult
+from valkey_bootstrap.runtimes.server_state import ProbeResult
 
 _CLONE_NEWNET = 0x40000000
 

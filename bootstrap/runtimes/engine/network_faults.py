@@ -11,9 +11,9 @@ from contextlib import suppress
 from docker import APIClient
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.runtimes.engine.failures import engine_errors
 from valkey_bootstrap.runtimes.engine.inventory import inspect_running
 from valkey_bootstrap.runtimes.engine.netns import can_enter_netns, open_netns_socket
+from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
 
 _ADD_ROUTE = 0x890B
 _DELETE_ROUTE = 0x890C

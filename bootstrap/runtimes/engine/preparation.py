@@ -22,9 +22,9 @@ from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.facts import detect_location, taken_ports
-from valkey_bootstrap.runtimes.engine.failures import engine_errors, engine_message, name_taken_error
 from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import find_network, list_records
+from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors, engine_message, name_taken_error
 from valkey_bootstrap.runtimes.file_locks import cluster_deleted_error
 from valkey_bootstrap.runtimes.records import dump_amended_record, record_to_json, unrecorded_nodes
 from valkey_bootstrap.runtimes.stored_state import StoredState

@@ -14,8 +14,8 @@ from docker.errors import APIError, NotFound
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.runtimes.engine import labels
-from valkey_bootstrap.runtimes.engine.failures import API_SECONDS, engine_errors, engine_message, is_disk_full
 from valkey_bootstrap.runtimes.engine.inventory import list_containers
+from valkey_bootstrap.runtimes.engine.sdk_errors import API_SECONDS, engine_errors, engine_message, is_disk_full
 from valkey_bootstrap.runtimes.engine.sidecar import PROBE_LABEL
 
 ENDPOINT_SECONDS = 5.0

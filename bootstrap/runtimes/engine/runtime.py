@@ -41,7 +41,6 @@ from valkey_bootstrap.runtimes.engine.containers import (
     remove_stopped_container,
     start_node,
 )
-from valkey_bootstrap.runtimes.engine.failures import API_SECONDS, engine_errors
 from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import (
     RUNTIME_KIND,
@@ -61,6 +60,7 @@ from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin, can_enter_ne
 from valkey_bootstrap.runtimes.engine.network_faults import cannot_partition_error, set_blocked, set_connected
 from valkey_bootstrap.runtimes.engine.preparation import prepare_network, replace_record, replace_state
 from valkey_bootstrap.runtimes.engine.removal import OwnedResource, list_owned_resources, remove_resource
+from valkey_bootstrap.runtimes.engine.sdk_errors import API_SECONDS, engine_errors
 from valkey_bootstrap.runtimes.engine.sidecar import SidecarOrigin
 from valkey_bootstrap.runtimes.exit_wait import wait_for_exit
 from valkey_bootstrap.runtimes.file_locks import cluster_file_lock, resolve_state_root
@@ -71,7 +71,7 @@ from valkey_bootstrap.runtimes.secret_files import (
     remove_secret_files,
     write_secret_files,
 )
-from valkey_bootstrap.runtimes.servers import Server
+from valkey_bootstrap.runtimes.server_state import Server
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
 FOLLOW_SECONDS = 0.2

@@ -19,8 +19,8 @@ from docker.errors import NotFound
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.runtimes.base import ProbeTransport
 from valkey_bootstrap.runtimes.engine import labels
-from valkey_bootstrap.runtimes.engine.failures import engine_errors
-from valkey_bootstrap.runtimes.servers import ProbeOutcome, ProbeResult
+from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
+from valkey_bootstrap.runtimes.server_state import ProbeOutcome, ProbeResult
 
 PROBE_LABEL = "valkey-bootstrap.probe"
 """The label of probe containers. Its value is the cluster's name, so that `delete` removes them with the cluster."""

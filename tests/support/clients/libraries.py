@@ -11,7 +11,7 @@ from pathlib import Path
 
 from packaging.version import Version
 
-from tests.support.needs import require_binary, skip_or_fail
+from tests.support.prerequisites import require_binary, skip_or_fail
 
 LIBRARIES = ("redis-py", "valkey-py", "valkey-glide", "ioredis", "iovalkey")
 CLIENTS = Path(__file__).parent

@@ -332,7 +332,7 @@ def _import_everything() -> None:
 
 if __name__ == "__main__":
     _import_everything()
-    from tests.support.commands.pace import poll_less_often
+    from tests.support.commands.timing import poll_less_often
     from tests.support.network.ports import use_worker_ports
 
     use_worker_ports()

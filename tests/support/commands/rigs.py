@@ -10,10 +10,10 @@ from typing import get_args
 import pytest
 import redis
 
-from tests.support.asking import ask, nodes_known_to, setting
 from tests.support.commands.interface import CommandRunner
 from tests.support.commands.real import Command, kill_servers, server_dir
-from tests.support.needs import find_server
+from tests.support.prerequisites import find_server
+from tests.support.raw_client import ask, nodes_known_to, setting
 from tests.support.waiting import until, wait_for_exit
 from valkey_bootstrap.planning.modes import Mode
 

@@ -27,11 +27,11 @@ from docker.errors import DockerException, NotFound
 from docker.models.containers import Container
 from filelock import FileLock
 
-from tests.support.asking import ask
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import Rig
-from tests.support.needs import PROGRAMS, cli_path, find_server, require_binary, skip_or_fail
 from tests.support.paths import PROJECT
+from tests.support.prerequisites import PROGRAMS, cli_path, find_server, require_binary, skip_or_fail
+from tests.support.raw_client import ask
 
 CLUSTER = "valkey-bootstrap.cluster"
 CLIENT = "valkey-bootstrap-test.client"

@@ -7,7 +7,7 @@ from functools import cache
 from pathlib import Path
 
 from tests.support.engine.containers import PROJECT, docker_cli
-from tests.support.needs import cli_path, find_server, require_root
+from tests.support.prerequisites import cli_path, find_server, require_root
 from tests.support.server_module import build_module
 
 BASE = "valkey-bootstrap-test:debian"

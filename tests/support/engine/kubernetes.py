@@ -18,7 +18,7 @@ import psutil
 
 from tests.support.certificates import SERVER, CertKeyPair
 from tests.support.engine.containers import docker_cli
-from tests.support.needs import PROGRAMS, require_root, skip_or_fail
+from tests.support.prerequisites import PROGRAMS, require_root, skip_or_fail
 from tests.support.waiting import until
 
 INSTALLED = PROGRAMS / "kubernetes"

@@ -19,8 +19,8 @@ import docker
 from docker.errors import ImageNotFound
 
 from tests.support.engine.containers import image_of
-from tests.support.needs import require_binary
 from tests.support.network.free_ports import free_block
+from tests.support.prerequisites import require_binary
 from tests.support.waiting import until
 
 _CONFIG = """

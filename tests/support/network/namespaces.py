@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.engine.own_engine import netns_prefix
-from tests.support.needs import require_binary, require_root, skip_or_fail
-from tests.support.soak import judge
+from tests.support.engine.isolated_engine import netns_prefix
+from tests.support.prerequisites import require_binary, require_root, skip_or_fail
+from tests.support.soak import oracle
 
 _SETUP = """
 set -e
@@ -56,7 +56,7 @@ def run_in_netns(pid: int, *argv: str, lines: str = "", cwd: Path | None = None)
     return result.stdout
 
 
-def verify_in_netns(pid: int, cluster: judge.ExpectedCluster) -> Sequence[str]:
+def verify_in_netns(pid: int, cluster: oracle.ExpectedCluster) -> Sequence[str]:
     """Run `verify_cluster` in a process's network namespace, and return the problems."""
-    problems: list[str] = json.loads(run_in_netns(pid, sys.executable, judge.__file__, lines=cluster.to_json()))
+    problems: list[str] = json.loads(run_in_netns(pid, sys.executable, oracle.__file__, lines=cluster.to_json()))
     return problems

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import psutil
 
 from tests.support.soak.command_events import CommandEvents
-from tests.support.soak.judge import ErrorReply, RespConnection
+from tests.support.soak.oracle import ErrorReply, RespConnection
 from tests.support.soak.scenarios import PHASES, Fault
 from tests.support.soak.worlds import SoakWorld
 

@@ -15,9 +15,9 @@ import psutil
 
 from tests.support.commands.real import Command, kill_servers, server_dir
 from tests.support.external_servers import ExternalServer, ExternalServers
-from tests.support.needs import server_path
 from tests.support.network.relay import Relay
-from tests.support.soak.judge import ExpectedCluster, ExpectedNode, read_settings
+from tests.support.prerequisites import server_path
+from tests.support.soak.oracle import ExpectedCluster, ExpectedNode, read_settings
 from tests.support.soak.scenarios import Scenario
 from tests.support.waiting import wait_for_exit
 

@@ -15,13 +15,13 @@ from valkey_bootstrap.doctor.repair_actions import (
 )
 from valkey_bootstrap.doctor.rules.unresponsive import report_bad_certificate, report_protected_mode
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.configuration import ANNOUNCE_HOSTNAME
+from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.planning.text import listing, mid_sentence, short_id
 from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, find_loopback_announcers
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
-from valkey_bootstrap.runtimes.servers import OUTCOME_PHRASES, Server
+from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES, Server
 
 _NODE_ID_LENGTH = 40
 

@@ -9,7 +9,7 @@ from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
-from valkey_bootstrap.runtimes.servers import OUTCOME_PHRASES
+from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES
 
 _SINGLE_HOST_ADVICE = (
     "publish each node's port under its own number, and choose a HOST that leads to these ports both from here and from"

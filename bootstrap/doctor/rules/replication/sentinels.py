@@ -9,7 +9,10 @@ from functools import partial
 from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, Configure, ManualAction, RepairAction, Wait
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, SentinelAccess, monitored_instances
-from valkey_bootstrap.doctor.rules.replication.monitoring import sentinel_monitor_commands, sentinel_remove_commands
+from valkey_bootstrap.doctor.rules.replication.monitor_commands import (
+    sentinel_monitor_commands,
+    sentinel_remove_commands,
+)
 from valkey_bootstrap.doctor.rules.replication.roles import failover_risk_level
 from valkey_bootstrap.planning.modes import majority
 from valkey_bootstrap.planning.text import listing, plural, short_id

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files
-from valkey_bootstrap.planning.configuration import NODES_FILE
+from valkey_bootstrap.planning.server_config import NODES_FILE
 from valkey_bootstrap.reconcile.rules.rebuild_nodes_conf import is_valid_nodes_conf, rebuild_nodes_conf
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, parse_claim
 from valkey_bootstrap.runtimes.base import Record, Runtime

@@ -29,8 +29,8 @@ from valkey_bootstrap.operations.nodes.file_recovery import (
 from valkey_bootstrap.operations.nodes.launch import await_listening, launch
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_ports, taken_ports_error
 from valkey_bootstrap.operations.security.protection import server_files
-from valkey_bootstrap.planning.configuration import NODES_FILE, aof_enabled
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
+from valkey_bootstrap.planning.server_config import NODES_FILE, aof_enabled
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps

@@ -5,8 +5,8 @@ from __future__ import annotations
 import secrets
 
 from valkey_bootstrap.operations.context import D, OperationContext
-from valkey_bootstrap.planning.configuration import NODES_FILE
 from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.server_config import NODES_FILE
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import run_steps

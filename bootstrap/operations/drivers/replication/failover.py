@@ -15,7 +15,7 @@ import anyio
 from valkey_bootstrap.errors import NotConverged, UsageError
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.convergence import await_links, await_offset, await_ready
-from valkey_bootstrap.operations.drivers.replication.node_config import existing_servers
+from valkey_bootstrap.operations.drivers.replication.launch_with_roles import existing_servers
 from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries, store_primary
 from valkey_bootstrap.operations.drivers.replication.roles import REPLICAOF_NOWHERE, assign_roles, demote
 from valkey_bootstrap.operations.drivers.replication.sentinels import kill_sentinels, start_sentinels

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.operations.nodes.data_files import read_files
 from valkey_bootstrap.operations.nodes.file_recovery import with_data_files
-from valkey_bootstrap.planning.configuration import SENTINEL_FILE
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, parse_current_epoch, parse_monitored_primary
+from valkey_bootstrap.planning.server_config import SENTINEL_FILE
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.replication_views import server_views

@@ -7,12 +7,12 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.drivers.replication.node_config import node_files
+from valkey_bootstrap.operations.drivers.replication.launch_with_roles import node_files
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
-from valkey_bootstrap.planning.configuration import CONFIG_FILE
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_address
+from valkey_bootstrap.planning.server_config import CONFIG_FILE
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command

@@ -8,7 +8,7 @@ from functools import partial
 from valkey_bootstrap.concurrency import run_concurrently, run_per_node, run_shielded
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.drivers.replication.node_config import check_target_ports, launch_nodes
+from valkey_bootstrap.operations.drivers.replication.launch_with_roles import check_target_ports, launch_nodes
 from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries
 from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
 from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
@@ -23,7 +23,7 @@ from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS, forbidden_commands
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
-from valkey_bootstrap.runtimes.servers import OUTCOME_PHRASES
+from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES
 
 _PROBE_SECONDS = 10.0
 """How long an announced host may take to resolve and to accept a connection."""

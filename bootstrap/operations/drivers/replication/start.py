@@ -12,7 +12,7 @@ from valkey_bootstrap.doctor.aof_repair import aof_repair_command
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.convergence import await_links
-from valkey_bootstrap.operations.drivers.replication.node_config import (
+from valkey_bootstrap.operations.drivers.replication.launch_with_roles import (
     check_target_ports,
     existing_servers,
     launch_nodes,

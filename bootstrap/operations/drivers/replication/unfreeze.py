@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from valkey_bootstrap.planning.configuration import CONFIG_FILE, replicaof_lines
+from valkey_bootstrap.planning.server_config import CONFIG_FILE, replicaof_lines
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
 

@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Container, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.runtimes import listening
+from valkey_bootstrap.runtimes import local_ports
 from valkey_bootstrap.runtimes.engine.connection import (
     engine_endpoint,
     engine_hostname,
@@ -269,7 +269,7 @@ def name_taken_error(kind: str, names: Sequence[str]) -> Conflict:
 def _port_taken_error(node: PlannedNode, _container: Container, message: str) -> BootstrapError:
     match = _PUBLISHED_ADDRESS.search(message)
     port = int(match["port"]) if match else node.addresses.host.port
-    holder = listening.describe_holders([port])[port]
+    holder = local_ports.describe_holders([port])[port]
     return PortTaken(f"port {port} of {node.name} was taken by {holder}", ports={port: holder})
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.support.commands.failures import CLEANUP_SECONDS
 from tests.support.soak.command_events import CommandEvents
 from tests.support.soak.fault_injection import FaultInjector
-from tests.support.soak.judge import ErrorReply, ExpectedCluster, RespConnection, verify_cluster
+from tests.support.soak.oracle import ErrorReply, ExpectedCluster, RespConnection, verify_cluster
 from tests.support.soak.scenarios import Fault, Scenario
 from tests.support.soak.worlds import TIMEOUT, ExternalWorld, ManagedWorld, SoakWorld
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.asking import ask
 from tests.support.commands.rigs import every_mode
+from tests.support.raw_client import ask
 
 PAIR = ("--nodes", 2, "--replicas", 1)
 

@@ -24,7 +24,7 @@ from docker.models.networks import Network
 
 from tests.support.commands.real import Command
 from tests.support.engine.containers import ContainerRig, image_of, make_container_rig
-from tests.support.needs import require_binary, require_root
+from tests.support.prerequisites import require_binary, require_root
 from tests.support.waiting import until
 
 _SETUP = """

@@ -10,9 +10,9 @@ from valkey_bootstrap.operations.drivers.replication.primary_file import render_
 from valkey_bootstrap.operations.nodes.launch import launch
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_ports, taken_ports_error
 from valkey_bootstrap.operations.security.protection import sentinel_files, server_files
-from valkey_bootstrap.planning.configuration import ConfigLine
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_address
+from valkey_bootstrap.planning.server_config import ConfigLine
 
 
 def existing_servers(ctx: ManagedContext) -> list[str]:

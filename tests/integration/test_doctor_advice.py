@@ -8,10 +8,10 @@ import psutil
 import pytest
 import redis
 
-from tests.support.asking import ask, nodes_known_to, setting
-from tests.support.commands.pace import FAILOVER_TIMEOUT
+from tests.support.commands.timing import FAILOVER_TIMEOUT
+from tests.support.doctor_advice import advice_in, causes_in, doctor_report, run_suggested_commands
 from tests.support.external_servers import ExternalServers
-from tests.support.pasting import advice_in, causes_in, doctor_report, run_suggested_commands
+from tests.support.raw_client import ask, nodes_known_to, setting
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers

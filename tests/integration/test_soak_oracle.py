@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.asking import ask, nodes_known_to
-from tests.support.needs import find_server
-from tests.support.soak.judge import ExpectedCluster, verify_cluster
+from tests.support.prerequisites import find_server
+from tests.support.raw_client import ask, nodes_known_to
+from tests.support.soak.oracle import ExpectedCluster, verify_cluster
 from tests.support.soak.scenarios import fault_free_scenario
 from tests.support.soak.worlds import ManagedWorld
 from tests.support.waiting import until
