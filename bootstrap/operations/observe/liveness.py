@@ -48,11 +48,13 @@ async def check_alive(plan: Plan, names: set[str], runtime: Runtime, *, fresh: b
         return
     records = await runtime.inventory(plan.name)
     if not records:
+        flags = f"--nodes {len(plan.servers)} --replicas {plan.spec.replicas}"
+        if plan.spec.mode != "cluster":
+            flags = f"--mode {plan.spec.mode} --replicas {plan.spec.replicas}"
         raise NodeFailed(
             f'the cluster "{plan.name}" was deleted meanwhile',
             code="removed",
-            hint=f"create it again: `valkey-bootstrap create {plan.name} --nodes {len(plan.nodes)} "
-            f"--replicas {plan.spec.replicas}`",
+            hint=f"create it again: `valkey-bootstrap create {plan.name} {flags}`",
         )
     dead = [node for record in records for node in record.nodes if node.name in names - record.running]
     if dead:
