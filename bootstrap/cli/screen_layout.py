@@ -147,14 +147,14 @@ def _table_lines(sample: Sample, canvas: Canvas) -> list[StyledLine]:
 def _align_table(table: Sequence[Sequence[str]], width: int) -> list[str]:
     """Return the aligned rows of a table, with as many optional columns as fit."""
     kept = list(range(len(_HEADINGS)))
-    rows = format_table(table, has_header=False)
     slots = _HEADINGS.index("SLOTS")
     if not any(cells[slots] for cells in table[1:]):
-        rows = format_table([[*cells[:slots], *cells[slots + 1 :]] for cells in table], has_header=False)
+        kept.remove(slots)
+    rows = format_table([[cells[index] for index in kept] for cells in table], has_header=False)
     for heading in _OPTIONAL_COLUMNS:
         if max(map(len, rows)) <= width:
             break
-        kept.remove(_HEADINGS.index(heading))
+        kept = [index for index in kept if _HEADINGS[index] != heading]
         rows = format_table([[cells[index] for index in kept] for cells in table], has_header=False)
     return rows
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 import valkey_bootstrap
-from valkey_bootstrap.cli.screen_layout import Canvas, screen_lines
+from valkey_bootstrap.cli.screen_layout import _HEADINGS, Canvas, _align_table, screen_lines
 from valkey_bootstrap.operations.observe.status import NodeStatus, Status
 from valkey_bootstrap.operations.observe.watch import NodeLoad, Sample
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
@@ -62,3 +62,9 @@ def test_a_shard_with_a_problem_and_the_totals_stay_if_not_all_nodes_fit():
     lines = texts(with_health(sample(nodes=40), 19, "stopped"))
     assert lines[4].startswith("shop19 ")
     assert [line.split()[0] for line in lines if line][-2:] == ["and", "total"]
+
+
+def test_an_empty_slots_column_is_hidden_at_every_width():
+    table = [_HEADINGS, ("shop0", "primary", "", "1", "1", "0", "1M")]
+    for width in range(20, 80):
+        assert "SLOTS" not in _align_table(table, width)[0]
