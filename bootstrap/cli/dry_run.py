@@ -1,4 +1,4 @@
-"""Prints the plan of a dry run, and with ``-v`` every command that would create the cluster."""
+"""Prints the plan of a dry run, and with ``-v`` the commands that would create the cluster."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 @click.argument("words", nargs=-1, metavar="[NAME]")
 @options.spec_options(*options.CLUSTER_FLAGS)
 @options.timeout_option()
-@click.option("--dry-run", is_flag=True, help="Only print what would be created. -v adds every command.")
+@click.option("--dry-run", is_flag=True, help="Only print what would be created. -v adds the commands.")
 @click.option(
     "--survey", is_flag=True,
     help="With --dry-run: look at this machine, instead of assuming that Docker and all ports are available.",
@@ -93,7 +93,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
 @click.option("--wait", is_flag=True, help="Wait until --timeout for servers that do not run yet.")
 @options.auth_options
 @options.timeout_option()
-@click.option("--dry-run", is_flag=True, help="Only print the plan, without asking the servers. -v adds every command.")
+@click.option("--dry-run", is_flag=True, help="Only print the plan, without asking the servers. -v adds the commands.")
 @options.output_options("text", "json", "env")
 def form(
     servers: tuple[str, ...], shards: tuple[str, ...], replicas: int | None, wait: bool, dry_run: bool, **flags: Any
