@@ -205,7 +205,7 @@ class Reachability:
         settings: the server settings that control what the node announces.
         published, hosts: as in `plan.Container`.
         client_address: the address that is announced to clients, if the other nodes use a different one. The settings
-            for it depend on the server; see `configuration.client_settings`.
+            for it depend on the server; see `server_config.client_settings`.
     """
 
     addresses: NodeAddresses

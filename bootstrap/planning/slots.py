@@ -1,4 +1,7 @@
-"""Slot arithmetic: key to slot, the split of the slots over primaries, and slot ranges as values."""
+"""Slot arithmetic: key to slot, the split of the slots over primaries, and slot ranges as values.
+
+`operations/drivers/cluster/bootstrap.py` assigns these ranges to the servers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects to nodes, and creates cluster clients for users. Only this module and `user_clients` import redis-py.
+"""Connects to nodes, and creates cluster clients for users. Only `application_clients` also imports redis-py.
 
 This package sends commands to a specific node, needs error replies as values, and must see exactly what the server
 sent. It therefore speaks RESP2 over a plain stream, and hiredis parses the replies. The redis-py clients retry, follow

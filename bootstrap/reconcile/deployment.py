@@ -43,7 +43,7 @@ class Access:
     connector: Connector
     credentials: Credentials = field(default_factory=Credentials, repr=False)
     verifying: Callable[[Connect], Connect] | None = field(default=None, repr=False, compare=False, kw_only=True)
-    """Adds the check that an address belongs to its managed node; see `ownership`. None for external servers."""
+    """Adds the check that an address belongs to its managed node; see `server_identity`. None for external servers."""
 
     @property
     def connect(self) -> Connect:

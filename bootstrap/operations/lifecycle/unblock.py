@@ -24,7 +24,8 @@ async def recover_servers(ctx: ManagedContext, servers: Mapping[str, Server], *,
     started = await start_if_stopped(ctx, disposable=disposable)
     frozen = [name for name, server in servers.items() if server.state == "paused"]
     if started or frozen:
-        # A server that was frozen may be blocked, too. One that rejects the password counts only once others respond.
+        # A server that was frozen may be blocked, too. One that rejects the password is restarted only if others
+        # respond.
         views = await _unblock(ctx.all_clients, cluster)
         if _find_hung_servers(views):
             started += await start_if_stopped(ctx, disposable=disposable)

@@ -1,6 +1,7 @@
 """Protects data whenever nodes start or stop.
 
 `drivers/dispatch.py` calls `before_start` and `before_stop`, so a safeguard added to them applies in every mode.
+A safeguard that may refuse a stop is called by `stop` and `restart` themselves, as `rewrite_deleted_aof` is.
 """
 
 from __future__ import annotations
