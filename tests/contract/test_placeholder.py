@@ -15,7 +15,9 @@ from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.reconcile.rules.placeholder_primary import hide_state, is_placeholder_replica, show_state
 from valkey_bootstrap.reconcile.rules.views import HIDDEN
 
-pytestmark = pytest.mark.sampled("fake", "process", "is_ok_at_once")
+pytestmark = pytest.mark.sampled(
+    "fake", "process", "it_is_ok_immediately_with_slots_of_its_own_and_clients_do_not_see_it"
+)
 
 
 async def start_first(world: ContractWorld, plan: Plan, index: int = 0) -> None:

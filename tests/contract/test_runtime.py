@@ -28,7 +28,7 @@ from valkey_bootstrap.testing import FakeRuntime
 # Containers take seconds for each test. CI runs those that no test of a command covers.
 pytestmark = pytest.mark.sampled(
     "[fake", "[process", "prepare_records", "saved_users_remain", "secrets_are_kept", "dies_at_its_start",
-    "a_claim_excludes", "other_clusters",
+    "a_lock_excludes_others_until_it_is_released", "other_clusters",
 )  # fmt: skip
 
 TIMEOUT = "cluster-node-timeout"

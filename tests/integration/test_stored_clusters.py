@@ -159,7 +159,7 @@ def test_both_passwords_work_until_the_old_one_is_retired(cluster: Command, tmp_
 
 
 @stored("*-lasting-fault")
-def test_an_active_fault_is_known_and_healed(cluster: Command) -> None:
+def test_a_lasting_fault_is_known_and_healed(cluster: Command) -> None:
     killed, full = cluster.json("status")["faults"]
     assert killed.startswith("stored0: stopped by `kill`")
     assert full.startswith("stored1: out of memory by `fill-memory`")
@@ -260,7 +260,7 @@ def test_a_killed_primary_in_a_container_is_known_and_healed(cluster: ContainerR
 
 
 @pytest.mark.parametrize("release", sorted(path.name.partition(".")[0] for path in SAVED.iterdir()))
-def test_a_saved_directory_of_an_earlier_version_loads_intact(processes, release: str, tmp_path: Path) -> None:
+def test_a_saved_folder_of_an_earlier_version_loads_whole(processes, release: str, tmp_path: Path) -> None:
     processes.ok("create", NAME, "--nodes", 2, "--from", unpack_saved(release, tmp_path / "saved"))
     assert keys_of(processes.command) == KEYS
 
