@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from itertools import pairwise, takewhile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -143,6 +143,13 @@ class LazyGroup(click.Group):
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
             raise suggestions.unknown_command_error(args, COMMANDS)
         return super().resolve_command(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except KeyboardInterrupt as interrupt:
+            # click would write an empty line to stderr, which is not valid in ``--progress json``.
+            raise click.Abort from interrupt
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         if incomplete.startswith("-"):

@@ -4,11 +4,13 @@ import signal
 import sys
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import anyio
 import pytest
 
 from tests.support.waiting import until
+from valkey_bootstrap.cli.app import run_cli
 from valkey_bootstrap.cli.signals import Interrupted, SignalHandler, run_async
 
 
@@ -34,3 +36,9 @@ def test_a_signal_that_another_thread_receives_wakes_the_event_loop():
         run_async(wait_for_ever, SignalHandler(SimpleNamespace()))
     other.join()
     assert caught.value.code == 128 + signal.SIGTERM
+
+
+def test_ctrl_c_outside_the_event_loop_adds_no_line_to_the_events(monkeypatch, capsys):
+    monkeypatch.setattr("valkey_bootstrap.cli.commands.create.show_plan", Mock(side_effect=KeyboardInterrupt))
+    assert run_cli(["--dry-run", "--progress", "json"]) == 128 + signal.SIGINT
+    assert capsys.readouterr().err == ""
