@@ -154,11 +154,13 @@ def test_the_end_of_serve_keeps_the_snapshot_of_a_replica_that_ran_alone(process
         try:
             assert process.stdout.readline().startswith("NODE")
             fill_and_stop_the_replica(rig)
+            process.send_signal(signal.SIGSTOP)  # `serve` exits if it polls while no server is running
             rig.ok("stop")
             snapshot = rig.directory / rig.node(1) / "dump.rdb"
             saved_at = snapshot.stat().st_mtime_ns
             rig.ok("start", "--node", 1)
         finally:
+            process.send_signal(signal.SIGCONT)
             process.send_signal(signal.SIGTERM)
             process.communicate(timeout=60)
     assert process.returncode == 0
