@@ -252,7 +252,7 @@ class ManagedDeployment(Deployment):
         """
         record = await find_record(self.name, self.runtime)
         if record is None or record.created_at != self.created_at:
-            raise _deleted_error(self.name)
+            raise deleted_error(self.name, self.spec)
         return self.of(record, self.runtime, self.access)
 
 
@@ -271,12 +271,16 @@ async def require_record(name: str, runtime: Runtime) -> Record:
     """Return the record of a previously found cluster. Raises `NodeFailed` if it has since been deleted."""
     record = await find_record(name, runtime)
     if record is None:
-        raise _deleted_error(name)
+        raise deleted_error(name)
     return record
 
 
-def _deleted_error(cluster: str) -> NodeFailed:
-    hint = f"create it again: `valkey-bootstrap create {cluster}`"
+def deleted_error(cluster: str, spec: ClusterSpec | None = None) -> NodeFailed:
+    """Return the error for a cluster that another command has deleted."""
+    hint = "create it again"
+    if spec is not None:
+        shape = f"--nodes {spec.nodes}" if spec.mode == "cluster" else f"--mode {spec.mode}"
+        hint += f": `valkey-bootstrap create {cluster} {shape} --replicas {spec.replicas_each}`"
     return NodeFailed(f'the cluster "{cluster}" was deleted meanwhile', code="removed", hint=hint)
 
 

@@ -14,6 +14,7 @@ from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
 from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.deployment import deleted_error
 from valkey_bootstrap.runtimes.base import LOG_LINES, Runtime
 
 LIVENESS_INTERVAL = 1.0
@@ -48,14 +49,7 @@ async def check_alive(plan: Plan, names: set[str], runtime: Runtime, *, fresh: b
         return
     records = await runtime.inventory(plan.name)
     if not records:
-        flags = f"--nodes {len(plan.servers)} --replicas {plan.spec.replicas}"
-        if plan.spec.mode != "cluster":
-            flags = f"--mode {plan.spec.mode} --replicas {plan.spec.replicas}"
-        raise NodeFailed(
-            f'the cluster "{plan.name}" was deleted meanwhile',
-            code="removed",
-            hint=f"create it again: `valkey-bootstrap create {plan.name} {flags}`",
-        )
+        raise deleted_error(plan.name, plan.spec)
     dead = [node for record in records for node in record.nodes if node.name in names - record.running]
     if dead:
         raise await _exit_error(plan, dead, runtime, fresh=fresh)
