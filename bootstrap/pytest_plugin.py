@@ -460,7 +460,7 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
     It is never reset automatically. Call its `reset` method to restore the seed data.
     """
     from valkey_bootstrap import UsageError, blocking
-    from valkey_bootstrap.operations.lookup.run_cluster import current_run_cluster
+    from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 
     run_ref = current_run_cluster()
     if run_ref is None:
@@ -477,7 +477,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if "VALKEY_BOOTSTRAP_RUN" not in os.environ:
         return
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.operations.lookup.run_cluster import current_run_cluster
+    from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 
     run_ref = current_run_cluster()
     warned: set[tuple[str, str]] = set()

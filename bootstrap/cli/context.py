@@ -32,7 +32,7 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
     with_arg_replaced,
     with_option,
 )
-from valkey_bootstrap.operations.lookup.run_cluster import current_run_cluster
+from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.planning.spec import RuntimeKind
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.redaction import mask_url_credentials

@@ -25,7 +25,7 @@ from valkey_bootstrap.planning.build_common import (
 )
 from valkey_bootstrap.planning.build_replication import build_replication_plan
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_requirements
-from valkey_bootstrap.planning.members import assign_roles, check_members, new_node, with_epochs
+from valkey_bootstrap.planning.members import assign_slots_and_replicas, check_members, new_node, with_epochs
 from valkey_bootstrap.planning.placement import FailureDomain, describe_placement, explicit_placement, place_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import choose_block
@@ -105,7 +105,7 @@ def build_external_plan(
         PlannedNode(str(addresses.control), index, domain.host, domain.zone, addresses)
         for index, (addresses, domain) in enumerate(ordered)
     ]
-    nodes = with_epochs(assign_roles(unassigned, placement))
+    nodes = with_epochs(assign_slots_and_replicas(unassigned, placement))
     shards = _shard_domains(nodes)
     return Plan(
         spec=spec,
@@ -180,7 +180,7 @@ def _plan_new_nodes(spec: ClusterSpec, site: Site, base: int) -> tuple[PlannedNo
     nodes = [
         new_node(spec.name, index, base + index, domains[position]) for index, position in enumerate(placement.order)
     ]
-    return assign_roles(nodes, placement)
+    return assign_slots_and_replicas(nodes, placement)
 
 
 def _configure_node(node: PlannedNode, spec: ClusterSpec, site: Site, choices: RetainedChoices) -> PlannedNode:

@@ -39,7 +39,7 @@ def fewest_replicas(primary_of: Mapping[str, str | None]) -> int:
     return min((counts[name] for name, primary in primary_of.items() if primary is None), default=0)
 
 
-def assign_roles(nodes: Sequence[PlannedNode], placement: Placement) -> tuple[PlannedNode, ...]:
+def assign_slots_and_replicas(nodes: Sequence[PlannedNode], placement: Placement) -> tuple[PlannedNode, ...]:
     """Assign roles to nodes in placement order. The first nodes become primaries and share the slots."""
     count = len(nodes) - len(placement.primary_of)
     primaries, replicas = nodes[:count], nodes[count:]

@@ -5,7 +5,7 @@ import pytest
 
 from valkey_bootstrap.cli.app import COMMANDS, cli
 from valkey_bootstrap.cli.config_file import ConfigFile
-from valkey_bootstrap.operations.lookup.run_cluster import RunCluster
+from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster
 
 
 @pytest.fixture

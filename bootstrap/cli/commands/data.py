@@ -13,7 +13,7 @@ from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import ClusterCliContext, raw_args
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, is_address
-from valkey_bootstrap.operations.lookup.run_cluster import current_run_cluster
+from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.planning.text import plural
 
 

@@ -19,7 +19,7 @@ from valkey_bootstrap.cli import create_output, options, signals
 from valkey_bootstrap.cli.client_env import NON_CLUSTER_VARIABLES
 from valkey_bootstrap.cli.context import CliContext, Exit
 from valkey_bootstrap.errors import BootstrapError, UsageError
-from valkey_bootstrap.operations.lookup.run_cluster import RunCluster, current_run_cluster
+from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
 from valkey_bootstrap.planning.spec import RuntimeKind
 
 if TYPE_CHECKING:

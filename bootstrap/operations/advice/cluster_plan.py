@@ -17,9 +17,9 @@ from valkey_bootstrap.doctor.repair_actions import (
 from valkey_bootstrap.doctor.rules.cluster.redundancy import hosts_by_node
 from valkey_bootstrap.doctor.steps import RequestedAction, group_requests
 from valkey_bootstrap.operations.advice.dead_nodes import DeadNodePlanner
-from valkey_bootstrap.operations.advice.goal import DeadNode, completed_layout, find_dead_nodes
 from valkey_bootstrap.operations.advice.predicted_views import after_forget
 from valkey_bootstrap.operations.advice.preflight import PreflightCheck
+from valkey_bootstrap.operations.advice.repair_target import DeadNode, completed_layout, find_dead_nodes
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.replica_reassignment import plan_reassignment
 from valkey_bootstrap.planning.text import listing
