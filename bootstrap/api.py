@@ -27,7 +27,8 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import merge
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, Pull, RuntimeKind, SpecFields
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, require_managed, resolve_node
-from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.nodes import Credentials, auth_kwargs
+from valkey_bootstrap.reconcile.urls import format_url, url_to_address, with_url_credentials
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import with_listed_nodes
 
@@ -97,6 +98,26 @@ class Handle:
         """The cluster's nodes, ordered by index, each with its name, host, zone and addresses."""
         return self._deployment.nodes
 
+    @property
+    def url(self) -> str:
+        """The URL for clients on this machine, with credentials and TLS settings, as redis-py's `from_url` takes it.
+
+        Without cluster mode it names the current primary, so read it again after a failover. Reading it blocks while
+        the servers are queried if such a primary has replicas, or if this handle has stopped or broken a node.
+        """
+        return format_url(self._seed_node().addresses.host, self._deployment.credentials)
+
+    @property
+    def env(self) -> dict[str, str]:
+        """The environment variables that `valkey-bootstrap run` sets, such as ``VALKEY_URL``. It blocks like `url`."""
+        from valkey_bootstrap.exports.environment import deployment_env_vars
+
+        variables = deployment_env_vars(self._deployment, self._seed_node().name)
+        return {name: value for name, value in variables.items() if value}
+
+    def _seed_node(self) -> Node:
+        raise NotImplementedError
+
     def node(self, ref: str | int) -> Node:
         """Return the node with this name, index or ``host:port``.
 
@@ -127,7 +148,7 @@ class Handle:
         In ``standalone`` mode they are for `redis.Redis`, and point to the first server, even after a failover. In
         ``sentinel`` mode they are for `redis.Sentinel`.
         """
-        from valkey_bootstrap.exports.client_access import address_map, auth_kwargs
+        from valkey_bootstrap.exports.client_access import address_map
 
         deployment = self._deployment
         endpoints = self.endpoints(audience)
@@ -240,7 +261,22 @@ class Cluster(Handle):
     _disruption_callbacks: ClassVar[list[Callable[[Deployment], None]]] = []
     """Callbacks that run before a fault, stop, restart or failover. The pytest plugin registers one."""
 
+    _was_disrupted = False
+
+    def _seed_node(self) -> Node:
+        from valkey_bootstrap.loop_threads import run
+        from valkey_bootstrap.operations.connect.seed import find_seed_node, first_running_node
+
+        async def find() -> Node:
+            return await find_seed_node(await self._current_deployment())
+
+        any_node_works = self.mode == "cluster" and not self._was_disrupted
+        if any_node_works or len(self._deployment.addresses) == 1:
+            return first_running_node(self._deployment)
+        return run(find)
+
     def _before_disruption(self) -> None:
+        self._was_disrupted = True
         for notify in self._disruption_callbacks:
             notify(self._deployment)
 
@@ -1076,7 +1112,7 @@ async def form(
     """Form a cluster from external servers that are already running, and verify that it works.
 
     Args:
-        servers: ``host:port``, or ``host:port@machine/zone`` to declare a failure domain.
+        servers: ``host:port``, a URL, or ``host:port@machine/zone`` to declare a failure domain.
         replicas: the number of replicas per primary. Defaults to 1 for 6 or more servers, otherwise 0.
         shards: the servers of each shard, primary first, as an alternative to `servers` and `replicas`. If some of them
             already form a cluster, the empty ones join it. Call `Cluster.rebalance` to give new shards their slots.
@@ -1092,7 +1128,9 @@ async def form(
     from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
     targets = parse_servers(servers, shards, replicas)
-    result = await run(targets, replicas, make_access(login), observer=observer, timeout=timeout, wait=wait)
+    result = await run(
+        targets, replicas, make_access(login, urls=servers), observer=observer, timeout=timeout, wait=wait
+    )
     return Cluster(result.deployment, result)
 
 
@@ -1108,8 +1146,8 @@ async def attach(
     `login` is not needed for a managed cluster that the current user created on this machine.
 
     Args:
-        where: the name of a managed cluster, or the addresses (``host:port``) of one or more nodes of any cluster. May
-            be omitted if there is only one managed cluster.
+        where: the name of a managed cluster, or the ``host:port`` or URL of one or more nodes of any cluster. May be
+            omitted if there is only one managed cluster.
         login: the servers' password, or `Credentials` to specify a user or TLS settings.
         runtime: where to look for a managed cluster: ``docker``, ``process``, or ``auto`` for both.
         state_root: the directory where clusters of local processes are stored.
@@ -1125,9 +1163,10 @@ async def attach(
 
     if len(where) > 1 and not all(map(is_address, where)):
         raise UsageError("give one name, or the addresses of some nodes", code="bad-address")
+    query = ClusterQuery(tuple(map(url_to_address, where)))
     # The handle can delete data, so an address must not match a stopped cluster, which may be the wrong one.
-    located = await find_cluster_or_seeds(ClusterQuery(where), runtime, state_root=state_root, stopped=False)
-    deployment = await open_cluster_or_seeds(located, make_access(login))
+    located = await find_cluster_or_seeds(query, runtime, state_root=state_root, stopped=False)
+    deployment = await open_cluster_or_seeds(located, make_access(login, urls=where))
     handle = Cluster(deployment)
     handle._has_taken_ports = bool(await find_taken_host_ports(deployment))  # noqa: SLF001 - initialisation
     return handle
@@ -1170,13 +1209,12 @@ def make_spec(spec: ClusterSpec | None, fields: SpecFields | Mapping[str, Any]) 
     return replace(spec, **fields)
 
 
-def make_access(login: Credentials | str | None = None) -> Access:
-    """Return the `Access` with which this process connects to nodes."""
+def make_access(login: Credentials | str | None = None, *, urls: Sequence[str] = ()) -> Access:
+    """Return the `Access` with which this process connects to nodes. It includes the credentials in `urls`."""
     from valkey_bootstrap.reconcile.client import connector
 
-    if isinstance(login, Credentials):
-        return Access(connector, login)
-    return Access(connector, Credentials(login))
+    credentials = login if isinstance(login, Credentials) else Credentials(login)
+    return Access(connector, with_url_credentials(credentials, urls))
 
 
 def make_sources(sources: Source | Sequence[Source], login: Credentials | str | None = None) -> Sources | None:

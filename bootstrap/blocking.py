@@ -32,6 +32,7 @@ from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import Observer  # noqa: F401
 from valkey_bootstrap.loop_threads import ThreadedContext
 from valkey_bootstrap.loop_threads import run as run  # noqa: PLC0414 - the fixtures call `blocking.run`
+from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import RuntimeKind  # noqa: F401
 from valkey_bootstrap.reconcile.nodes import Credentials  # noqa: F401
 
@@ -166,6 +167,9 @@ class Cluster(Handle):
     def __init__(self, running: api.Cluster) -> None:
         super().__init__(running._deployment, running.created)  # noqa: SLF001 - the wrapped handle
         self._async_cluster = running
+
+    def _seed_node(self) -> Node:
+        return self._async_cluster._seed_node()  # noqa: SLF001 - the wrapped handle
 
     def client(self, audience: Audience = "host", **options: Any) -> RedisCluster:
         """Return a new `redis.cluster.RedisCluster`, constructed with `options`. The caller must close it.

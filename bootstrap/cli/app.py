@@ -93,8 +93,8 @@ _EXAMPLES = (
 _EPILOG = """\
 Flags without a command mean `create`. `ls` is short for `list`, `rm` for `delete`, and `top` for `status --watch`.
 
-CLUSTER is the name of a cluster, or HOST:PORT of one of its nodes. Most commands do not need it if there is only one
-cluster.
+CLUSTER is the name of a cluster, or the HOST:PORT or URL of one of its nodes. Most commands do not need it if there is
+only one cluster.
 
 NODE is the name of a node (valkey3), its index (3), the start of its id, or its HOST:PORT.
 

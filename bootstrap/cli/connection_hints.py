@@ -15,6 +15,7 @@ from valkey_bootstrap.planning.server_config import CA_FILE, DATA_DIR
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
 from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.urls import format_public_url
 
 # Printed commands read the password from its file or from the environment, and never contain it.
 
@@ -84,6 +85,7 @@ def connection_hint_lines(status: Status, plan: Plan, *, program: str, lookup_fl
     credentials = status.credentials
     cli = f"{credentials.cli_variable}{plan.server.cli} {credentials.cli_flags()}"
     commands = {
+        "url": format_public_url(addresses.host, credentials),
         "python": _python_client(status, addresses),
         "shell": f"{cli}{_redirect_flag(plan)}-h {addresses.host.host} -p {addresses.host.port}",
     }

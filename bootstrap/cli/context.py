@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from valkey_bootstrap.cli import options, render, signals, style
-from valkey_bootstrap.cli.client_env import hosts_line
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import log_events, make_progress
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.exports.environment import hosts_line
 from valkey_bootstrap.operations.lookup.cluster_query import (
     ClusterQuery,
     KnownCluster,
@@ -35,6 +35,7 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
 from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.planning.spec import RuntimeKind
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.urls import is_url, url_to_address, with_url_credentials
 from valkey_bootstrap.redaction import mask_url_credentials
 
 if TYPE_CHECKING:
@@ -150,10 +151,14 @@ class ClusterCliContext(CliContext):
         clusters = tuple(address for arg in clusters for address in split_addresses(arg))
         if not all(map(is_address, clusters)):
             reject_multiple_clusters(clusters)
-        self.query = ClusterQuery(clusters, nodes, default, raw_args(), for_one_node)
+        addresses = tuple(map(url_to_address, clusters))
+        self.query = ClusterQuery(addresses, nodes, url_to_address(default), raw_args(), for_one_node)
+        self.urls = [ref for ref in clusters or [default] if is_url(ref)]
         # A command without credential flags rejects external servers without connecting to them.
         self._only_managed = "password_file" not in flags
         self._credentials = options.pop_credentials(flags)
+        if not self._only_managed:
+            self._credentials = with_url_credentials(self._credentials, self.urls)
         self._runtime, self._state_root = pop_location(flags, self.query)
         self._external_seeds: tuple[str, ...] = ()
         self._warn_on_other_cluster = not (clusters or default)

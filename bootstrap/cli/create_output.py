@@ -6,17 +6,18 @@ import shlex
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap.cli import render, style
-from valkey_bootstrap.cli.client_env import client_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.cli.connection_hints import connection_hint_lines
 from valkey_bootstrap.cli.context import CliContext, print_json, print_lines
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.events import LEGACY_READY_FIELDS
+from valkey_bootstrap.exports.environment import deployment_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.planning.text import plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.events import Event, Observer
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
+    from valkey_bootstrap.operations.observe.status import NodeStatus
 
 
 def observe_creation(ctx: CliContext) -> Observer:
@@ -55,14 +56,14 @@ def report_ready(cluster: Cluster, output: OutputOptions, suffix: str = "") -> N
         stderr.write("\n".join([*render.timeline_lines(result.timeline, result.seconds), ""]))
 
 
+def seed_node(cluster: Cluster) -> NodeStatus:
+    """Return the node that clients of a ready cluster connect to."""
+    status = get_create_result(cluster).status
+    return status.primary or status.nodes[0]
+
+
 def cluster_env_vars(cluster: Cluster) -> dict[str, str]:
-    result = get_create_result(cluster)
-    deployment = result.deployment
-    primary = result.status.primary
-    credentials = deployment.access.credentials
-    return client_env_vars(
-        cluster.name, cluster.nodes, credentials, deployment.discovery, primary.name if primary else ""
-    )
+    return deployment_env_vars(get_create_result(cluster).deployment, seed_node(cluster).name)
 
 
 def show_created(cluster: Cluster, output: OutputOptions) -> None:

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from valkey_bootstrap.cli import render, style
-from valkey_bootstrap.cli.client_env import client_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.cli.context import print_json, print_lines
 from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.exports.environment import client_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.sentinel_file import primary_address
 from valkey_bootstrap.planning.server_config import server_arguments

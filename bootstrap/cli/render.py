@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from valkey_bootstrap.cli.client_env import AddressedNode
 from valkey_bootstrap.cli.style import Style, format_table
+from valkey_bootstrap.exports.environment import AddressedNode
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Plan, PlannedResource
@@ -212,6 +212,8 @@ def format_status(status: Status, style: Style, verbose: int = 0) -> Iterable[st
     if len(servers) == 1:
         headline += f" ({min(servers)})"
     yield headline
+    if status.url:
+        yield f"URL: {status.url}"
     yield ""
     yield from _health_table(status, style, verbose)
     if len(servers) > 1:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses
@@ -169,28 +169,6 @@ def _credentials_of(source: Plan | Reachable | Deployment) -> Credentials:
     if isinstance(source, Deployment):
         return replace(source.access.credentials, password=None)
     return source.credentials
-
-
-def auth_kwargs(credentials: Credentials) -> dict[str, Any]:
-    """Return the authentication and TLS keyword arguments for redis-py and valkey-py."""
-    kwargs: dict[str, Any] = {}
-    if credentials.tls:
-        kwargs["ssl"] = True
-        if credentials.ca_file:
-            kwargs["ssl_ca_certs"] = credentials.ca_file
-        elif credentials.ca:
-            kwargs["ssl_ca_data"] = credentials.ca
-        client_cert = {
-            "ssl_certfile": credentials.certificate,
-            "ssl_keyfile": credentials.key,
-            "ssl_password": credentials.key_password,
-        }
-        kwargs |= {name: value for name, value in client_cert.items() if value}
-    if credentials.username is not None:
-        kwargs["username"] = credentials.username
-    if credentials.password is not None:
-        kwargs["password"] = credentials.password
-    return kwargs
 
 
 def address_map(nodes: Sequence[Addressed]) -> Remap:

@@ -93,7 +93,7 @@ class Credentials:
         user: the user to authenticate as. None without authentication, or for the default user.
         password_file: the file whose first line is the password, "" if there is none.
         tls: whether connections are encrypted.
-        ca: the trusted CA certificates in PEM format. "" uses the system's trust store.
+        ca: the trusted CA certificates in PEM format. "" uses `ca_file`, or else the system's trust store.
         ca_file: the file that contains `ca`, "" if there is none.
         certificate: the path of the client certificate, "" for none.
         key: the path of the client certificate's key.
@@ -183,9 +183,14 @@ class Credentials:
         # begin with a byte order mark.
         trusted = self.ca.encode("ascii", "ignore").decode()
         try:
-            context = ssl.create_default_context(cadata=trusted or None)
+            if trusted:
+                context = ssl.create_default_context(cadata=trusted)
+            else:
+                context = ssl.create_default_context(cafile=self.ca_file or None)
         except ssl.SSLError as error:
             raise not_pem_error("CA certificate") from error
+        except OSError as error:
+            raise UsageError(f"`{self.ca_file}` cannot be read: {error.strerror}", code="bad-certificates") from error
         # Since Python 3.13, the default flags reject CAs that servers and other clients accept.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self.certificate:
@@ -200,6 +205,28 @@ class Credentials:
                     " passphrase, add --tls-key-password-file FILE",
                 ) from error
         return context
+
+
+def auth_kwargs(credentials: Credentials) -> dict[str, Any]:
+    """Return the authentication and TLS keyword arguments for redis-py and valkey-py."""
+    kwargs: dict[str, Any] = {}
+    if credentials.tls:
+        kwargs["ssl"] = True
+        if credentials.ca_file:
+            kwargs["ssl_ca_certs"] = credentials.ca_file
+        elif credentials.ca:
+            kwargs["ssl_ca_data"] = credentials.ca
+        client_cert = {
+            "ssl_certfile": credentials.certificate,
+            "ssl_keyfile": credentials.key,
+            "ssl_password": credentials.key_password,
+        }
+        kwargs |= {name: value for name, value in client_cert.items() if value}
+    if credentials.username is not None:
+        kwargs["username"] = credentials.username
+    if credentials.password is not None:
+        kwargs["password"] = credentials.password
+    return kwargs
 
 
 def not_pem_error(description: str) -> UsageError:

@@ -14,11 +14,11 @@ from tree_sitter import Language, Parser
 import valkey_bootstrap
 from tests.support.paths import PROJECT
 from valkey_bootstrap import ClusterSpec, Plan, Site, UsageError
-from valkey_bootstrap.cli.client_env import format_env_vars
 from valkey_bootstrap.cli.connection_hints import connection_hint_lines
 from valkey_bootstrap.exports.client_access import MAX_SEED_NODES, ClientAccess, make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, Client, snippet, snippet_lines
 from valkey_bootstrap.exports.compose import render_compose_file
+from valkey_bootstrap.exports.environment import format_env_vars
 from valkey_bootstrap.operations.observe.status import make_status
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses, local_addresses

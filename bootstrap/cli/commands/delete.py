@@ -16,6 +16,7 @@ from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, find_
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind
 from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.urls import url_to_address
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import Record
 
@@ -36,6 +37,8 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     """
     ctx = CliContext(flags)
     clusters, default = pop_clusters(flags)
+    clusters = tuple(map(url_to_address, clusters))
+    default = url_to_address(default)
     if sum((bool(clusters), all_, orphans)) > 1:
         raise UsageError("the name of a cluster, --all and --orphans cannot be combined", hint="give only one of them")
     # Several names are all looked up in the regular runtime and state root, even under `run`.

@@ -150,30 +150,16 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
 
 
 async def _find_with_primary(ctx: ClusterCliContext) -> tuple[Deployment, str]:
+    from valkey_bootstrap.operations.connect.seed import find_seed_node
     from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports, taken_ports_error
 
     deployment = await ctx.find_deployment()
     port_conflicts = await find_taken_host_ports(deployment)
     if port_conflicts:
         show_warning(ctx.output, taken_ports_error(port_conflicts, "a client").message)
-    return deployment, await _standalone_primary(deployment)
-
-
-async def _standalone_primary(deployment: Deployment) -> str:
-    """Return the server that a snippet must connect to: the current primary, or else the last known one.
-
-    Return "" in modes where clients discover the primary themselves.
-    """
-    if deployment.discovery.mode != "standalone" or len(deployment.nodes) == 1:
-        return ""
-    from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries
-    from valkey_bootstrap.reconcile.deployment import require_managed
-    from valkey_bootstrap.reconcile.rules.replication_health import current_primary
-
-    cluster = require_managed(deployment)
-    async with cluster.clients() as clients:
-        views = await clients.only(cluster.running_servers).poll()
-    return current_primary(views) or (await load_primaries(cluster)).current.primary
+    if deployment.discovery.mode != "standalone":
+        return deployment, ""  # clients discover the primary themselves
+    return deployment, (await find_seed_node(deployment)).name
 
 
 class _ExplicitOption(NamedTuple):

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from valkey_bootstrap.cli import options, render, style
-from valkey_bootstrap.cli.client_env import hosts_line
 from valkey_bootstrap.cli.context import ClusterCliContext, missing_node_error, raw_args, reject_positional_count
 from valkey_bootstrap.cli.signals import RERUN_HINT, Interrupted
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.exports.environment import hosts_line
 from valkey_bootstrap.operations.lookup.cluster_query import (
     format_command_hint,
     is_address,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -16,11 +17,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import create_output, options, signals
-from valkey_bootstrap.cli.client_env import NON_CLUSTER_VARIABLES
 from valkey_bootstrap.cli.context import CliContext, Exit
 from valkey_bootstrap.errors import BootstrapError, UsageError
+from valkey_bootstrap.exports.environment import NON_CLUSTER_VARIABLES
 from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
 from valkey_bootstrap.planning.spec import RuntimeKind
+from valkey_bootstrap.reconcile.urls import format_url
 
 if TYPE_CHECKING:
     from anyio.abc import Process
@@ -54,10 +56,14 @@ class CommandNotFound(UsageError):
     context_settings={"allow_interspersed_args": False},
 )
 @options.spec_options(*options.CLUSTER_FLAGS, name="a random one", base_port="auto")
+@click.option(
+    "--url-env", "url_variables", multiple=True, metavar="NAME",
+    help="Set this environment variable, such as REDIS_URL, to the URL with credentials and TLS settings. Repeatable.",
+)  # fmt: skip
 @options.timeout_option("Give up if the cluster is not ready after this many seconds.")
 @options.output_options(quiet="Print only warnings and errors.")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[--] COMMAND [ARG]...")
-def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
+def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float, **flags: Any) -> None:
     """Create a cluster, run a command that uses it, and delete the cluster.
 
     The command finds the cluster in environment variables such as VALKEY_URL and VALKEY_CLUSTER_NODES.
@@ -70,6 +76,7 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
     ctx = CliContext(flags)
     login = options.pop_login(flags)
     certificates = options.pop_certificates(flags)
+    _check_variable_names(url_variables)
     child = ChildProcess(command)
     sources = options.pop_sources(flags)
     from valkey_bootstrap import api
@@ -97,6 +104,7 @@ def run(command: tuple[str, ...], timeout: float, **flags: Any) -> None:
             ) as cluster:
                 ctx.progress.close()
                 environment = _child_environment(cluster, spec.state_root)
+                environment |= dict.fromkeys(url_variables, _url_with_credentials(cluster))
                 code = await _run_child(child, cluster, environment, ctx)
         except BootstrapError as failure:
             if not code:
@@ -129,6 +137,19 @@ async def _run_child(child: ChildProcess, cluster: Cluster, environment: Mapping
         if output.shows_messages:
             create_output.report_ready(cluster, output, f": running {child}")
         return await child.run(environment)
+
+
+def _check_variable_names(names: Sequence[str]) -> None:
+    for name in names:
+        if not re.fullmatch(r"[A-Za-z_][\w.-]*", name):
+            hint = "pass only the name, without a dollar sign: --url-env REDIS_URL"
+            raise UsageError(f"--url-env: {name!r} is not the name of an environment variable", hint=hint)
+
+
+def _url_with_credentials(cluster: Cluster) -> str:
+    """Return `Cluster.url` without querying the servers again."""
+    credentials = create_output.get_create_result(cluster).deployment.credentials
+    return format_url(create_output.seed_node(cluster).addresses.host, credentials)
 
 
 def _child_environment(cluster: Cluster, state_root: str | None) -> dict[str, str]:

@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import os
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from valkey_bootstrap.cli import options, render
-from valkey_bootstrap.cli.client_env import hosts_line
-from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, CliContext, ClusterCliContext, Exit, reject_positional_count
+from valkey_bootstrap.cli.context import (
+    EXIT_NOT_HEALTHY,
+    CliContext,
+    ClusterCliContext,
+    Exit,
+    print_lines,
+    reject_positional_count,
+)
 from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.exports.environment import deployment_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.text import plural
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.observe.status import Status
+    from valkey_bootstrap.reconcile.deployment import Deployment
 
 
 @click.command("list", short_help="List the clusters that this tool created.")
@@ -56,11 +67,13 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
 )
 @options.auth_options
 @options.location_options
-@options.output_options("text", "json")
+@options.output_options("text", "json", "env")
 def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     """Show the role, health, address and slots of every node of a cluster. Nothing is changed.
 
     -v adds the ids of the nodes, and the addresses that they announce to clients.
+
+    `--output env` prints the environment variables that `run` sets, such as VALKEY_URL.
     """
     from valkey_bootstrap.operations.observe.status import read_status
 
@@ -68,19 +81,31 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     if watch:
         _watch_status(ctx)
         return
-    # `Cluster.status` would read the record a second time.
-    cluster_status = ctx.run_on_deployment(read_status)
-    ctx.show_status(cluster_status)
+    if ctx.output.format == "env":
+        cluster_status = ctx.run_on_deployment(_print_env)
+    else:
+        # `Cluster.status` would read the record a second time.
+        cluster_status = ctx.run_on_deployment(read_status)
+        ctx.show_status(cluster_status)
     if exit_code and not cluster_status.healthy:
         raise Exit(EXIT_NOT_HEALTHY)
+
+
+async def _print_env(deployment: Deployment) -> Status:
+    from valkey_bootstrap.operations.connect.seed import find_seed_node
+    from valkey_bootstrap.operations.observe.status import read_status
+
+    seed = await find_seed_node(deployment)
+    print_lines(format_env_vars(deployment_env_vars(deployment, seed.name)))
+    return await read_status(deployment)
 
 
 def _watch_status(ctx: ClusterCliContext) -> None:
     from valkey_bootstrap.cli.screen import Screen
     from valkey_bootstrap.operations.observe.watch import watch
 
-    if ctx.output.format == "json":
-        raise UsageError("--watch has no JSON form", hint="leave out --watch, and repeat the command")
+    if ctx.output.format != "text":
+        raise UsageError("--watch prints only text", hint="leave out --watch, and repeat the command")
     screen = Screen(ctx.stdout, terminal=ctx.stdout.stream.isatty() and os.environ.get("TERM") != "dumb")
     with screen.activate(), until_ctrl_c():
         ctx.run(lambda: screen.run_until_quit(lambda: watch(ctx.find_deployment, screen)))

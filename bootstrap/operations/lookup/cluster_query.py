@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import node_name
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.urls import is_url
 from valkey_bootstrap.redaction import REDACTED, mask_command_line
 
 ALL_NODES_COMMANDS = {"call", "logs", "restart", "start", "stop"}
@@ -53,7 +54,7 @@ class ClusterQuery:
     clusters: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()
     default: str = ""
-    argv: tuple[str, ...] = ()
+    argv: tuple[str, ...] = field(default=(), repr=False)
     node_command: str = ""
 
     @property
@@ -84,7 +85,7 @@ def is_address(arg: str) -> bool:
 def split_addresses(arg: str) -> tuple[str, ...]:
     """Split a comma-separated list of addresses, as printed by ``--quiet``. A name is not split."""
     # A password in a URL may contain commas, and is only recognised in the whole URL.
-    if is_address(arg) and "://" not in arg:
+    if is_address(arg) and not is_url(arg):
         return tuple(arg.split(","))
     return (arg,)
 

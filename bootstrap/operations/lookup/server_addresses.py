@@ -9,6 +9,7 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import split_addresses
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.placement import FailureDomain
+from valkey_bootstrap.reconcile.urls import url_to_address
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +63,7 @@ def parse_servers(
 ) -> tuple[ServerAddress, ...]:
     """Parse the servers of `form`, passed either individually or grouped into shards."""
     if not shards:
-        return parse_targets(servers)
+        return parse_targets([url_to_address(server) for server in servers])
     if servers or replicas is not None:
         conflicting = f"{servers[0]}, which is in no shard" if servers else "--replicas"
         hint = "give each primary with its replicas: --shard HOST:PORT,HOST:PORT"

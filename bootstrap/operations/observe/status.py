@@ -40,6 +40,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     responding_servers,
 )
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
+from valkey_bootstrap.reconcile.urls import format_public_url
 
 if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.loop import ReconcileLoop
@@ -145,6 +146,18 @@ class Status(LegacyCredentialFields):
         return next(node for node in self.nodes if node.name == layout.shards[0].primary)
 
     @property
+    def url(self) -> str | None:
+        """The URL for clients on this machine, without credentials.
+
+        It names the first node that responds. Without cluster mode it names the primary, and is None if that is down.
+        """
+        seed = self.primary
+        if self.discovery.has_slots:
+            unresponsive = {issue.node for issue in self.agreement.of("silent")}
+            seed = min(self.nodes, key=lambda node: node.name in unresponsive, default=None)
+        return format_public_url(seed.addresses.host, self.credentials) if seed else None
+
+    @property
     def healthy(self) -> bool:
         """Whether all nodes agree on one cluster, and nothing keeps it from serving clients."""
         return self.agreement.healthy
@@ -175,6 +188,7 @@ class Status(LegacyCredentialFields):
             **self.discovery.as_dict(),
             "health": "ok" if self.healthy else "not ok",
             "serving": not self.unserved,
+            "url": self.url,
             "login": login,
             "tls": tls,
             "unfinished": self.unfinished or None,

@@ -20,16 +20,16 @@ from valkey_bootstrap.operations.transfer.permissions import (
 )
 from valkey_bootstrap.operations.transfer.save import refuse_moved_slots, slot_owners, take_snapshots
 from valkey_bootstrap.operations.transfer.scan import KeyScanner
-from valkey_bootstrap.operations.transfer.source_urls import RemoteSource
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.nodes import SnapshotRefused, Unreachable
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
+from valkey_bootstrap.reconcile.urls import ServerUrl
 
 _PSYNC_HINT = "; with +psync +replconf, it needs no +scan +dump +pttl"
 
 
-async def fetch_snapshots(source: RemoteSource, access: Access, reporter: Reporter, timeout: float) -> list[Snapshot]:
+async def fetch_snapshots(source: ServerUrl, access: Access, reporter: Reporter, timeout: float) -> list[Snapshot]:
     """Return a snapshot of the server, or of each primary of its cluster, in anonymous temporary files."""
     access = access.with_login(source.merge_credentials(access.credentials))
     name = str(source.address)

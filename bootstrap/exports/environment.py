@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.modes import ModeInfo, entry_nodes
 from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.urls import format_url
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.reconcile.deployment import Deployment
 
 NON_CLUSTER_VARIABLES = ("VALKEY_REPLICAS", "VALKEY_SENTINELS", "VALKEY_PRIMARY_NAME", "VALKEY_SENTINEL_PASSWORD_FILE")
 """The environment variables that are always empty in cluster mode."""
+
+_SAFE_IN_ASSIGNMENT = r"(?a)[\w@%+=:,./\[\]-]+"
 
 
 class AddressedNode(Protocol):
@@ -28,22 +35,21 @@ class AddressedNode(Protocol):
 
 
 def client_env_vars(
-    name: str, nodes: Sequence[AddressedNode], credentials: Credentials, mode_info: ModeInfo, primary: str = ""
+    name: str, nodes: Sequence[AddressedNode], credentials: Credentials, mode_info: ModeInfo, seed_name: str = ""
 ) -> dict[str, str]:
     """Return the environment variables that clients use to find a cluster. Variables that do not apply are empty.
 
-    They name the password file, and never contain the password itself. Without cluster mode, `primary` names the
-    current primary. It defaults to the first server.
+    They name the password file, and never contain the password itself. `seed_name` is the node that clients connect to,
+    which is the primary without cluster mode. It defaults to the first server.
     """
-    seed = next((node for node in nodes if node.name == primary), nodes[0])
+    seed = next((node for node in nodes if node.name == seed_name), nodes[0])
     address = seed.addresses.host
-    scheme = "rediss" if credentials.tls else "redis"
     variables = {
         "VALKEY_CLUSTER_NAME": name,
         "VALKEY_CLUSTER_NODES": "",
         "VALKEY_HOST": address.host,
         "VALKEY_PORT": str(address.port),
-        "VALKEY_URL": f"{scheme}://{address}",
+        "VALKEY_URL": format_url(address, Credentials(tls=credentials.tls)),
         "VALKEY_USERNAME": credentials.user or "",
         "VALKEY_PASSWORD_FILE": credentials.password_file,
         "VALKEY_CA_FILE": credentials.ca_file,
@@ -59,6 +65,11 @@ def client_env_vars(
     return variables
 
 
+def deployment_env_vars(deployment: Deployment, seed_name: str) -> dict[str, str]:
+    """Return `client_env_vars` for an existing cluster."""
+    return client_env_vars(deployment.name, deployment.nodes, deployment.credentials, deployment.discovery, seed_name)
+
+
 def _join_addresses(nodes: Iterable[AddressedNode]) -> str:
     return ",".join(str(node.addresses.host) for node in nodes)
 
@@ -66,15 +77,15 @@ def _join_addresses(nodes: Iterable[AddressedNode]) -> str:
 def format_env_vars(variables: Mapping[str, str]) -> Iterable[str]:
     """Return ``KEY=value`` lines for ``eval`` and ``$GITHUB_ENV``.
 
-    ``$GITHUB_ENV`` takes quotes literally. So only paths are quoted, and only those that need it.
+    ``$GITHUB_ENV`` takes quotes literally. So values are quoted only if a shell would interpret them.
     """
     for name, value in variables.items():
         if not value:
             continue
-        if name.endswith("_FILE"):
-            yield f"{name}={shlex.quote(value)}"
-        else:
+        if re.fullmatch(_SAFE_IN_ASSIGNMENT, value):
             yield f"{name}={value}"
+        else:
+            yield f"{name}={shlex.quote(value)}"
 
 
 def hosts_line(nodes: Sequence[AddressedNode]) -> str:

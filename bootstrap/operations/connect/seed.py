@@ -1,0 +1,36 @@
+"""Finds the node that a client with a single address should connect to."""
+
+from __future__ import annotations
+
+from valkey_bootstrap.planning.plan import Node
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed, resolve_node
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+
+
+async def find_seed_node(deployment: Deployment) -> Node:
+    """Return the first responding primary of a cluster.
+
+    Without cluster mode, return the current primary or, if none responds, the last known one.
+    """
+    if len(deployment.addresses) == 1:
+        return deployment.nodes[0]
+    async with deployment.all_clients() as clients:
+        views = await clients.only(deployment.running_nodes).poll()
+    if deployment.discovery.has_slots:
+        servers = responding_servers(views)
+        candidates = [node for node in deployment.nodes if node.name in servers and servers[node.name].slots]
+        return candidates[0] if candidates else first_running_node(deployment)
+    return resolve_node(await _find_primary(require_managed(deployment), views), deployment.nodes)
+
+
+def first_running_node(deployment: Deployment) -> Node:
+    """Return the first server that was running when the record was read, or else the first one."""
+    running = [node for node in deployment.nodes if node.name in deployment.running_nodes and not node.sentinel]
+    return (running or deployment.nodes)[0]
+
+
+async def _find_primary(cluster: ManagedDeployment, views: Views) -> str:
+    from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries
+    from valkey_bootstrap.reconcile.rules.replication_health import current_primary
+
+    return current_primary(views) or (await load_primaries(cluster)).current.primary
