@@ -43,6 +43,7 @@ HEADINGS: Mapping[str, Mapping[str, str]] = {
         "doctor": "doctor.doctor",
     },
     "Use": {
+        "cli": "cli.cli",
         "export": "export.export",
         "call": "call.call",
         "announce": "create.announce",
@@ -86,6 +87,7 @@ COMMAND_NAMES = frozenset({*COMMANDS, *ALIASES})
 _EXAMPLES = (
     (f"{PROGRAM} --nodes 6 --replicas 1", "create a cluster"),
     (f"{PROGRAM} --nodes 6 --dry-run", "only print the plan"),
+    (f"{PROGRAM} cli GET key", "run a server command"),
     (f"{PROGRAM} top", "watch every node"),
     (f"{PROGRAM} run -- pytest", "run tests with a cluster"),
     (f"{PROGRAM} scale --help", "explain a command"),
@@ -247,10 +249,10 @@ def _flag_value(args: Sequence[str], flag: str) -> str | None:
 def _own_arguments(argv: Sequence[str]) -> Sequence[str]:
     """Return the arguments that belong to this tool: those before `--`.
 
-    For `run` and `call` they end at the forwarded command, which may have flags of its own.
+    For `run`, `call` and `cli` they end at the forwarded command, which may have flags of its own.
     """
     args = list(takewhile(lambda arg: arg != "--", argv))
-    if args[:1] not in (["run"], ["call"]):
+    if args[:1] not in (["run"], ["call"], ["cli"]):
         return args
     command = cli.get_command(click.Context(cli), args[0])
     assert command is not None

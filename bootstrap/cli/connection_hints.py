@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import NamedTuple
 
 from valkey_bootstrap.cli.style import format_table
-from valkey_bootstrap.operations.observe.status import Status
+from valkey_bootstrap.operations.observe.status import NodeStatus, Status
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.modes import entry_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
@@ -83,20 +85,22 @@ def connection_hint_lines(status: Status, plan: Plan, *, program: str, lookup_fl
     primary = status.primary or status.nodes[0]
     addresses = primary.addresses
     credentials = status.credentials
-    cli = f"{credentials.cli_variable}{plan.server.cli} {credentials.cli_flags()}"
+    if shutil.which(plan.server.cli):
+        clients = _valkey_cli_commands(status, plan, addresses.host)
+    else:
+        clients = _builtin_cli_commands(status, f"{program} cli -c {shlex.quote(status.name)}{lookup_flags}")
     commands = {
         "url": format_public_url(addresses.host, credentials),
         "python": _python_client(status, addresses),
-        "shell": f"{cli}{_redirect_flag(plan)}-h {addresses.host.host} -p {addresses.host.port}",
+        "shell": clients.shell,
     }
     for node in plan.nodes:
         if node.name == primary.name:
             commands |= _container_commands(plan, node, credentials)
     if status.discovery.primary_name:
-        commands["sentinel"] = _sentinel_query_command(status, plan)
-    replica = _replica_for_key("key", status)
-    if replica:
-        commands["replica"] = f"(echo READONLY; echo GET key) | {cli}-h {replica.host} -p {replica.port}"
+        commands["sentinel"] = f"{clients.sentinel} SENTINEL GET-MASTER-ADDR-BY-NAME {status.discovery.primary_name}"
+    if clients.replica:
+        commands["replica"] = f"(echo READONLY; echo GET key) | {clients.replica}"
     if status.runtime != "none":
         if credentials.password_file:
             commands["password"] = f"cat {shlex.quote(credentials.password_file)}"
@@ -110,13 +114,35 @@ def _redirect_flag(plan: Plan) -> str:
     return "-c " if plan.spec.discovery.has_slots else ""
 
 
-def _sentinel_query_command(status: Status, plan: Plan) -> str:
-    """Return the command that queries a Sentinel for the primary's address."""
-    mode_info = status.discovery
-    credentials = replace(status.credentials, user=DEFAULT_USER if mode_info.sentinel_auth else None)
-    address = entry_nodes(status.nodes)[0].addresses.host
-    cli = f"{credentials.cli_variable}{plan.server.cli} {credentials.cli_flags()}-h {address.host} -p {address.port}"
-    return f"{cli} SENTINEL GET-MASTER-ADDR-BY-NAME {mode_info.primary_name}"
+class _ClientCommands(NamedTuple):
+    """The command lines that connect to the cluster, to a Sentinel, and to a replica ("" if there is none)."""
+
+    shell: str
+    sentinel: str
+    replica: str
+
+
+def _valkey_cli_commands(status: Status, plan: Plan, seed: Address) -> _ClientCommands:
+    def connect(address: Address, credentials: Credentials, flags: str = "") -> str:
+        cli = f"{credentials.cli_variable}{plan.server.cli} {credentials.cli_flags()}"
+        return f"{cli}{flags}-h {address.host} -p {address.port}"
+
+    replica = _replica_for_key("key", status)
+    sentinel_credentials = replace(status.credentials, user=DEFAULT_USER if status.discovery.sentinel_auth else None)
+    return _ClientCommands(
+        shell=connect(seed, status.credentials, _redirect_flag(plan)),
+        sentinel=connect(entry_nodes(status.nodes)[0].addresses.host, sentinel_credentials),
+        replica=connect(replica.addresses.host, status.credentials) if replica else "",
+    )
+
+
+def _builtin_cli_commands(status: Status, cli: str) -> _ClientCommands:
+    if status.runtime == "none":
+        cli = " ".join([cli, *map(shlex.quote, status.credentials.flags)])
+    replica = _replica_for_key("key", status)
+    return _ClientCommands(
+        shell=cli, sentinel=cli, replica=f"{cli} --node {shlex.quote(replica.name)}" if replica else ""
+    )
 
 
 def _container_commands(plan: Plan, node: PlannedNode, credentials: Credentials) -> dict[str, str]:
@@ -152,10 +178,10 @@ def _docker_exec(plan: Plan, node: PlannedNode, credentials: Credentials) -> str
     return f"{credentials.cli_variable}docker exec {options} {node.name} {plan.server.cli} {flags}-p {node.port}"
 
 
-def _replica_for_key(key: str, status: Status) -> Address | None:
-    """Return the address of a replica that serves a key. Replicas of other primaries would reply with MOVED."""
+def _replica_for_key(key: str, status: Status) -> NodeStatus | None:
+    """Return a replica that serves a key. Replicas of other primaries would reply with MOVED."""
     slot = key_slot(key)
     owners = [node.name for node in status.nodes if any(first <= slot <= last for first, last in node.slots)]
     if not owners:
         return None
-    return next((node.addresses.host for node in status.nodes if node.primary == owners[0]), None)
+    return next((node for node in status.nodes if node.primary == owners[0]), None)

@@ -33,6 +33,7 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
     with_option,
 )
 from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
+from valkey_bootstrap.planning.field_values import is_cluster_name
 from valkey_bootstrap.planning.spec import RuntimeKind
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.urls import is_url, url_to_address, with_url_credentials
@@ -291,6 +292,19 @@ def _name_from_config(config: ConfigFile, env_name: str) -> str:
 def _name_conflict_error(config: ConfigFile, name: str, other: str) -> UsageError:
     hint = f"say which one: {with_option(raw_args(), '-c', 'NAME')}"
     return UsageError(f'`{config.path}` names the cluster "{name}", but {other}', code="which-cluster", hint=hint)
+
+
+def is_existing_cluster(name: str, flags: Mapping[str, Any]) -> bool:
+    """Return whether a managed cluster has this name."""
+    from valkey_bootstrap import blocking
+
+    if not is_cluster_name(name):
+        return False
+    run_info = current_run_cluster()
+    if run_info is not None and run_info.name == name:
+        return True
+    records = blocking.clusters(runtime=flags["runtime"], state_root=flags["state_root"])
+    return any(record.name == name for record in records)
 
 
 def reject_multiple_clusters(names: Sequence[str]) -> None:

@@ -50,6 +50,7 @@ class ReplicationEvidence(Evidence):
     primary_name: str = ""  # the name under which the Sentinels monitor the primary
     node_credentials: Mapping[str, Credentials] = field(default_factory=dict, repr=False)  # used to query each node
     requires_auth: Mapping[str, bool] = field(default_factory=dict)  # by node, where known
+    has_valkey_cli: bool = True  # whether it is installed
     shard: ShardState | None = None  # the input from which `start` would choose, if the managed primary is unclear
     sentinel_access: Mapping[str, SentinelAccess] = field(default_factory=dict)  # by server
     sentinel_ids: Mapping[str, str] = field(default_factory=dict)  # the `myid` of each Sentinel that reports it
@@ -121,17 +122,19 @@ class ReplicationEvidence(Evidence):
         return tuple(dict.fromkeys((primary, *self.responding_servers)))
 
     def call_command(self, command: str, *arguments: str, nodes: Sequence[str] = (), raw_arg: str = "") -> str:
-        """See `Evidence.call_command`. External nodes get `valkey-cli`, because `call` does not support them."""
+        """See `Evidence.call_command`. External nodes get `valkey-cli` or `cli`: `call` does not support them."""
         # Use a fixed order, so that the planner can merge identical repairs.
         nodes = [name for name in self.nodes if name in nodes]
         if self.cluster:
             return Evidence.call_command(self, command, *arguments, nodes=nodes, raw_arg=raw_arg)
         args = f"{shlex.join([*command.split(), *arguments])} {raw_arg}".rstrip()
-        return ", ".join(f"`{self._valkey_cli_prefix(node)} {args}`" for node in nodes or self.responding_servers)
+        return ", ".join(f"`{self._client_command(node)} {args}`" for node in nodes or self.responding_servers)
 
-    def _valkey_cli_prefix(self, node: str) -> str:
+    def _client_command(self, node: str) -> str:
         creds = self.node_credentials.get(node, Credentials())
         address = self.nodes[node].control
+        if not self.has_valkey_cli:
+            return shlex.join(["valkey-bootstrap", "cli", "--node", str(address), *creds.flags])
         return f"{creds.cli_variable}valkey-cli {creds.cli_flags()}-h {shlex.quote(address.host)} -p {address.port}"
 
     def cluster_command(self, subcommand: str, *args: str) -> str:

@@ -126,6 +126,30 @@ class _Stream:
             replies += islice(buffered, count - len(replies))
         return replies
 
+    @property
+    def closed(self) -> bool:
+        return self._reader.at_eof() or self.writer.is_closing()
+
+    async def receive_verbatim(self) -> Reply:
+        """Parse a reply without hiredis, which does not distinguish simple strings from bulk strings."""
+        line = await self.read_line()
+        kind, text = line[:1], line[1:].decode(errors="surrogateescape")
+        if kind == b"+":
+            return text
+        if kind == b"-":
+            return ServerError(text)
+        if kind not in (b":", b"$", b"*"):
+            raise hiredis.ProtocolError("its reply is not RESP2")
+        number = int(text)
+        if kind == b":":
+            return number
+        if number < 0:
+            return None
+        if kind == b"$":
+            data = await self._reader.readexactly(number + len(b"\r\n"))
+            return data[:number]
+        return [await self.receive_verbatim() for _ in range(number)]
+
     async def receive(self, seconds: float | None, *, raw: bool = False) -> Reply:
         decode = not raw
         # Most replies are already buffered. Setting a timeout for each would cost as much as parsing it, which matters
@@ -188,6 +212,22 @@ class NodeConnection(NodeClient, StreamingClient):
             for chunk in chunks:
                 await stream.write(chunk, within)
             return await stream.receive_many(count, within)
+
+    @property
+    def connected(self) -> bool:
+        return self._stream is not None and not self._stream.closed
+
+    async def send_command(self, command: RawCommand) -> None:
+        async with self._open_stream(self._timeout) as stream:
+            await stream.send([command], self._timeout)
+
+    async def receive_verbatim(self, within: float | None) -> Reply:
+        async with self._open_stream(within) as stream:
+            try:
+                with anyio.fail_after(within):
+                    return await stream.receive_verbatim()
+            except (EOFError, ValueError, RecursionError) as error:
+                raise hiredis.ProtocolError("its reply is incomplete or invalid") from error
 
     async def snapshot(
         self, write: Callable[[bytes], Awaitable[None]], on_start: Callable[[], None], seconds: float

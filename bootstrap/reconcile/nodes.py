@@ -241,6 +241,16 @@ class StreamingClient(Protocol):
     async def run_packed(self, chunks: Iterable[bytes], count: int, *, within: float) -> Sequence[Reply]:
         """Run `count` pre-encoded commands like `run_raw`, without holding all of them in memory."""
 
+    @property
+    def connected(self) -> bool:
+        """Whether the connection is open, and the server has not closed it."""
+
+    async def send_command(self, command: RawCommand) -> None:
+        """Send a command without reading its reply."""
+
+    async def receive_verbatim(self, within: float | None) -> Reply:
+        """Read a reply or a message. Simple strings are `str`, bulk strings are `bytes`, and errors keep ``ERR``."""
+
     async def snapshot(
         self, write: Callable[[bytes], Awaitable[None]], on_start: Callable[[], None], seconds: float
     ) -> None:

@@ -10,10 +10,9 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterCliContext, raw_args
+from valkey_bootstrap.cli.context import ClusterCliContext, is_existing_cluster, raw_args
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, is_address
-from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
+from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint
 from valkey_bootstrap.planning.text import plural
 
 
@@ -119,12 +118,4 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
 
 def _is_cluster_name(arg: str, flags: Mapping[str, Any]) -> bool:
     """Return whether an argument of `load` is a cluster name. A file of the same name takes precedence."""
-    from valkey_bootstrap import blocking
-
-    if os.path.lexists(arg) or is_address(arg) or arg == "-":
-        return False
-    run_info = current_run_cluster()
-    if run_info is not None and run_info.name == arg:
-        return True
-    records = blocking.clusters(runtime=flags["runtime"], state_root=flags["state_root"])
-    return any(record.name == arg for record in records)
+    return not os.path.lexists(arg) and is_existing_cluster(arg, flags)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 from dataclasses import replace
 
-from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.concurrency import in_thread, run_per_node
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.gather import gather_evidence, gather_reports
@@ -34,6 +35,8 @@ async def collect_evidence(deployment: Deployment, clients: Clients, reporter: R
     if initial.cluster_mode:
         unfinished = await find_interrupted_command(deployment, clients)
         initial = replace(initial, expected_settings=unfinished.settings, resume_command=unfinished.command)
+    if isinstance(initial, ReplicationEvidence) and deployment.runtime is None:
+        initial = replace(initial, has_valkey_cli=await in_thread(shutil.which, "valkey-cli") is not None)
     if quick:
         evidence = await gather_reports(clients, initial, reporter, quick=True)
     else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed, resolve_node
-from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 
 
 async def find_seed_node(deployment: Deployment) -> Node:
@@ -21,6 +21,14 @@ async def find_seed_node(deployment: Deployment) -> Node:
         candidates = [node for node in deployment.nodes if node.name in servers and servers[node.name].slots]
         return candidates[0] if candidates else first_running_node(deployment)
     return resolve_node(await _find_primary(require_managed(deployment), views), deployment.nodes)
+
+
+async def find_sentinel(deployment: Deployment) -> Node:
+    """Return the first Sentinel that responds, or else the first one."""
+    async with deployment.all_clients() as clients:
+        views = await clients.only(deployment.sentinels).poll()
+    name = min(deployment.sentinels, key=lambda name: isinstance(views[name], PollFailure))
+    return resolve_node(name, deployment.nodes)
 
 
 def first_running_node(deployment: Deployment) -> Node:

@@ -75,7 +75,7 @@ async def call(
         replies, errors = await run_per_node(targets, lambda name: clients.read(name, command, within=timeouts[name]))
     answers = []
     for name in targets:
-        if name in errors and _has_shut_down(command, errors[name]):
+        if name in errors and has_shut_down(command[0], errors[name]):
             answers.append(Answer(name, roles[name], "OK"))
         elif name in errors:
             answers.append(Answer(name, roles[name], None, node_error_message(name, errors[name])))
@@ -84,9 +84,9 @@ async def call(
     return answers
 
 
-def _has_shut_down(command: Command, error: BootstrapError) -> bool:
+def has_shut_down(command_name: str, error: BootstrapError) -> bool:
     """Return whether the error indicates a successful `SHUTDOWN`, which closes the connection without a reply."""
-    return command[0].upper() == "SHUTDOWN" and "connection closed by server" in error.message
+    return command_name.upper() == "SHUTDOWN" and "connection closed by server" in error.message
 
 
 async def _owner_of_first_key(

@@ -170,6 +170,8 @@ def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> Usag
 
 
 def _no_cluster_hint(query: ClusterQuery, known: Sequence[KnownCluster]) -> str:
+    if query.argv[:1] == ("cli",) and query.name.isupper():
+        return "leave out -c: here it names the cluster, and `cli` always follows redirections"
     if not known:
         return "create one: `valkey-bootstrap --nodes 6 --replicas 1`"
     owner = next((cluster.name for cluster in known if cluster.has_node(query.name)), "")
@@ -228,10 +230,10 @@ def with_arg_replaced(argv: Sequence[str], arg: str, *replacement: str) -> str:
 def with_option(argv: Sequence[str], *option: str) -> str:
     """Return the command line in backticks, with an option added.
 
-    The option is normally appended. For `call`, or if ``--`` is present, it goes right after the subcommand, because
-    the trailing arguments form another command.
+    The option is normally appended. For `call` and `cli`, or if ``--`` is present, it goes right after the subcommand,
+    because the trailing arguments form another command.
     """
-    if "--" in argv or argv[0] == "call":
+    if "--" in argv or argv[0] in ("call", "cli"):
         return format_command_hint(argv[0], *option, *argv[1:])
     return format_command_hint(*argv, *option)
 

@@ -1,4 +1,4 @@
-"""Discovers the primary, replicas and peers of an external Sentinel. Only the doctor uses this.
+"""Discovers the primary, replicas and peers of an external Sentinel. Only `doctor` and `cli` use this.
 
 Servers and Sentinels often have different credentials, so each node is tried with and without the supplied ones.
 """
@@ -43,6 +43,14 @@ class SentinelSeeds(Deployment):
     """User-supplied addresses, at least one of which belongs to a Sentinel. `nodes` is still empty."""
 
     identities: Mapping[Address, _NodeIdentity | None] = field(default_factory=dict, repr=False, compare=False)
+
+    def as_single_server(self) -> Deployment:
+        """Return a deployment of only the first Sentinel, with the credentials that it accepted."""
+        address = Address.parse(self.name)
+        identity = self.identities[address]
+        assert identity is not None, "the seeds are named by a Sentinel that answers"
+        node = _make_node(0, address, address, sentinel=False)
+        return Deployment(self.name, None, self.access.with_login(identity.credentials), (node,))
 
 
 @dataclass(frozen=True, slots=True)

@@ -108,7 +108,7 @@ EXEMPT_COMMANDS: Mapping[str, str] = {
     "run": "is `create`, and then `delete`",
     "delete": "has to work in every state, also in one that cannot be read",
     "form": "is for external servers, which have no record",
-    "call": "sends what the user says, and takes no claim",
+    **dict.fromkeys(("call", "cli"), "sends what the user says, and takes no lock"),
     **dict.fromkeys(("list", "status", "wait", "logs", "doctor", "export", "completion"), "changes nothing"),
 }
 """The commands that the table does not cover, each with the reason."""

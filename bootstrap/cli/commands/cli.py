@@ -1,0 +1,85 @@
+"""`valkey-bootstrap cli`: a command-line client."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+
+from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.context import ClusterCliContext, Exit, is_existing_cluster, is_from_command_line, raw_args
+from valkey_bootstrap.cli.suggestions import misplaced_options_error
+from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.operations.lookup.cluster_query import is_address
+from valkey_bootstrap.reconcile.urls import parse_url
+
+_NEVER_CLUSTER_NAMES = {"cluster", "sentinel"}
+"""Server commands that are also likely names of clusters. As the first argument, they mean the command."""
+
+
+@click.command(
+    short_help="Run server commands, as with valkey-cli.", context_settings={"allow_interspersed_args": False}
+)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[CLUSTER] [COMMAND [ARG]...]")
+@options.cluster_option
+@click.option(
+    "--node", metavar="NODE", shell_complete=options.complete_nodes,
+    help="Send every command to this node first, such as a replica after READONLY.",
+)  # fmt: skip
+@click.option("--db", "-n", type=click.IntRange(min=0), metavar="N", help="Database number.  [default: 0]")
+@click.option("--raw/--no-raw", default=None, help="Print replies without quotes and types.  [default: raw if piped]")
+@options.timeout_option("Seconds to wait for each reply.")
+@options.auth_options
+@options.location_options
+@options.output_options(quiet="Print only replies and errors.")
+def cli(
+    command: tuple[str, ...], node: str | None, db: int | None, raw: bool | None, timeout: float, **flags: Any
+) -> None:
+    """Run a server command, such as `GET key`, and print the reply as valkey-cli does.
+
+    Without a command, open a prompt, or read one command per line from stdin.
+
+    Redirections are followed. KEYS, SCAN, DBSIZE, FLUSHALL and MONITOR cover all primaries. SUBSCRIBE and MONITOR run
+    until you press Ctrl-C.
+
+    All flags come before the server command. The exit code is 5 if a reply is an error, except at the prompt.
+    """
+    if _begins_with_cluster(command, flags):
+        _reparse_with_cluster_flag(command)
+        return
+    long_flags = [flag for param in cli.params for flag in (*param.opts, *param.secondary_opts) if flag[:2] == "--"]
+    flag_error = misplaced_options_error(command, raw_args(), ["-c", *long_flags])
+    if flag_error:
+        raise flag_error
+    from valkey_bootstrap.cli.repl import ReplyPrinter, run_session
+    from valkey_bootstrap.operations.connect.session import SessionOptions
+    from valkey_bootstrap.operations.lookup.discover_sentinel import SentinelSeeds
+
+    ctx = ClusterCliContext(flags, *filter(None, [node]))
+    # `every_seed` also accepts external servers without cluster mode.
+    deployment = ctx.run(lambda: ctx.find_deployment(every_seed=True))
+    if isinstance(deployment, SentinelSeeds):
+        deployment = deployment.as_single_server()
+    if db is None and ctx.urls:
+        db = parse_url(ctx.urls[0]).database
+    if raw is None:
+        raw = not sys.stdout.isatty()
+    if not run_session(deployment, SessionOptions(timeout, node, db or 0), ReplyPrinter(ctx.output, raw=raw), command):
+        raise Exit(NodeFailed.exit_code)
+
+
+def _begins_with_cluster(args: Sequence[str], flags: Mapping[str, Any]) -> bool:
+    if not args or is_from_command_line("cluster") or flags["config"] or args[0] in _NEVER_CLUSTER_NAMES:
+        return False
+    if "--" in raw_args()[: -len(args)]:
+        return False
+    return is_address(args[0]) or is_existing_cluster(args[0], flags)
+
+
+def _reparse_with_cluster_flag(positionals: Sequence[str]) -> None:
+    """Run ``cli shop ...`` as ``cli -c shop ...``. click has stopped at the name, but flags may follow it."""
+    argv = [*raw_args()[: -len(positionals)], "-c", *positionals]
+    with cli.make_context("cli", argv[1:], click.get_current_context().parent, obj=tuple(argv)) as context:
+        cli.invoke(context)

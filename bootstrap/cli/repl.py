@@ -1,0 +1,143 @@
+"""Reads the commands of `cli` from its arguments, a prompt or stdin, and prints the replies.
+
+Line editing and Ctrl-C need the main thread, so the connections have an event loop in another one. That loop also
+notices if a server closes a connection while the prompt is waiting.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from codecs import BOM_UTF8
+from collections.abc import Iterator, Sequence
+from contextlib import redirect_stdout, suppress
+
+import anyio
+import click
+from anyio.from_thread import BlockingPortal, start_blocking_portal
+
+from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.replies import format_reply
+from valkey_bootstrap.cli.signals import print_error
+from valkey_bootstrap.errors import BootstrapError, UsageError
+from valkey_bootstrap.operations.connect.routing import match_command
+from valkey_bootstrap.operations.connect.session import Session, SessionOptions, open_session
+from valkey_bootstrap.planning.quoting import split_args
+from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.nodes import Reply, ServerError
+
+_HELP = """\
+Type a server command, such as `SET greeting "hello world"` or `KEYS *`. `COMMAND DOCS SET` describes one.
+`clear` clears the screen. Ctrl-C cancels a command. `exit` or Ctrl-D exits."""
+
+
+class ReplyPrinter:
+    """Implements `SessionOutput`, and records whether any reply was an error."""
+
+    def __init__(self, output: OutputOptions, *, raw: bool) -> None:
+        self.output = output
+        self.failed = False
+        self._raw = raw
+
+    def show_reply(self, command: Sequence[bytes], reply: Reply) -> None:
+        if isinstance(reply, ServerError):
+            self.failed = True
+        sys.stdout.buffer.write(format_reply(command, reply, raw=self._raw))
+        sys.stdout.buffer.flush()
+
+    def show_note(self, message: str) -> None:
+        self.output.print_message(message)
+
+
+def run_session(deployment: Deployment, options: SessionOptions, printer: ReplyPrinter, command: Sequence[str]) -> bool:
+    """Run `command` or, if it is empty, the commands from stdin. Return whether the exit code should be 0."""
+    with (
+        start_blocking_portal() as portal,
+        portal.wrap_async_context_manager(open_session(deployment, options, printer)) as session,
+    ):
+        if command:
+            _execute(portal, session, [os.fsencode(arg) for arg in command])
+        elif sys.stdin is not None and sys.stdin.isatty():
+            _run_prompt(portal, session, printer.output)
+            return True
+        else:
+            for line in _piped_commands():
+                _execute(portal, session, line)
+    return not printer.failed
+
+
+def _execute(portal: BlockingPortal, session: Session, command: Sequence[bytes]) -> None:
+    """Run a command. Ctrl-C cancels it, and raises `KeyboardInterrupt` once the session has cleaned up."""
+    scope = portal.call(anyio.CancelScope)
+
+    async def execute() -> None:
+        with scope:
+            await session.execute(command)
+
+    task = portal.start_task_soon(execute)
+    try:
+        task.result()
+    except KeyboardInterrupt:
+        portal.call(scope.cancel)
+        task.result()
+        raise
+
+
+def _piped_commands() -> Iterator[list[bytes]]:
+    if sys.stdin is None:
+        return
+    for number, line in enumerate(sys.stdin.buffer, 1):
+        command = _parse_line(line.removeprefix(BOM_UTF8), f"line {number}")
+        if _is_exit(command):
+            return
+        if command:
+            yield command
+
+
+def _run_prompt(portal: BlockingPortal, session: Session, output: OutputOptions) -> None:
+    with suppress(ImportError):
+        import readline  # noqa: F401 - gives `input` line editing, and a history in memory
+
+    while True:
+        try:
+            command = _parse_line(_read_line(session.prompt), "the line")
+            if _is_exit(command):
+                return
+            if not command:
+                continue
+            if match_command(command, {"HELP", "?"}):
+                output.print_message(_HELP)
+            elif match_command(command, {"CLEAR"}):
+                click.clear()
+            else:
+                _execute(portal, session, command)
+        except BootstrapError as error:
+            print_error(error, output)
+        except KeyboardInterrupt:
+            print(file=sys.stderr)
+        except EOFError:
+            print(file=sys.stderr)
+            return
+
+
+def _read_line(prompt: str) -> bytes:
+    # The prompt must not end up among redirected replies.
+    with redirect_stdout(sys.stdout if sys.stdout.isatty() else sys.stderr):
+        try:
+            return os.fsencode(input(prompt))
+        except UnicodeDecodeError as error:
+            return error.object
+
+
+def _parse_line(line: bytes, location: str) -> list[bytes]:
+    """Split a line into a command and its arguments. The result is empty for a blank line or a comment."""
+    if line.lstrip().startswith(b"#"):
+        return []
+    try:
+        return split_args(line)
+    except ValueError as error:
+        raise UsageError(f"{location} has a {error}", hint='quote whole arguments: SET key "a b"') from error
+
+
+def _is_exit(command: Sequence[bytes]) -> bool:
+    return bool(command and match_command(command, {"EXIT", "QUIT"}))

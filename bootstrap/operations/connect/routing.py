@@ -1,0 +1,107 @@
+"""Decides which nodes receive a command of `cli`, and merges their replies. All functions are pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.plan import Node
+from valkey_bootstrap.reconcile.nodes import Reply, ServerError
+
+_ALL_PRIMARIES = {
+    "DBSIZE", "FLUSHALL", "FLUSHDB", "KEYS", "MONITOR", "SCRIPT FLUSH", "SCRIPT LOAD",
+    "FUNCTION DELETE", "FUNCTION FLUSH", "FUNCTION LOAD", "FUNCTION RESTORE",
+}  # fmt: skip
+_SUBSCRIBE = {"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"}
+_UNSUBSCRIBE = {"UNSUBSCRIBE", "PUNSUBSCRIBE", "SUNSUBSCRIBE"}
+
+STREAMING = {*_SUBSCRIBE, "MONITOR"}
+"""The commands after which a server keeps sending messages."""
+
+CONNECTION_SETUP = {"AUTH", "SELECT", "CLIENT SETNAME"}
+"""The commands that are repeated on each further connection."""
+
+UNSUPPORTED = {"HELLO 3", "CLIENT REPLY", "SYNC", "PSYNC"}
+"""The commands after which a server no longer sends one RESP2 reply for each command."""
+
+
+def match_command(command: Sequence[bytes], names: Collection[str]) -> str:
+    """Return the entry of `names`, such as ``GET`` or ``SCRIPT LOAD``, that a command begins with, or ""."""
+    words = [word.upper().decode(errors="replace") for word in command[:2]]
+    return next((name for name in (words[0], " ".join(words)) if name in names), "")
+
+
+def needs_all_primaries(command: Sequence[bytes]) -> bool:
+    if match_command(command, {"SUBSCRIBE", "PSUBSCRIBE"}):
+        # Unlike other messages, keyspace notifications do not cross the cluster bus.
+        return all(channel.startswith(b"__key") for channel in command[1:])
+    return bool(match_command(command, _ALL_PRIMARIES))
+
+
+def reply_count(command: Sequence[bytes]) -> int:
+    """Return the number of replies to a successful command. Servers confirm each channel separately."""
+    if match_command(command, _SUBSCRIBE | _UNSUBSCRIBE):
+        return max(1, len(command[1:]))
+    return 1
+
+
+def merge_replies(command: Sequence[bytes], replies: Sequence[Reply]) -> Reply:
+    """Combine the replies of all primaries into the reply that a single server would send."""
+    for reply in replies:
+        if isinstance(reply, ServerError):
+            return reply
+    if match_command(command, {"DBSIZE"}):
+        return sum(replies)
+    if match_command(command, {"KEYS"}):
+        return [key for keys in replies for key in keys]
+    return replies[0]
+
+
+class ScanCursor(NamedTuple):
+    """The position of a `SCAN` across all primaries. Users see it as one number."""
+
+    node_cursor: int
+    primary: int
+    primaries: int
+
+    @classmethod
+    def decode(cls, number: int, primaries: int) -> ScanCursor:
+        return cls(number // primaries, number % primaries, primaries)
+
+    def advance(self, node_cursor: int) -> int:
+        """Return the next cursor for the user, given the one that the primary returned."""
+        if node_cursor == 0:
+            return (self.primary + 1) % self.primaries
+        return node_cursor * self.primaries + self.primary
+
+
+class Redirection(NamedTuple):
+    address: Address
+    asking: bool
+
+
+def parse_redirection(reply: Reply) -> Redirection | None:
+    """Parse a ``MOVED`` or ``ASK`` error. Return None for any other reply."""
+    if not isinstance(reply, ServerError):
+        return None
+    match = re.fullmatch(r"(?P<kind>MOVED|ASK) \d+ (?P<host>\S*):(?P<port>\d{1,5})", reply.text)
+    if match is None:
+        return None
+    return Redirection(Address(match["host"], int(match["port"])), asking=match["kind"] == "ASK")
+
+
+def parse_slot_owners(slots: Reply) -> list[Address]:
+    """Return the announced addresses of the primaries in a reply to `CLUSTER SLOTS`, ordered by slot."""
+    owners = {first: Address((host or b"").decode(errors="replace"), port) for first, _, (host, port, *_), *_ in slots}
+    return list(dict.fromkeys(owners[first] for first in sorted(owners)))
+
+
+def reachable_address(announced: Address, nodes: Sequence[Node]) -> Address | None:
+    """Return the address at which this package reaches the node that announces an address. None if it is unknown."""
+    for node in nodes:
+        addresses = node.addresses
+        if announced in (addresses.announced, addresses.meet) or str(announced) in addresses.spellings:
+            return addresses.control
+    return None

@@ -1,0 +1,254 @@
+"""Runs the commands of `cli` as a cluster client does: it finds the right node, and follows redirections."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass
+from typing import Protocol
+
+import anyio.lowlevel
+
+from valkey_bootstrap.concurrency import first_exception
+from valkey_bootstrap.errors import NodeFailed, UsageError
+from valkey_bootstrap.operations.connect import routing
+from valkey_bootstrap.operations.connect.connections import Connections
+from valkey_bootstrap.operations.connect.seed import find_seed_node, find_sentinel
+from valkey_bootstrap.operations.lookup.call import has_shut_down
+from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.nodes import Reply, ServerError, Unreachable
+
+MAX_REDIRECTIONS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class SessionOptions:
+    """The flags of `cli`.
+
+    Args:
+        timeout: seconds to wait for each reply.
+        node: the node that receives every command first. By default, the session chooses.
+    """
+
+    timeout: float
+    node: str | None = None
+    database: int = 0
+
+
+class SessionOutput(Protocol):
+    def show_reply(self, command: Sequence[bytes], reply: Reply) -> None: ...
+
+    def show_note(self, message: str) -> None: ...
+
+
+@asynccontextmanager
+async def open_session(
+    deployment: Deployment, options: SessionOptions, output: SessionOutput
+) -> AsyncIterator[Session]:
+    """Yield a session, and close its connections on exit."""
+    if deployment.runtime and not deployment.running_nodes:
+        hint = f"start it: {deployment.command('start')}"
+        raise NodeFailed(f'the cluster "{deployment.name}" is stopped', code="stopped", hint=hint)
+    pinned = None
+    if options.node is not None:
+        pinned = (await find_node(deployment, options.node)).addresses.control
+    async with aclosing(Connections(deployment, options.timeout)) as connections:
+        if options.database:
+            connections.setup["SELECT"] = [b"SELECT", b"%d" % options.database]
+        yield Session(connections, pinned, output)
+
+
+class Session:
+    """Runs one command at a time. A command is never repeated after a lost connection, since it may have run."""
+
+    def __init__(self, connections: Connections, pinned: Address | None, output: SessionOutput) -> None:
+        self._connections = connections
+        self._pinned = pinned
+        self._output = output
+        self._default: Address | None = None  # the node for commands without a key
+        self._watching: Address | None = None  # the node that has received WATCH
+        self._transaction: Address | None = None  # the node that has received MULTI
+        self._can_move_transaction = False
+
+    @property
+    def prompt(self) -> str:
+        """The prompt, in the style of valkey-cli: ``shop[2](TX)> ``."""
+        connections = self._connections
+        text = connections.name_of(self._pinned) if self._pinned else connections.deployment.name
+        _, database = connections.setup.get("SELECT", (b"SELECT", b"0"))
+        if database != b"0":
+            text += f"[{database.decode()}]"
+        if self._transaction:
+            text += "(TX)"
+        return f"{text}> "
+
+    async def execute(self, command: Sequence[bytes]) -> None:
+        """Run a command, and show its replies. `SUBSCRIBE` and `MONITOR` run until they are cancelled."""
+        self._check_supported(command)
+        try:
+            self._check_transaction_connected()
+            if self._transaction:
+                self._output.show_reply(command, await self._continue_transaction(self._transaction, command))
+            else:
+                await self._execute_alone(command)
+        except BaseException as error:
+            await self._disconnect()
+            if not (isinstance(error, Unreachable) and has_shut_down(command[0].decode(errors="replace"), error)):
+                raise
+
+    def _check_supported(self, command: Sequence[bytes]) -> None:
+        name = routing.match_command(command, routing.UNSUPPORTED)
+        if name:
+            raise UsageError(f"`cli` does not support `{name}`", hint="use valkey-cli or a client library")
+        if self._transaction and routing.match_command(command, routing.STREAMING):
+            raise UsageError("`cli` cannot receive messages in a transaction", hint="end it with EXEC or DISCARD")
+
+    def _check_transaction_connected(self) -> None:
+        node = self._transaction or self._watching
+        if node and not self._connections.is_open(node):
+            name = self._connections.name_of(node)
+            raise Unreachable(f"{name} closed the connection, which ended the transaction", hint="begin it again")
+
+    async def _disconnect(self) -> None:
+        self._transaction = None
+        self._watching = None
+        await self._connections.aclose()
+
+    async def _execute_alone(self, command: Sequence[bytes]) -> None:
+        """Run a command outside a transaction."""
+        node = await self._first_node(command)
+        if routing.match_command(command, {"SCAN"}) and command[1:] and re.fullmatch(rb"\d{1,40}", command[1]):
+            nodes = await self._primaries(node)
+            reply = await self._scan(nodes, command)
+        elif routing.needs_all_primaries(command):
+            nodes = await self._primaries(node)
+            reply = routing.merge_replies(command, [await self._connections.request(each, command) for each in nodes])
+        else:
+            node, reply = await self._follow_redirections(node, command)
+            nodes = [node]
+        self._output.show_reply(command, reply)
+
+        streams = routing.match_command(command, routing.STREAMING)
+        if isinstance(reply, ServerError):
+            if streams:
+                await self._disconnect()  # other primaries may have accepted the command
+            return
+        await self._track_state(node, command)
+        for _ in range(routing.reply_count(command) - 1):
+            confirmations = [await self._connections.next_reply(each) for each in nodes]
+            self._output.show_reply(command, confirmations[0])
+        if streams:
+            self._output.show_note("Reading messages (press Ctrl-C to stop)")
+            await self._stream(nodes, command)
+
+    async def _first_node(self, command: Sequence[bytes]) -> Address:
+        connections = self._connections
+        if self._watching and routing.match_command(command, {"MULTI", "UNWATCH"}):
+            return self._watching
+        if self._pinned:
+            return self._pinned
+        if connections.deployment.sentinels and routing.match_command(command, {"SENTINEL"}):
+            await connections.refresh()
+            return (await find_sentinel(connections.deployment)).addresses.control
+        if self._default is None or not connections.is_open(self._default):
+            # A failover closes the connections of the old primary.
+            await connections.refresh()
+            self._default = (await find_seed_node(connections.deployment)).addresses.control
+        return self._default
+
+    async def _follow_redirections(self, node: Address, command: Sequence[bytes]) -> tuple[Address, Reply]:
+        """Return the node that has run a command, and its reply."""
+        reply = await self._connections.request(node, command)
+        for _ in range(MAX_REDIRECTIONS):
+            redirection = routing.parse_redirection(reply)
+            if redirection is None:
+                break
+            node = await self._redirect(node, redirection)
+            if redirection.asking:
+                await self._connections.request(node, [b"ASKING"])
+            reply = await self._connections.request(node, command)
+        return node, reply
+
+    async def _redirect(self, sender: Address, redirection: routing.Redirection) -> Address:
+        target = await self._connections.resolve(redirection.address, sender)
+        if self._pinned:
+            self._output.show_note(f"-> Redirected to {self._connections.name_of(target)}")
+        return target
+
+    async def _primaries(self, node: Address) -> list[Address]:
+        """Return the targets of a command that concerns all keys, as `node` knows them."""
+        connections = self._connections
+        if self._pinned or not connections.deployment.discovery.has_slots:
+            return [node]
+        slots = await connections.request(node, [b"CLUSTER", b"SLOTS"])
+        if isinstance(slots, ServerError):
+            if len(connections.deployment.nodes) == 1:
+                return [node]  # an external server without cluster mode
+            message = f"{connections.name_of(node)} refused `CLUSTER SLOTS`: {slots}"
+            raise NodeFailed(message, code="refused", hint="choose one node with --node")
+        return [await connections.resolve(owner, node) for owner in routing.parse_slot_owners(slots)] or [node]
+
+    async def _scan(self, primaries: Sequence[Address], command: Sequence[bytes]) -> Reply:
+        name, number, *arguments = command
+        cursor = routing.ScanCursor.decode(int(number), len(primaries))
+        reply = await self._connections.request(
+            primaries[cursor.primary], [name, b"%d" % cursor.node_cursor, *arguments]
+        )
+        if isinstance(reply, ServerError):
+            return reply
+        node_cursor, keys = reply
+        return [b"%d" % cursor.advance(int(node_cursor)), keys]
+
+    async def _stream(self, nodes: Sequence[Address], command: Sequence[bytes]) -> None:
+        async def show_messages(node: Address) -> None:
+            while True:
+                self._output.show_reply(command, await self._connections.next_message(node))
+                await anyio.lowlevel.checkpoint()  # buffered messages must not delay Ctrl-C
+
+        try:
+            async with anyio.create_task_group() as group:
+                for node in nodes:
+                    group.start_soon(show_messages, node)
+        except BaseExceptionGroup as failed:
+            raise first_exception(failed) from None
+
+    async def _track_state(self, node: Address, command: Sequence[bytes]) -> None:
+        """Record the effect of a command on the connection to `node`."""
+        name = command[0].upper()
+        if name == b"WATCH":
+            if self._watching not in (None, node):
+                hint = "watch keys with the same hash tag, such as {user1}:a and {user1}:b"
+                raise UsageError("the watched keys are on different nodes, so none is watched now", hint=hint)
+            self._watching = node
+        elif name == b"MULTI":
+            self._transaction = node
+            self._can_move_transaction = self._watching is None
+        elif name in (b"EXEC", b"DISCARD", b"UNWATCH"):
+            self._transaction = None
+            self._watching = None
+        elif name == b"RESET":
+            self._connections.setup.clear()
+            await self._disconnect()
+
+    async def _continue_transaction(self, node: Address, command: Sequence[bytes]) -> Reply:
+        """Send a command after `MULTI`. Only the first one may be redirected, and takes the transaction with it."""
+        connections = self._connections
+        reply = await connections.request(node, command)
+        redirection = routing.parse_redirection(reply)
+        if redirection and not redirection.asking and self._can_move_transaction:
+            await connections.request(node, [b"DISCARD"])
+            node = await self._redirect(node, redirection)
+            refusal = await connections.request(node, [b"MULTI"])
+            if isinstance(refusal, ServerError):
+                raise NodeFailed(f"{connections.name_of(node)} refused `MULTI`: {refusal}", code="refused")
+            self._transaction = node
+            reply = await connections.request(node, command)
+        self._can_move_transaction = False
+        # `EXEC` ends a transaction even if it fails.
+        has_ended = reply in ("OK", "RESET") or routing.match_command(command, {"EXEC"})
+        if has_ended:
+            await self._track_state(node, command)
+        return reply
