@@ -23,6 +23,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+from valkey_bootstrap.python_hints import flags_to_arguments
 from valkey_bootstrap.redaction import redact
 
 
@@ -46,23 +47,49 @@ class BootstrapError(Exception):
     exit_code: ClassVar[int] = 1
     default_code: ClassVar[str] = "unexpected"
 
+    _cli_hint = ""
+    _hint_note = ""
+
     def __init__(self, message: str, *, code: str = "", hint: str = "", nodes: Mapping[str, str] | None = None) -> None:
         self.message = redact(message)
         super().__init__(self.message)
         self.code = code or self.default_code
-        self.hint = redact(hint)
+        self.cli_hint = hint
         self.nodes = {redact(node): redact(text) for node, text in (nodes or {}).items()}
+
+    @property
+    def hint(self) -> str:
+        """What to do next. It names Python arguments, such as ``wait=False``. Tracebacks show it as a note."""
+        return flags_to_arguments(self.cli_hint)
+
+    @hint.setter
+    def hint(self, hint: str) -> None:
+        self.cli_hint = hint
+
+    @property
+    def cli_hint(self) -> str:
+        """The hint as commands print it: with flags, such as ``--no-wait``."""
+        return self._cli_hint
+
+    @cli_hint.setter
+    def cli_hint(self, hint: str) -> None:
+        self._cli_hint = redact(hint)
+        if self._hint_note:
+            self.__notes__ = [note for note in self.__notes__ if note != self._hint_note]
+        if hint:
+            self._hint_note = f"hint: {self.hint}"
+            self.add_note(self._hint_note)
 
     def __reduce__(self) -> tuple[Any, ...]:
         # By default, unpickling calls the constructor with `args`, but subclasses have other parameters.
         return type(self).__new__, (type(self),), {**self.__dict__, "args": self.args}
 
     def as_dict(self) -> dict[str, object]:
-        """Return the JSON representation: ``code, message, hint, exit_code, nodes``."""
+        """Return the JSON that commands print: ``code, message, hint, exit_code, nodes``."""
         return {
             "code": self.code,
             "message": self.message,
-            "hint": redact(self.hint),  # may have been reassigned since `__init__`
+            "hint": self.cli_hint,
             "exit_code": self.exit_code,
             "nodes": self.nodes,
         }

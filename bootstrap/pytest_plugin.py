@@ -160,7 +160,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
         try:
             pool.close()
         except BootstrapError as error:
-            _warn(session.config, f"a cluster of this run was not deleted: {error.message}; {error.hint}")
+            _warn(session.config, f"a cluster of this run was not deleted: {error.message}; {error.cli_hint}")
     for file in sorted(run.directory.glob("*.json")):
         record = json.loads(file.read_text())
         try:
@@ -168,7 +168,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
         except RuntimeUnavailable:
             pass  # The cluster was probably never created. Otherwise the next run deletes it.
         except BootstrapError as error:
-            _warn(session.config, f"a cluster of this run was not deleted: {error.message}; {error.hint}")
+            _warn(session.config, f"a cluster of this run was not deleted: {error.message}; {error.cli_hint}")
     shutil.rmtree(run.directory, ignore_errors=True)
 
 
@@ -280,7 +280,9 @@ class Pool:
                 except Conflict:
                     pass  # Another run is deleting the same cluster.
                 except BootstrapError as error:
-                    _warn(self.config, f"a cluster of an earlier run was not deleted: {error.message}; {error.hint}")
+                    _warn(
+                        self.config, f"a cluster of an earlier run was not deleted: {error.message}; {error.cli_hint}"
+                    )
 
     @contextmanager
     def lock_if_shared(self, cluster: Cluster) -> Iterator[None]:
@@ -570,13 +572,15 @@ def pytest_runtest_makereport(
 
 
 def _format_error(error: BootstrapError) -> str:
+    from valkey_bootstrap.python_hints import flags_to_arguments
+
     nodes = "".join(f"\n\n{node}:\n{text}" for node, text in error.nodes.items())
     # Translate the CLI flags in hints to plugin options. In pytest, `--timeout` belongs to pytest-timeout.
-    hint = re.sub(r"--(runtime|image|server)\b", r"--valkey-\1", error.hint)
+    hint = re.sub(r"--(runtime|image|server)\b", r"--valkey-\1", error.cli_hint)
     hint = hint.replace("with --timeout", "with valkey_timeout in the ini file")
     text = f"{error.message} ({error.code}){nodes}"
     if hint:
-        text += f"\n\nhint: {hint}"
+        text += f"\n\nhint: {flags_to_arguments(hint)}"
     return text
 
 

@@ -186,8 +186,8 @@ def error_lines(error: BootstrapError, style: Style, state_root: str | None = No
     elif error.nodes and not _repeats_message(error.nodes, message):
         lines += ["", *_node_lines(error.nodes)]
     hints = [problem.hint for problem in problems if problem.hint]
-    if not hints and error.hint:
-        hints = [error.hint]
+    if not hints and error.cli_hint:
+        hints = [error.cli_hint]
     if hints:
         label = style.paint("hint:", fg="cyan")
         lines.append("")

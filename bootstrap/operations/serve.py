@@ -175,7 +175,9 @@ async def _reconfigure(
     try:
         require_matching_spec(spec, replace(record, spec=identity_fields(new)), options.given)
     except Conflict as error:
-        error.hint = f"use the old values; or delete the cluster with its data: `valkey-bootstrap delete {spec.name}`"
+        error.cli_hint = (
+            f"use the old values; or delete the cluster with its data: `valkey-bootstrap delete {spec.name}`"
+        )
         raise
     await _check_setting_risks(cluster, new, reporter, options.timeout)
     if new == old:

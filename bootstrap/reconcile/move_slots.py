@@ -160,7 +160,7 @@ async def check_moves(clients: Clients, views: Views, moves: Sequence[SlotMove],
         if error is None:
             continue
         if error.code == "older-server":
-            error.hint = same_server_hint(cluster) or error.hint
+            error.cli_hint = same_server_hint(cluster) or error.cli_hint
             raise error
         endpoints = {name: nodes[name] for name in (move.source, move.target) if name in nodes}
         if not endpoints.keys() <= await _job_capable_nodes(clients, endpoints):
@@ -296,9 +296,9 @@ def _track_progress(phase: PhaseReporter, seconds: float, retry_hint: str) -> It
         with progress.scope:
             yield progress
     except NodeFailed as error:
-        if error.hint and error.code != "migration-failed":
+        if error.cli_hint and error.code != "migration-failed":
             raise
-        hint = f"{error.hint}; then {resume_hint}" if error.hint else resume_hint
+        hint = f"{error.cli_hint}; then {resume_hint}" if error.cli_hint else resume_hint
         raise MoveFailed(error.message, code=error.code, hint=hint, nodes=error.nodes) from error
     if progress.scope.cancelled_caught:
         message = f"no slot or key has moved for {seconds:g} s"

@@ -68,7 +68,9 @@ class Unreachable(NodeFailed):
     def with_node(self, name: str) -> Unreachable:
         """Return a copy of this error that includes the node's name as well as its address."""
         message = self.message if self.message.startswith(name) else f"{name} at {self.message}"
-        return type(self)(message, code=self.code, hint=self.hint, nodes={name: self.message.removeprefix(f"{name} ")})
+        return type(self)(
+            message, code=self.code, hint=self.cli_hint, nodes={name: self.message.removeprefix(f"{name} ")}
+        )
 
 
 class ForeignServer(Unreachable):

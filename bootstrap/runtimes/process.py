@@ -151,9 +151,11 @@ class ProcessRuntime:
             return find_server(self._requested_server)
         except RuntimeUnavailable as error:
             error.message = f'the server of "{record.name}" is gone: {record.server} was at {record.server_path}'
-            error.hint = "put it back, or install another one on the PATH"
+            error.cli_hint = "put it back, or install another one on the PATH"
             if record.discovery.has_slots:
-                error.hint = f"put it back, or name another one: `valkey-bootstrap upgrade {record.name} --server PATH`"
+                error.cli_hint = (
+                    f"put it back, or name another one: `valkey-bootstrap upgrade {record.name} --server PATH`"
+                )
             raise
 
     @_threaded

@@ -157,7 +157,7 @@ class _ClusterDeleter:
                 continue
             note = f'There is no cluster "{name}": nothing to delete'
             if others:
-                note += f" ({error.hint})"
+                note += f" ({error.cli_hint})"
             if inventory.stopped_engine:
                 note += "; if it is in containers, start Docker first"
             self.notes.append(note)

@@ -63,7 +63,7 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
         except BootstrapError as error:
             error.message += "; no key was deleted"
             if not given:
-                error.hint = _unreadable_source_hint(error)
+                error.cli_hint = _unreadable_source_hint(error)
             raise
         return sources
 
@@ -114,6 +114,6 @@ def _unreadable_source_hint(error: BootstrapError) -> str:
     """Return the hint for unreadable default sources. A hint about a source server comes first."""
     from_command = with_option(raw_args(), "--from", "SOURCE")
     hint = f"name the data: {from_command}; or load none: {with_option(raw_args(), '--empty')}"
-    if error.hint and not isinstance(error, UsageError):
-        return f"{error.hint}; or {hint}"
+    if error.cli_hint and not isinstance(error, UsageError):
+        return f"{error.cli_hint}; or {hint}"
     return hint

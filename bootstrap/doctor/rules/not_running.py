@@ -114,4 +114,4 @@ def check_server_binary(evidence: Evidence) -> Iterator[Finding]:
     """Check whether the server binary was replaced by one that cannot read the data files."""
     error = evidence.start_error
     if error is not None:
-        yield Finding("", "server-foreign-files", error.message, error.hint)
+        yield Finding("", "server-foreign-files", error.message, error.cli_hint)

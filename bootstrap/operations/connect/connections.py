@@ -92,9 +92,9 @@ class Connections:
         try:
             yield self._clients[address].streaming()
         except Unreachable as error:
-            error.hint = f"see which nodes respond: {self.deployment.command('status')}"
+            error.cli_hint = f"see which nodes respond: {self.deployment.command('status')}"
             if error.code == "no-answer":
-                error.hint = f"allow more time with --timeout; or {error.hint}"
+                error.cli_hint = f"allow more time with --timeout; or {error.cli_hint}"
             elif error.code == "login-failed":
-                error.hint = "pass the password with --password-file, and its user with --user"
+                error.cli_hint = "pass the password with --password-file, and its user with --user"
             raise error.with_node(self.name_of(address)) from error

@@ -180,7 +180,7 @@ async def _plan_from_servers(
             from valkey_bootstrap.operations.observe.timeout_causes import TimeoutDiagnoser
 
             diagnoser = TimeoutDiagnoser(plan, clients, access.credentials, (), managed=False)
-            error.hint = await diagnoser.containers_hint(views) or error.hint
+            error.cli_hint = await diagnoser.containers_hint(views) or error.cli_hint
         raise error
     return plan, not all(view.blank for view in responding_servers(views).values())
 

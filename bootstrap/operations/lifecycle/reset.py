@@ -187,7 +187,7 @@ async def _load_seed_data(
     try:
         await load_data(cluster, data, reporter, options)
     except NodeFailed as error:
-        error.hint = f"the keys from before the reset are deleted; {error.hint}"
+        error.cli_hint = f"the keys from before the reset are deleted; {error.cli_hint}"
         raise
     sources.was_loaded = True
 

@@ -92,12 +92,12 @@ async def _roll_back(runtime: Runtime, name: str, reporter: Reporter, error: Bas
             # The first error may have been a full disk. Then removing the cluster frees space.
             reporter.emit_safely("warning.raised", message=f"the logs could not be saved: {save_error}")
     leftovers = await runtime.remove(name)
-    if isinstance(error, BootstrapError) and _CLUSTER_COMMAND.search(error.hint):
+    if isinstance(error, BootstrapError) and _CLUSTER_COMMAND.search(error.cli_hint):
         # The hint names a command for the cluster, which is gone now.
         if log_dir:
-            error.hint = f"see the logs of its servers in {log_dir}"
+            error.cli_hint = f"see the logs of its servers in {log_dir}"
         else:
-            error.hint = "add --retain to keep the servers"
+            error.cli_hint = "add --retain to keep the servers"
     reporter.emit_safely("rollback.finished", left=tuple(leftovers), logs=log_dir)
 
 

@@ -84,7 +84,7 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     if not nodes and not (every_seed and _has_server_faults(views)):
         error = _unreachable_error(views, seeds, access)
         if every_seed:
-            error.hint += _hint_for_sentinels(views)
+            error.cli_hint += _hint_for_sentinels(views)
         raise error
     discovered: dict[str, _DiscoveredNode] = {}
     _add_members(discovered, nodes, tls=access.credentials.tls)

@@ -72,7 +72,7 @@ def _raise_if_engine_failed(
     """Raise an engine failure in preference to `error`, since that engine may be running the cluster."""
     if error.code == "which-cluster" and known:
         for failure in failures:
-            failure.hint = f"name the cluster, for example `-c {known[0].name}`; or {failure.hint}"
+            failure.cli_hint = f"name the cluster, for example `-c {known[0].name}`; or {failure.cli_hint}"
     raise_engine_error(failures)
 
 
@@ -83,9 +83,9 @@ def _mention_stopped_engine(error: UsageError, inventory: Inventory, name: str) 
     cluster = f'"{name}"' if name else "it"
     start_engine = f"start Docker if {cluster} runs in containers"
     if inventory.clusters:
-        error.hint = f"{start_engine}; {error.hint}"
+        error.cli_hint = f"{start_engine}; {error.cli_hint}"
     else:
-        error.hint = f"{start_engine}; or {error.hint}"
+        error.cli_hint = f"{start_engine}; or {error.cli_hint}"
 
 
 async def open_cluster_or_seeds(

@@ -368,7 +368,7 @@ async def _roll_back(
     else:
         # A rejected request has changed nothing.
         if not isinstance(error, UsageError | Conflict):
-            error.hint = "; ".join(filter(None, ("all nodes have their old settings", error.hint)))
+            error.cli_hint = "; ".join(filter(None, ("all nodes have their old settings", error.cli_hint)))
 
 
 async def _read_old_settings(before: ManagedContext, request: _ConfigRequest, survey: _ConfigSurvey) -> OldSettings:
@@ -542,7 +542,7 @@ async def _change_stopped(before: ManagedContext, after: ManagedContext) -> None
             async with temporarily_started(after, [name]):
                 await after.check_data_loss()
         except BootstrapError as error:
-            error.hint = "nothing was changed"
+            error.cli_hint = "nothing was changed"
             # Restore the old file, because Docker's own commands start a container with whatever file it has.
             await write_configuration(before.plan, before.deployment, before.clients.only([name]))
             raise

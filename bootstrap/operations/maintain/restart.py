@@ -244,7 +244,7 @@ class RollingRestart:
             except BootstrapError as error:
                 roll_back = partial(replace(self, ctx=before).roll_back, nodes_files, on_progress)
                 await run_uninterrupted(roll_back, self.ctx.reporter, _until_running(first))
-                error.hint = f"{listing(first)} runs as before, and no other node was touched"
+                error.cli_hint = f"{listing(first)} runs as before, and no other node was touched"
                 raise
         return first
 

@@ -294,7 +294,7 @@ async def _upgrade_other_nodes(mixed: ManagedContext, after: ManagedContext, nam
         if mixed.plan != after.plan:
             views = await _stop_preferring_host_names(after)
     except BootstrapError as error:
-        error.hint = "; ".join(filter(None, (error.hint, "then run the same command again")))
+        error.cli_hint = "; ".join(filter(None, (error.cli_hint, "then run the same command again")))
         raise
     return views
 

@@ -113,7 +113,7 @@ async def _is_ready(clients: Clients, name: str) -> bool:
     except Unreachable as error:
         if error.code == "login-failed":
             # The server has just started with the stored password. Only an ACL file can set a different one.
-            error.hint = "give `valkey-bootstrap create` the password that the ACL file has, with --password-file"
+            error.cli_hint = "give `valkey-bootstrap create` the password that the ACL file has, with --password-file"
             raise
         return False
     # A server that is still loading its data replies with an error, and is not ready.

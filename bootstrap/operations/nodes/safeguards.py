@@ -74,7 +74,7 @@ async def rewrite_deleted_aof(ctx: ManagedContext) -> None:
             f"the data files of {listing(sorted(deleted))} were deleted, and the servers cannot write them again",
             code="data-loss",
             nodes=error.nodes,
-            hint=error.hint,
+            hint=error.cli_hint,
         ) from error
 
 

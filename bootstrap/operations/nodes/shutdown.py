@@ -93,7 +93,7 @@ async def _refusal_error(name: str, cluster: ManagedDeployment, args: Sequence[s
 
 def _not_stopped_error(cluster: str, errors: Mapping[str, BootstrapError]) -> NodeFailed:
     name, first = next(iter(errors.items()))
-    hint = first.hint or f"see what keeps it busy: `valkey-bootstrap logs {name}`"
+    hint = first.cli_hint or f"see what keeps it busy: `valkey-bootstrap logs {name}`"
     if first.code == "cannot-save":
         flags = " ".join(f"--node {node}" for node, error in errors.items() if error.code == first.code)
         nosave_command = f"`valkey-bootstrap call -c {cluster} {flags} SHUTDOWN NOSAVE`"

@@ -80,7 +80,7 @@ def raise_if_refused(deployment: Deployment, failures: Mapping[str, PollFailure]
     refused = {name: failure.reason for name, failure in failures.items() if failure.code == "login"}
     if refused:
         error = nodes_failed_error(refused, "login-failed")
-        error.hint = f"see what is wrong: {deployment.command('doctor')}"
+        error.cli_hint = f"see what is wrong: {deployment.command('doctor')}"
         raise error
     for name, failure in failures.items():
         if failure.code == "forbidden":

@@ -59,7 +59,7 @@ async def wait_healthy(
                     if last.status is not None and not last.missing:
                         return last.status
                     if last.refusal is not None:
-                        monitor.warn(last.refusal.message, last.refusal.hint)
+                        monitor.warn(last.refusal.message, last.refusal.cli_hint)
                     phase.progress(last.healthy_nodes, last.missing)
                     await anyio.sleep(min(MAX_POLL_SECONDS, 2 * poll_seconds(nodes or _TYPICAL_NODES)))
     raise last.refusal or _timeout_error(last, monitor.findings, timeout=timeout, serving=serving)

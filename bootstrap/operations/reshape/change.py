@@ -320,11 +320,11 @@ def _add_resume_hint(cluster: Deployment, retry_hint: str) -> Iterator[None]:
     except NodeFailed as error:
         if any("OOM" in reason for reason in error.nodes.values()):
             raise_limit = raise_limit_command(cluster, "SIZE")
-            error.hint = f"give the nodes more memory: `{raise_limit}`, or delete keys; then {retry_hint}"
+            error.cli_hint = f"give the nodes more memory: `{raise_limit}`, or delete keys; then {retry_hint}"
         elif error.code == "settings-not-restored":
-            error.hint = f"{retry_hint}: it restores them"
+            error.cli_hint = f"{retry_hint}: it restores them"
         elif not isinstance(error, MoveFailed) and error.code not in _CODES_WITH_NEXT_STEP:
-            error.hint = "; ".join(filter(None, (error.hint, f"{retry_hint} to continue")))
+            error.cli_hint = "; ".join(filter(None, (error.cli_hint, f"{retry_hint} to continue")))
         raise
 
 

@@ -209,7 +209,7 @@ def _requested_layout(request: Request, context: RequestContext, dead: Mapping[s
         if dead and error.code == "too-few-replicas":
             # No node can be added before the dead one is removed.
             add = f"`valkey-bootstrap add-node --replica-of {next(iter(error.nodes))}`"
-            error.hint = f"add --fewer-replicas, and replace the lost replica afterwards: {add}"
+            error.cli_hint = f"add --fewer-replicas, and replace the lost replica afterwards: {add}"
         raise
 
 

@@ -82,7 +82,7 @@ async def reach_goal(
             return await loop.run(goal)
     message = f'the change of "{cluster.name}" has made no progress for {timeout:g} s'
     error = goal_timeout_error(cluster.command("doctor"), message, loop, goal)
-    error.hint += f"; {options.retry_hint} to continue"
+    error.cli_hint += f"; {options.retry_hint} to continue"
     raise error
 
 

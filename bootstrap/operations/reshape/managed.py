@@ -108,7 +108,7 @@ class ManagedServers:
             await self._start(await prepare_resources(self._previous_plan, self._runtime), missing)
         except NodeFailed as error:
             if error.nodes:
-                error.hint = self._removal_hint(error, views)
+                error.cli_hint = self._removal_hint(error, views)
             raise
         return await clients.poll_with_retries()
 
@@ -117,7 +117,7 @@ class ManagedServers:
         nodes = " ".join(dict.fromkeys((*abandoned_nodes(self.inputs, views), *error.nodes)))
         remove = f"`valkey-bootstrap remove-node {nodes} --lose-data --fewer-replicas -c {self._plan.name}`"
         hint = f"if {listing(list(error.nodes))} cannot be repaired: {remove}"
-        return f"{error.hint}; {hint}" if error.hint else hint
+        return f"{error.cli_hint}; {hint}" if error.cli_hint else hint
 
     async def has_unfinished_work(self, clients: Clients, views: Views) -> bool:
         del clients, views

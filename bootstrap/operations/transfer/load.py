@@ -281,7 +281,7 @@ class _DataLoader:
             try:
                 await self._load_part(part, resume_hint)
             except NodeFailed as error:
-                error.hint = self._error_hint(error, resume_hint)
+                error.cli_hint = self._error_hint(error, resume_hint)
                 raise
 
     def _error_hint(self, error: NodeFailed, resume_hint: ResumeHint) -> str:
@@ -377,7 +377,7 @@ class _DataLoader:
 def _suggest_remedy(error: NodeFailed, *, allow_eviction: bool) -> str:
     """Return a hint on how to fix the cause of a failed load."""
     if error.code == "keys-missing":
-        return error.hint
+        return error.cli_hint
     if "OOM command not allowed" not in error.message:
         return DEFAULT_REMEDY
     if allow_eviction:

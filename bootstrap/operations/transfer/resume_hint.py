@@ -52,7 +52,7 @@ class ResumeHint(NamedTuple):
             return f"{remedy}; then {self.reload_hint}"
         if error.code == "keys-missing":
             return f"{remedy}; all lines of {_format_names([self.part])} have run{self.suffix}"
-        return f"{error.hint.replace(DEFAULT_REMEDY, remedy)}{self.suffix}"
+        return f"{error.cli_hint.replace(DEFAULT_REMEDY, remedy)}{self.suffix}"
 
 
 def _format_names(parts: Iterable[SnapshotGroup | CommandFile]) -> str:

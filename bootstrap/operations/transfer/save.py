@@ -72,7 +72,7 @@ async def slot_owners(cluster: Deployment, clients: Clients) -> dict[str, NodeVi
     if moving or not fully_covered:
         error = not_healthy_error(cluster, cluster.topology.check_converged(views), len(views))
         if moving:
-            error.hint = f"if slots are being moved, try again afterwards; otherwise {error.hint}"
+            error.cli_hint = f"if slots are being moved, try again afterwards; otherwise {error.cli_hint}"
         raise error
     return owners
 

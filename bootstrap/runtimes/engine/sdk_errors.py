@@ -112,7 +112,7 @@ def unavailable_error(error: BaseException, timeout: int) -> RuntimeUnavailable:
     return RuntimeUnavailable(
         f"the Docker Engine at {url} cannot be used: {_failure_reason(error, causes)}",
         code="engine-gone",
-        hint=no_engine_error().hint,
+        hint=no_engine_error().cli_hint,
     )
 
 

@@ -51,7 +51,7 @@ async def await_failover(ctx: ManagedContext, targets: FaultTargets, on_progress
     try:
         views = await ctx.wait_until(survivors, partial(_describe_pending_failover, targets.primaries[0]), on_progress)
     except NotConverged as error:
-        error.hint = f"undo it: {cluster.command('heal')}; or allow more time with --timeout"
+        error.cli_hint = f"undo it: {cluster.command('heal')}; or allow more time with --timeout"
         raise
     if cluster.sentinels:
         # Otherwise the new primary would be recorded only in the Sentinels' files.

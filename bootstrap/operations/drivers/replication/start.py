@@ -214,7 +214,7 @@ async def _start_servers(ctx: ManagedContext, names: Sequence[str], record: Prim
             await require_readable_format(ctx.plan, corrupt, ctx.deployment.record, ctx.deployment.runtime)
             if record.primary in corrupt:
                 error = corrupt[record.primary]
-                error.hint = _corrupt_primary_hint(ctx, record.primary, error.nodes[record.primary])
+                error.cli_hint = _corrupt_primary_hint(ctx, record.primary, error.nodes[record.primary])
                 raise error
             for name in sorted(corrupt):
                 ctx.reporter.warn(f"{name} is filled from the primary: its own data files are damaged")
