@@ -21,6 +21,7 @@ from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable, Us
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.security.protection import Certificates, Login
 from valkey_bootstrap.planning.addressing import Address, Audience
+from valkey_bootstrap.planning.field_values import SettingValue, format_settings
 from valkey_bootstrap.planning.modes import Mode, entry_nodes
 from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import Site
@@ -703,7 +704,7 @@ class Cluster(Handle):
 
     async def configure(
         self,
-        settings: Mapping[str, str] | None = None,
+        settings: Mapping[str, SettingValue] | None = None,
         *,
         unset: str | Sequence[str] = (),
         timeout: float = 60.0,
@@ -715,7 +716,7 @@ class Cluster(Handle):
         read at startup are applied with a rolling restart; see `restart`. If this call is interrupted, repeat it.
 
         Args:
-            settings: names and values, as in the server's configuration file.
+            settings: names and values, as in the server's configuration file. Values may be numbers and booleans.
             unset: the settings to reset to their defaults. One server is restarted to determine the default values.
             timeout: seconds allowed per restarted server, until the cluster has converged again.
             observer: called with every event.
@@ -728,7 +729,7 @@ class Cluster(Handle):
 
         keys = [str(key) for key in _to_tuple(unset)]
         reporter = Reporter(self.name, observer)
-        return await configure(self._deployment, settings or {}, keys, reporter, timeout=timeout)
+        return await configure(self._deployment, format_settings(settings or {}), keys, reporter, timeout=timeout)
 
     async def set_users(
         self, acl: str, *, user: str | None = None, timeout: float = 60.0, observer: Observer | None = None

@@ -6,8 +6,11 @@ import ipaddress
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
+from typing import TypeAlias
 
 from valkey_bootstrap.errors import Problem
+
+SettingValue: TypeAlias = str | int | float | bool
 
 # The patterns are compiled on first use, since most commands need only the first one.
 _NAME = r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?"
@@ -128,6 +131,19 @@ def _has_control_characters(text: str) -> bool:
     return any(char < " " for char in text)
 
 
+def format_settings(settings: Mapping[str, SettingValue]) -> dict[str, str]:
+    """Convert numbers and booleans to the text that servers expect. Other types are left for `setting_problems`."""
+    return {key: _format_setting(value) for key, value in settings.items()}
+
+
+def _format_setting(value: SettingValue) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, int | float):
+        return str(value)
+    return value
+
+
 def setting_problems(name: str, settings: object, reserved: Mapping[str, str]) -> Iterator[Problem]:
     if not isinstance(settings, dict):
         yield Problem(name, f"{settings!r} is not a table of settings", "use a mapping of names to values")
@@ -137,5 +153,7 @@ def setting_problems(name: str, settings: object, reserved: Mapping[str, str]) -
             yield Problem(name, f"{key!r} is not the name of a server setting", "use KEY=VALUE, as in valkey.conf")
         elif key in reserved:
             yield Problem(name, f"{key} is reserved: {reserved[key]}", f"leave out {key}")
-        elif not isinstance(value, str) or _has_control_characters(value):
+        elif not isinstance(value, str):
+            yield Problem(name, f"the value of {key} is a {type(value).__name__}", "use text, a number or a boolean")
+        elif _has_control_characters(value):
             yield Problem(name, f"the value of {key} must be text of one line", "leave out control characters")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy, deepcopy
 from dataclasses import dataclass, field, fields, replace
-from typing import Literal, NamedTuple, Self, TypedDict, cast, get_args
+from typing import Any, Literal, NamedTuple, Self, TypedDict, cast, get_args
 
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.field_values import (
@@ -13,8 +13,10 @@ from valkey_bootstrap.planning.field_values import (
     IMAGE_PATTERN,
     LABEL_PATTERN,
     USER_PATTERN,
+    SettingValue,
     choice_problems,
     first_port_problems,
+    format_settings,
     is_between,
     is_cluster_name,
     is_ipv4_address,
@@ -117,14 +119,14 @@ class SpecFields(TypedDict, total=False):
     user: str | None
     tls: bool
     modules: Sequence[str]
-    settings: Mapping[str, str]
+    settings: Mapping[str, SettingValue]
     state_root: str | None
     mode: Mode
     sentinels: int | None
     quorum: int | None
     sentinel_port: int | Literal["auto"] | None
     primary_name: str | None
-    sentinel_settings: Mapping[str, str]
+    sentinel_settings: Mapping[str, SettingValue]
     sentinel_auth: bool
     allow_eviction: bool
 
@@ -175,7 +177,7 @@ class ClusterSpec:
         modules: server modules that every node loads, each as ``PATH`` or ``PATH ARGUMENT ...``; quote any part that
             contains spaces. The path is inside the image for containers, and on this machine for local processes.
             Modules that the image loads by itself need not be listed.
-        settings: additional server settings, as in the server's configuration file.
+        settings: additional server settings, as in the server's configuration file. Numbers and booleans become text.
         state_root: the directory that holds the clusters of the process runtime; ``None`` means the user's state
             directory.
         mode: ``cluster``; ``standalone`` for one primary without cluster mode, by default without replicas; or
@@ -215,14 +217,15 @@ class ClusterSpec:
     user: str | None = None
     tls: bool = False
     modules: Sequence[str] = ()
-    settings: Mapping[str, str] = field(default_factory=dict)
+    # The values are passed as `SettingValue`, and read as `str`.
+    settings: Mapping[str, Any] = field(default_factory=dict)
     state_root: str | None = None
     mode: Mode = "cluster"
     sentinels: int | None = None
     quorum: int | None = None
     sentinel_port: int | Literal["auto"] | None = None
     primary_name: str | None = None
-    sentinel_settings: Mapping[str, str] = field(default_factory=dict)
+    sentinel_settings: Mapping[str, Any] = field(default_factory=dict)
     sentinel_auth: bool = False
     allow_eviction: bool = False
 
@@ -234,13 +237,13 @@ class ClusterSpec:
             if isinstance(value, (list, tuple)):
                 object.__setattr__(self, name, tuple(value))
         if isinstance(self.settings, Mapping):
-            settings, modules = split_modules(self.settings, self.modules)
+            settings, modules = split_modules(format_settings(self.settings), self.modules)
             object.__setattr__(self, "settings", settings)
             object.__setattr__(self, "modules", modules)
         if str(self.announce) == "same-port":  # its name in 6cdf782
             object.__setattr__(self, "announce", "client-address")
         if isinstance(self.sentinel_settings, Mapping):
-            object.__setattr__(self, "sentinel_settings", {**self.sentinel_settings})
+            object.__setattr__(self, "sentinel_settings", format_settings(self.sentinel_settings))
         if isinstance(self.nodes, _DefaultNodeCount):
             object.__setattr__(self, "nodes", _default_node_count(self.mode, self.replicas))
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from valkey_bootstrap.errors import Problem, SpecError
+from valkey_bootstrap.planning.field_values import format_settings
 from valkey_bootstrap.planning.spec import BOOLEAN_FIELDS, LIST_FIELDS, SPEC_FLAGS, ClusterSpec
 
 
@@ -27,7 +28,7 @@ _NUMBER_FIELDS = ("nodes", "replicas", "min_primaries", "base_port", "sentinels"
 def _parse_field(name: str, value: object) -> Any:
     """Convert a value to its field's type. If that fails, return it unchanged for `problems` to report."""
     if name in ("settings", "sentinel_settings") and isinstance(value, Mapping):
-        return {str(key): _format_setting(item) for key, item in value.items()}
+        return {str(key): str(item) for key, item in format_settings(value).items()}
     if not isinstance(value, str):
         return value
     if name in _NUMBER_FIELDS and re.fullmatch(r"\s*-?\d+\s*", value):
@@ -64,9 +65,3 @@ _BOOLEAN_VALUES = {
     "0": False,
     "off": False,
 }
-
-
-def _format_setting(value: object) -> str:
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return str(value)
