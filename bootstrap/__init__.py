@@ -20,7 +20,18 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from valkey_bootstrap import blocking
-    from valkey_bootstrap.api import Changing, Cluster, attach, cluster, clusters, create, delete, form, plan
+    from valkey_bootstrap.api import (
+        Changing,
+        Cluster,
+        ReplicationGroup,
+        attach,
+        cluster,
+        clusters,
+        create,
+        delete,
+        form,
+        plan,
+    )
     from valkey_bootstrap.doctor.evidence import Finding
     from valkey_bootstrap.doctor.steps import RepairStep
     from valkey_bootstrap.errors import (
@@ -71,7 +82,7 @@ _EXPORTS = {
     "valkey_bootstrap.events": "Event Observer Phase Timeline",
     "valkey_bootstrap.exports.clients": "snippet",
     "valkey_bootstrap.exports.client_access": "ClientAccess",
-    "valkey_bootstrap.api": "Changing Cluster attach cluster clusters create delete form plan",
+    "valkey_bootstrap.api": "Changing Cluster ReplicationGroup attach cluster clusters create delete form plan",
     "valkey_bootstrap.doctor.evidence": "Finding",
     "valkey_bootstrap.operations.lookup.call": "Answer",
     "valkey_bootstrap.operations.maintain.configure": "Settings",
@@ -98,7 +109,7 @@ _MODULE_BY_NAME = {name: module for module, names in _EXPORTS.items() for name i
 
 __all__ = [  # noqa: RUF022 - in reading order
     "cluster", "create", "attach", "delete", "clusters", "form", "plan", "snippet",
-    "Cluster", "ClusterSpec", "SpecFields", "Login", "Certificates", "Credentials",
+    "Cluster", "ReplicationGroup", "ClusterSpec", "SpecFields", "Login", "Certificates", "Credentials",
     "Site", "Plan", "PlannedNode", "Node", "Address", "Record", "ClientAccess",
     "Status", "NodeStatus", "Answer", "Changing", "ShapeChange", "Change", "SlotMove", "Diagnosis", "Finding",
     "RepairStep", "Settings", "User", "Upgrade", "Saved", "Loaded", "Fault", "Event", "Observer", "Phase", "Timeline",

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack, cast, overload
 
 from valkey_bootstrap._compat import accepts_legacy_login, accepts_legacy_of
 from valkey_bootstrap.concurrency import run_shielded
@@ -22,11 +22,11 @@ from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.security.protection import Certificates, Login
 from valkey_bootstrap.planning.addressing import Address, Audience
 from valkey_bootstrap.planning.field_values import SettingValue, format_settings
-from valkey_bootstrap.planning.modes import Mode, entry_nodes
+from valkey_bootstrap.planning.modes import Mode, ReplicationMode, entry_nodes
 from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import merge
-from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, Pull, RuntimeKind, SpecFields
+from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, CommonSpecFields, Pull, RuntimeKind, SpecFields
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, require_managed, resolve_node
 from valkey_bootstrap.reconcile.nodes import Credentials, auth_kwargs
 from valkey_bootstrap.reconcile.urls import format_url, url_to_address, with_url_credentials
@@ -34,8 +34,10 @@ from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import with_listed_nodes
 
 if TYPE_CHECKING:
+    from contextlib import _AsyncGeneratorContextManager
     from fractions import Fraction
 
+    from redis.asyncio import Redis
     from redis.asyncio.cluster import RedisCluster
 
     from valkey_bootstrap.exports.clients import Client
@@ -297,7 +299,7 @@ class Cluster(Handle):
         """Return a new `redis.asyncio.RedisCluster`, constructed with `options`. The caller must close it.
 
         In ``standalone`` and ``sentinel`` mode, the client is a `redis.asyncio.Redis` that discovers the current
-        primary whenever it connects. Type checkers still see `RedisCluster`, which has the same commands.
+        primary whenever it connects. See `ReplicationGroup` for its type.
 
         Raises:
             PortTaken: `attach` found another process using the port of a stopped node, and the port is still in use.
@@ -964,6 +966,33 @@ class Cluster(Handle):
         await delete_deployment(self._deployment)
 
 
+class ReplicationGroup(Cluster):
+    """The handle in ``standalone`` and ``sentinel`` mode. It differs from `Cluster` only in the type of its client."""
+
+    if TYPE_CHECKING:
+        # The client types are unrelated. This is a subclass anyway, so that `Cluster` annotates every mode.
+        def client(self, audience: Audience = "host", **options: Any) -> Redis:  # type: ignore[override]
+            """Return a new `redis.asyncio.Redis` that connects to the current primary. The caller must close it."""
+
+
+def make_handle(deployment: Deployment, created: CreateResult | None = None) -> Cluster:
+    """Return a handle of the class that suits the deployment's mode."""
+    handle_class = Cluster if deployment.discovery.has_slots else ReplicationGroup
+    return handle_class(deployment, created)
+
+
+class CreateArguments(CommonSpecFields, total=False):
+    """The keyword arguments that the overloads of `cluster` and `create` share."""
+
+    observer: Observer | None
+    timeout: float
+    login: Login | str | None
+    certificates: Certificates | None
+    compare: Collection[str] | None
+    from_: Source | Sequence[Source]
+    from_login: Credentials | str | None
+
+
 def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fields: Unpack[SpecFields]) -> Plan:
     """Return the plan for a cluster. This function is pure: it creates nothing and does not inspect this machine.
 
@@ -982,6 +1011,19 @@ def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fiel
     return build_plan(SecretValues().conceal_spec(requested), site or Site.assumed(requested))
 
 
+@overload
+def cluster(
+    spec: ClusterSpec | None = None,
+    /,
+    *,
+    mode: ReplicationMode,
+    keep: bool = False,
+    **arguments: Unpack[CreateArguments],
+) -> _AsyncGeneratorContextManager[ReplicationGroup]: ...
+@overload
+def cluster(
+    spec: ClusterSpec | None = None, /, *, mode: Mode = ..., keep: bool = False, **arguments: Unpack[CreateArguments]
+) -> _AsyncGeneratorContextManager[Cluster]: ...
 @asynccontextmanager
 async def cluster(
     spec: ClusterSpec | None = None,
@@ -1028,7 +1070,7 @@ async def cluster(
         sources=make_sources(from_, from_login),
     )
     try:
-        yield Cluster(result.deployment, result)
+        yield make_handle(result.deployment, result)
     finally:
         if result.made and not keep:
             from valkey_bootstrap.operations.lifecycle.delete import delete_temporary
@@ -1048,6 +1090,19 @@ def _fields_to_compare(
     return frozenset(compare)
 
 
+@overload
+async def create(
+    spec: ClusterSpec | None = None,
+    /,
+    *,
+    mode: ReplicationMode,
+    retain: bool = False,
+    **arguments: Unpack[CreateArguments],
+) -> ReplicationGroup: ...
+@overload
+async def create(
+    spec: ClusterSpec | None = None, /, *, mode: Mode = ..., retain: bool = False, **arguments: Unpack[CreateArguments]
+) -> Cluster: ...
 async def create(
     spec: ClusterSpec | None = None,
     /,
@@ -1097,7 +1152,7 @@ async def create(
         given=_fields_to_compare(spec, fields, compare),
         sources=make_sources(from_, from_login),
     )
-    return Cluster(result.deployment, result)
+    return make_handle(result.deployment, result)
 
 
 @accepts_legacy_login
@@ -1132,7 +1187,7 @@ async def form(
     result = await run(
         targets, replicas, make_access(login, urls=servers), observer=observer, timeout=timeout, wait=wait
     )
-    return Cluster(result.deployment, result)
+    return make_handle(result.deployment, result)
 
 
 @accepts_legacy_login
@@ -1168,7 +1223,7 @@ async def attach(
     # The handle can delete data, so an address must not match a stopped cluster, which may be the wrong one.
     located = await find_cluster_or_seeds(query, runtime, state_root=state_root, stopped=False)
     deployment = await open_cluster_or_seeds(located, make_access(login, urls=where))
-    handle = Cluster(deployment)
+    handle = make_handle(deployment)
     handle._has_taken_ports = bool(await find_taken_host_ports(deployment))  # noqa: SLF001 - initialisation
     return handle
 

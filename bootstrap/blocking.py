@@ -22,28 +22,34 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence  # noqa: F40
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ContextDecorator, contextmanager
 from functools import partial, update_wrapper
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from valkey_bootstrap import api
-from valkey_bootstrap.api import Handle, Source, plan  # noqa: F401 - see below
+from valkey_bootstrap.api import CreateArguments, Handle, Source, plan  # noqa: F401 - see below
 from valkey_bootstrap.errors import Conflict, UsageError
 
 # The wrappers copy the annotations of the asynchronous functions, and `typing.get_type_hints` evaluates them here.
 from valkey_bootstrap.events import Observer  # noqa: F401
 from valkey_bootstrap.loop_threads import ThreadedContext
 from valkey_bootstrap.loop_threads import run as run  # noqa: PLC0414 - the fixtures call `blocking.run`
+from valkey_bootstrap.planning.modes import Mode, ReplicationMode
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.planning.spec import RuntimeKind  # noqa: F401
+from valkey_bootstrap.planning.spec import (
+    ClusterSpec,
+    RuntimeKind,  # noqa: F401
+)
 from valkey_bootstrap.reconcile.nodes import Credentials  # noqa: F401
 
 if TYPE_CHECKING:
+    from redis import Redis
+    from redis.asyncio import Redis as AsyncRedis
     from redis.asyncio.cluster import RedisCluster as AsyncRedisCluster
     from redis.cluster import RedisCluster
 
     from valkey_bootstrap.operations.maintain.faults import Fault
     from valkey_bootstrap.planning.addressing import Audience
 
-__all__ = ["Cluster", "attach", "cluster", "clusters", "create", "delete", "form", "plan"]
+__all__ = ["Cluster", "ReplicationGroup", "attach", "cluster", "clusters", "create", "delete", "form", "plan"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -141,7 +147,7 @@ def _wrap_cluster_factory(function: Callable[P, Awaitable[api.Cluster]]) -> Call
 
     @_copy_metadata(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> Cluster:
-        return Cluster(blocking_function(*args, **kwargs))
+        return wrap_handle(blocking_function(*args, **kwargs))
 
     return call
 
@@ -156,7 +162,7 @@ def _wrap_context_manager(
     def call(*args: P.args, **kwargs: P.kwargs) -> Iterator[Cluster]:
         async_context = getattr(api, function.__name__)(*args, **kwargs)
         with ThreadedContext(async_context) as async_cluster:
-            yield Cluster(async_cluster)
+            yield wrap_handle(async_cluster)
 
     return call
 
@@ -233,8 +239,74 @@ class Cluster(Handle):
     delete = _wrap_method(api.Cluster.delete)
 
 
-cluster = _wrap_context_manager(api.cluster)
-create = _wrap_cluster_factory(api.create)
+class ReplicationGroup(Cluster):
+    """The handle in ``standalone`` and ``sentinel`` mode; see `valkey_bootstrap.ReplicationGroup`."""
+
+    if TYPE_CHECKING:
+
+        def client(self, audience: Audience = "host", **options: Any) -> Redis:  # type: ignore[override]
+            """Return a new `redis.Redis` that connects to the current primary. The caller must close it."""
+
+        def async_client(self, audience: Audience = "host", **options: Any) -> AsyncRedis:  # type: ignore[override]
+            """Return such a `redis.asyncio.Redis`, for code that runs in an event loop."""
+
+
+def wrap_handle(handle: api.Cluster) -> Cluster:
+    """Return the blocking counterpart of an asynchronous handle."""
+    return ReplicationGroup(handle) if isinstance(handle, api.ReplicationGroup) else Cluster(handle)
+
+
+# A `ParamSpec` cannot carry overloads, so these protocols repeat them.
+
+
+class _ClusterFunction(Protocol):
+    @overload
+    def __call__(
+        self,
+        spec: ClusterSpec | None = None,
+        /,
+        *,
+        mode: ReplicationMode,
+        keep: bool = False,
+        **arguments: Unpack[CreateArguments],
+    ) -> AbstractContextManager[ReplicationGroup]: ...
+    @overload
+    def __call__(
+        self,
+        spec: ClusterSpec | None = None,
+        /,
+        *,
+        mode: Mode = ...,
+        keep: bool = False,
+        **arguments: Unpack[CreateArguments],
+    ) -> AbstractContextManager[Cluster]: ...
+
+
+class _CreateFunction(Protocol):
+    @overload
+    def __call__(
+        self,
+        spec: ClusterSpec | None = None,
+        /,
+        *,
+        mode: ReplicationMode,
+        retain: bool = False,
+        **arguments: Unpack[CreateArguments],
+    ) -> ReplicationGroup: ...
+    @overload
+    def __call__(
+        self,
+        spec: ClusterSpec | None = None,
+        /,
+        *,
+        mode: Mode = ...,
+        retain: bool = False,
+        **arguments: Unpack[CreateArguments],
+    ) -> Cluster: ...
+
+
+cluster = cast("_ClusterFunction", _wrap_context_manager(api.cluster))
+create = cast("_CreateFunction", _wrap_cluster_factory(api.create))
 form = _wrap_cluster_factory(api.form)
 attach = _wrap_cluster_factory(api.attach)
 clusters = _wrap_function(api.clusters)

@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, Unpack
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, Unpack, cast, overload
 
 import pytest
 
@@ -30,9 +30,10 @@ if TYPE_CHECKING:
 
     from valkey_bootstrap import BootstrapError, ClusterSpec, Login, SpecFields
     from valkey_bootstrap.api import Source
-    from valkey_bootstrap.blocking import Cluster
+    from valkey_bootstrap.blocking import Cluster, ReplicationGroup
+    from valkey_bootstrap.planning.modes import Mode, ReplicationMode
     from valkey_bootstrap.planning.plan import Plan
-    from valkey_bootstrap.planning.spec import RuntimeKind
+    from valkey_bootstrap.planning.spec import CommonSpecFields, RuntimeKind
     from valkey_bootstrap.reconcile.deployment import Deployment
 
 Data: TypeAlias = "Source | Sequence[Source]"
@@ -55,18 +56,30 @@ _RUN_KEY = pytest.StashKey["Run"]()
 
 
 class ClusterFactory(Protocol):
-    """The type of the function that `valkey_cluster_factory` provides."""
+    """The type of the function that `valkey_cluster_factory` provides. Equal arguments return the same cluster."""
 
+    @overload
     def __call__(
         self,
         spec: ClusterSpec | None = None,
         /,
         *,
+        mode: ReplicationMode,
         login: Login | str | None = None,
         from_: Data = (),
-        **fields: Unpack[SpecFields],
-    ) -> Cluster:
-        """Return the cluster for this specification. Repeated calls return the same cluster."""
+        **fields: Unpack[CommonSpecFields],
+    ) -> ReplicationGroup: ...
+    @overload
+    def __call__(
+        self,
+        spec: ClusterSpec | None = None,
+        /,
+        *,
+        mode: Mode = ...,
+        login: Login | str | None = None,
+        from_: Data = (),
+        **fields: Unpack[CommonSpecFields],
+    ) -> Cluster: ...
 
 
 # Options.
@@ -249,7 +262,7 @@ class Pool:
             if _get_option(self.config, "skip"):
                 pytest.skip(error.message)
             raise
-        return blocking.Cluster(api.Cluster(result.deployment, result))
+        return blocking.wrap_handle(api.make_handle(result.deployment, result))
 
     def _record(self, spec: ClusterSpec) -> None:
         """Record the cluster of a worker, so that the main process can delete it if the worker does not."""
@@ -351,7 +364,7 @@ def valkey_cluster_factory(request: pytest.FixtureRequest) -> Iterator[ClusterFa
     ) -> Cluster:
         return pool.get(_build_spec(request.config, spec, fields), _to_login(login), from_)
 
-    yield factory
+    yield cast("ClusterFactory", factory)
     pool.close()
 
 
@@ -430,26 +443,25 @@ def valkey_cluster_client(valkey_clean_cluster: Cluster) -> Iterator[RedisCluste
 
 
 @pytest.fixture
-def valkey_standalone(request: pytest.FixtureRequest, valkey_cluster_factory: ClusterFactory) -> Cluster:
+def valkey_standalone(request: pytest.FixtureRequest, valkey_cluster_factory: ClusterFactory) -> ReplicationGroup:
     """An empty standalone server. It is shared between tests, and reset before each one.
 
     For replicas, a password or custom settings, call `valkey_cluster_factory` with ``mode="standalone"``.
     """
-    return _reset_cluster(valkey_cluster_factory(mode="standalone"), request.config)
+    group = valkey_cluster_factory(mode="standalone")
+    group.reset(timeout=_get_timeout(request.config))
+    return group
 
 
 @pytest.fixture
-def valkey_sentinel(request: pytest.FixtureRequest, valkey_cluster_factory: ClusterFactory) -> Cluster:
+def valkey_sentinel(request: pytest.FixtureRequest, valkey_cluster_factory: ClusterFactory) -> ReplicationGroup:
     """An empty primary with two replicas and three Sentinels. It is reset before each test.
 
     For other node counts, a password or custom settings, call `valkey_cluster_factory` with ``mode="sentinel"``.
     """
-    return _reset_cluster(valkey_cluster_factory(mode="sentinel"), request.config)
-
-
-def _reset_cluster(cluster: Cluster, config: pytest.Config) -> Cluster:
-    cluster.reset(timeout=_get_timeout(config))
-    return cluster
+    group = valkey_cluster_factory(mode="sentinel")
+    group.reset(timeout=_get_timeout(request.config))
+    return group
 
 
 # The cluster of `valkey-bootstrap run`.

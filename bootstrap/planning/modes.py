@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, Protocol, TypeVar
 
 Mode = Literal["cluster", "standalone", "sentinel"]
+ReplicationMode = Literal["standalone", "sentinel"]
 
 DEFAULT_SENTINELS = 3
 DEFAULT_SENTINEL_PORT = 26379

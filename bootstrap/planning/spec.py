@@ -93,8 +93,8 @@ SENTINEL_FIELDS = ("sentinels", "quorum", "sentinel_port", "primary_name", "sent
 """The fields of a specification that apply only in ``sentinel`` mode."""
 
 
-class SpecFields(TypedDict, total=False):
-    """The fields of a `ClusterSpec` as keyword arguments."""
+class CommonSpecFields(TypedDict, total=False):
+    """`SpecFields` without `mode`, for overloads that depend on the mode."""
 
     name: str
     nodes: int
@@ -121,7 +121,6 @@ class SpecFields(TypedDict, total=False):
     modules: Sequence[str]
     settings: Mapping[str, SettingValue]
     state_root: str | None
-    mode: Mode
     sentinels: int | None
     quorum: int | None
     sentinel_port: int | Literal["auto"] | None
@@ -129,6 +128,12 @@ class SpecFields(TypedDict, total=False):
     sentinel_settings: Mapping[str, SettingValue]
     sentinel_auth: bool
     allow_eviction: bool
+
+
+class SpecFields(CommonSpecFields, total=False):
+    """The fields of a `ClusterSpec` as keyword arguments."""
+
+    mode: Mode
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,8 @@ FIELDS: valkey_bootstrap.SpecFields = {"nodes": 6, "replicas": 1, "base_port": "
 
 def constants(cluster: valkey_bootstrap.Cluster | blocking.Cluster) -> None:
     assert_type(cluster.name, str)
+    assert_type(cluster.url, str)
+    assert_type(cluster.env, dict[str, str])
     assert_type(cluster.mode == "sentinel", bool)
     assert_type(cluster.primary_name, str | None)
     assert_type(cluster.plan, valkey_bootstrap.Plan | None)
@@ -160,9 +162,9 @@ def pure() -> None:
 
 async def refused() -> None:
     """Calls that type checkers must refuse. If they accepted one, they would report its comment as unused."""
-    await valkey_bootstrap.create(node=3)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
-    await valkey_bootstrap.create(nodes="3")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    await valkey_bootstrap.create(runtime="podman")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    await valkey_bootstrap.create(node=3)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue]
+    await valkey_bootstrap.create(nodes="3")  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType]
+    await valkey_bootstrap.create(runtime="podman")  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType]
     valkey_bootstrap.snippet("telnet", valkey_bootstrap.plan())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
 
@@ -235,3 +237,30 @@ async def faults(cluster: valkey_bootstrap.Cluster, same: blocking.Cluster) -> N
     for cause in (same.freeze, same.cut, same.partition, same.fill_memory, same.hold_slot):
         assert_type(cause(key="order:1", timeout=5), valkey_bootstrap.Fault)
     assert_type(await cluster.heal(), valkey_bootstrap.Status)
+
+
+async def clients_by_mode(mode: Literal["cluster", "standalone", "sentinel"], unknown: dict[str, Any]) -> None:
+    async with valkey_bootstrap.cluster(mode="sentinel", keep=True, login="secret") as group:
+        assert_type(group, valkey_bootstrap.ReplicationGroup)
+        _ = assert_type(group.client(), redis.asyncio.Redis)
+        constants(group)
+    with blocking.cluster(mode="standalone", replicas=1) as server:
+        assert_type(server.client(), redis.Redis)
+        _ = assert_type(server.async_client(), redis.asyncio.Redis)
+        constants(server)
+    assert_type(await valkey_bootstrap.create(mode="standalone", retain=True), valkey_bootstrap.ReplicationGroup)
+    assert_type(blocking.create(mode="sentinel"), blocking.ReplicationGroup)
+    assert_type(blocking.create(mode="cluster"), blocking.Cluster)
+    assert_type(blocking.create(mode=mode), blocking.Cluster)
+    cluster_client: redis.RedisCluster = blocking.create(**unknown).client()
+    cluster_client.close()
+    attached = blocking.attach("cache")
+    if isinstance(attached, blocking.ReplicationGroup):
+        assert_type(attached.client(), redis.Redis)
+
+
+def settings_as_in_toml(cluster: blocking.Cluster) -> str:
+    cluster.configure({"hz": 20, "appendonly": False})
+    valkey_bootstrap.plan(settings={"hz": 20, "save": ""})
+    value: str = valkey_bootstrap.ClusterSpec(settings={"hz": 20}).settings["hz"]
+    return value

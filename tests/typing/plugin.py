@@ -34,7 +34,8 @@ def test_fixtures(
     valkey_cluster_client.set("key", "value")
     assert_type(valkey_cluster_factory(), blocking.Cluster)
     assert_type(valkey_cluster_factory(valkey_bootstrap.ClusterSpec(), nodes=3, replicas=0), blocking.Cluster)
-    valkey_cluster_factory(node=3)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+    assert_type(valkey_cluster_factory(mode="standalone").client(), redis.Redis)
+    valkey_cluster_factory(node=3)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue]
 
 
 def test_the_cluster_of_run(valkey_run_cluster: blocking.Cluster) -> None:
