@@ -10,8 +10,8 @@ from typing import Any
 
 from valkey_bootstrap.cli.input_files import read_config
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec
-from valkey_bootstrap.planning.spec_parsing import parse_spec
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, parse_spec
 from valkey_bootstrap.planning.text import listing
 
 
@@ -46,7 +46,7 @@ class ConfigFile:
 
     def restrict_to(self, names: Collection[str]) -> ConfigFile:
         """Return a copy that drops other fields with a warning. Unknown fields are kept, to be rejected later."""
-        ignored = [name for name in self.fields if name in SPEC_FLAGS and name not in names]
+        ignored = [name for name in self.fields if name in INPUT_FIELDS and name not in names]
         fields = {name: value for name, value in self.fields.items() if name not in ignored}
         if self.sources:
             ignored.append("from")
@@ -65,7 +65,7 @@ class ConfigFile:
         Raises:
             SpecError: the file has unknown fields. One of them may be a misspelled `name`.
         """
-        ignored = SPEC_FLAGS.keys() - {"name", "runtime"}
+        ignored = INPUT_FIELDS - {"name", "runtime"}
         return parse_spec({name: value for name, value in self.fields.items() if name not in ignored})
 
 

@@ -17,8 +17,8 @@ from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
 from valkey_bootstrap.planning.modes import DEFAULT_PRIMARY_NAME, DEFAULT_SENTINEL_PORT, DEFAULT_SENTINELS
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, SPEC_FLAGS, ClusterSpec, RuntimeKind
-from valkey_bootstrap.planning.spec_parsing import parse_spec
+from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec, RuntimeKind
+from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, expand_primaries, parse_spec
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.security.protection import Certificates, Login
@@ -75,10 +75,11 @@ def spec_options(
             help="Number of nodes, primaries and replicas together. Sentinels do not count.  [default: 6 for a"
             " cluster]",
         ),
+        _option("--primaries", field="primaries", metavar="N", help="Number of primaries, in place of --nodes."),
         _option(
             "--replicas", field="replicas", metavar="R",
-            help="Number of replicas of each primary.  [default: 1 from 6 nodes on, otherwise 0; 2 with"
-            " Sentinels]",
+            help="Number of replicas of each primary.  [default: 1 from 6 nodes or --primaries 3 on, otherwise 0; 2"
+            " with Sentinels]",
         ),
         mode_option,
         _option(*name_flags, "name", field="name", metavar="NAME", help=f"Name of the new cluster.  [default: {name}]"),
@@ -461,7 +462,11 @@ def read_spec(
         for message in config.warnings:
             show_warning(output, message)
     file_values = dict(values)
-    values |= {name: value for name, value in flags.items() if name in SPEC_FLAGS and value not in (None, ())}
+    values |= {name: value for name, value in flags.items() if name in INPUT_FIELDS and value not in (None, ())}
+    # These are two ways to set the size, so the one from the stronger source replaces the other.
+    weaker, stronger = sorted(("nodes", "primaries"), key=partial(_precedence, flags))
+    if _precedence(flags, weaker) < _precedence(flags, stronger):
+        values.pop(weaker, None)
     if flags.get("no_publish") is not None:
         values["publish"] = not flags["no_publish"]
     problems: list[Problem] = []
@@ -479,7 +484,15 @@ def read_spec(
         raise SpecError([*problems, *error.problems]) from None
     if problems:
         raise SpecError(problems)
-    return spec, frozenset(values)
+    return spec, frozenset(expand_primaries(values))
+
+
+def _precedence(flags: Mapping[str, Any], name: str) -> int:
+    """Rank the source of a value: 2 for a flag, 1 for an environment variable, otherwise 0."""
+    if flags.get(name) is None:
+        return 0
+    source = click.get_current_context().get_parameter_source(name)
+    return 1 if source is click.core.ParameterSource.ENVIRONMENT else 2
 
 
 def _parse_settings(field: str, assignments: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:

@@ -22,7 +22,13 @@ T = TypeVar("T")
 
 RERUN_HINT = "run the same command again to continue"
 
-_FIELD_FLAGS = {**SPEC_FLAGS, "password": "--password-file", "generate": "--generate-password", "acl": "--acl-file"}
+_FIELD_FLAGS = {
+    **SPEC_FLAGS,
+    "primaries": "--primaries",
+    "password": "--password-file",
+    "generate": "--generate-password",
+    "acl": "--acl-file",
+}
 """Field of `ClusterSpec` or `Login` -> its flag, for error messages."""
 
 _STDERR_DESCRIPTOR = 2

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, get_args
 
 from valkey_bootstrap.errors import Problem, SpecError
-from valkey_bootstrap.planning.field_values import format_settings
-from valkey_bootstrap.planning.spec import BOOLEAN_FIELDS, LIST_FIELDS, SPEC_FLAGS, ClusterSpec
+from valkey_bootstrap.planning.field_values import format_settings, is_between
+from valkey_bootstrap.planning.modes import ReplicationMode
+from valkey_bootstrap.planning.spec import BOOLEAN_FIELDS, LIST_FIELDS, MAX_NODES, SPEC_FLAGS, ClusterSpec
+
+INPUT_FIELDS = frozenset({*SPEC_FLAGS, "primaries"})
+"""The names that `parse_spec` accepts."""
+
+_PRIMARIES_FOR_FAILOVER = 3
 
 
 def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
     """Return the specification for values from flags, the environment or TOML. Numbers may be passed as strings."""
+    raw = expand_primaries(raw)
     unknown = [Problem(name, "no such field", _unknown_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
     values = {name: _parse_field(name, value) for name, value in raw.items() if name in SPEC_FLAGS}
     spec = ClusterSpec(**values)
@@ -22,7 +29,38 @@ def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
     return spec
 
 
-_NUMBER_FIELDS = ("nodes", "replicas", "min_primaries", "base_port", "sentinels", "quorum", "sentinel_port")
+def expand_primaries(raw: Mapping[str, object]) -> dict[str, object]:
+    """Replace ``primaries`` with the ``nodes`` and ``replicas`` that result in that many. Raises `SpecError`."""
+    values = dict(raw)
+    if "primaries" not in values:
+        return values
+    primaries = _parse_field("primaries", values.pop("primaries"))
+    if not is_between(primaries, 1, MAX_NODES):
+        raise SpecError([Problem("primaries", f"{primaries!r} is not a number of primaries", f"use 1 to {MAX_NODES}")])
+    if values.get("mode") in get_args(ReplicationMode):
+        if primaries > 1:
+            raise SpecError([Problem("primaries", f"--mode {values['mode']} has one primary", "leave it out")])
+        return values
+    if "nodes" in values:
+        raise SpecError([Problem("primaries", "cannot be combined with --nodes", "leave out one of them")])
+    # As with --nodes, there are replicas by default only if they can take over automatically.
+    default_replicas = 1 if primaries >= _PRIMARIES_FOR_FAILOVER else 0
+    replicas = _parse_field("replicas", values.setdefault("replicas", default_replicas))
+    if is_between(replicas, 0, MAX_NODES):
+        values["nodes"] = primaries * (replicas + 1)
+    return values
+
+
+_NUMBER_FIELDS = (
+    "primaries",
+    "nodes",
+    "replicas",
+    "min_primaries",
+    "base_port",
+    "sentinels",
+    "quorum",
+    "sentinel_port",
+)
 
 
 def _parse_field(name: str, value: object) -> Any:
@@ -49,10 +87,10 @@ def _split_at_commas(text: str) -> tuple[str, ...]:
 def _unknown_field_hint(name: str) -> str:
     from difflib import get_close_matches
 
-    similar = get_close_matches(name, SPEC_FLAGS, n=1)
+    similar = get_close_matches(name, INPUT_FIELDS, n=1)
     if similar:
         return f"did you mean {similar[0]}?"
-    return f"fields: {', '.join(sorted(SPEC_FLAGS))}"
+    return f"fields: {', '.join(sorted(INPUT_FIELDS))}"
 
 
 _BOOLEAN_VALUES = {

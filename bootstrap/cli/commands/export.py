@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.exports.clients import Client
     from valkey_bootstrap.reconcile.deployment import Deployment
 
-_TOPOLOGY_PARAMS = ("nodes", "replicas", "mode", *SENTINEL_FIELDS)
+_TOPOLOGY_PARAMS = ("nodes", "primaries", "replicas", "mode", *SENTINEL_FIELDS)
 _SERVER_PARAMS = ("image", "memory", "settings", "modules", "insecure")
 _KUBERNETES_PARAMS = ("storage", "storage_class", "single_machine", "openshift", "tool_image")
 FORMAT_PARAMS = {
@@ -71,6 +71,7 @@ _COMMON_PARAMS = (
 )
 @click.option("--per-node", is_flag=True, default=None, help="In a compose file: give each node its own container.")
 @click.option("--nodes", metavar="N", help="In a file: number of nodes.  [default: 6 for a cluster]")
+@click.option("--primaries", metavar="N", help="In a file: number of primaries, in place of --nodes.")
 @click.option("--replicas", metavar="R", help="In a file: replicas of each primary.  [default: as in `create`]")
 @click.option("--base-port", metavar="PORT", help="In a compose file: port of the first node.  [default: 6379]")
 @click.option(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -183,14 +184,17 @@ def reshard(
     "--nodes",
     type=click.IntRange(min=1),
     metavar="N",
-    help="New number of nodes, primaries and replicas together.  [required]",
+    help="New number of nodes, primaries and replicas together.",
+)
+@click.option(
+    "--primaries", type=click.IntRange(min=1), metavar="N", help="New number of primaries, in place of --nodes."
 )
 @click.option(
     "--replicas", type=click.IntRange(min=0), metavar="R",
     help="New number of replicas of each primary.  [default: as now]",
 )  # fmt: skip
 @_reshape_options(options.cluster_argument())
-def scale(nodes: int | None, replicas: int | None, **flags: Any) -> None:
+def scale(nodes: int | None, primaries: int | None, replicas: int | None, **flags: Any) -> None:
     """Change the number of nodes of a cluster.
 
     The command starts or deletes servers, and spreads the slots and the replicas again. The nodes with the highest
@@ -198,12 +202,26 @@ def scale(nodes: int | None, replicas: int | None, **flags: Any) -> None:
 
     If the command is interrupted, run it again to continue.
     """
-    reject_positional_count(flags["words"], nodes)
+    reject_positional_count(flags["words"], nodes or primaries)
+    if primaries is not None:
+        if nodes is not None:
+            raise UsageError("--primaries cannot be combined with --nodes", hint="leave out one of them")
+        _change_topology(partial(_scale_primaries, primaries, replicas), flags)
+        return
     if nodes is None:
         raise UsageError(
             "--nodes is missing", hint=f"give the new number of nodes: {with_option(raw_args(), '--nodes', 'N')}"
         )
     _change_topology(lambda cluster, kwargs: cluster.scale(nodes, replicas, **kwargs), flags)
+
+
+async def _scale_primaries(primaries: int, replicas: int | None, cluster: Cluster, kwargs: Changing) -> ShapeChange:
+    from valkey_bootstrap.reconcile.deployment import require_managed
+
+    replicas_each = replicas
+    if replicas_each is None:
+        replicas_each = require_managed(cluster._deployment).spec.replicas_each  # noqa: SLF001 - not public
+    return await cluster.scale(primaries * (replicas_each + 1), replicas, **kwargs)
 
 
 def _change_topology(
