@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap import BootstrapError, ClusterSpec, Login, SpecFields
     from valkey_bootstrap.api import Source
     from valkey_bootstrap.blocking import Cluster, ReplicationGroup
+    from valkey_bootstrap.config.config_file import ConfigFile
     from valkey_bootstrap.planning.modes import Mode, ReplicationMode
     from valkey_bootstrap.planning.plan import Plan
     from valkey_bootstrap.planning.spec import CommonSpecFields, RuntimeKind
@@ -52,6 +53,7 @@ _FIXTURES = {
     "valkey_standalone", "valkey_sentinel",
 }  # fmt: skip
 _POOL_KEY = pytest.StashKey["Pool"]()
+_CONFIG_LABEL_KEY = pytest.StashKey[str]()
 _RUN_KEY = pytest.StashKey["Run"]()
 
 
@@ -92,6 +94,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         ("runtime", "where servers run: auto, docker or process"),
         ("image", "the image of the containers"),
         ("server", "the server binary of local processes"),
+        ("config", "a file that describes `valkey_cluster`, in place of [tool.valkey-bootstrap] in pyproject.toml"),
     ):
         group.addoption(f"--valkey-{name}", metavar=name.upper(), help=description)
         parser.addini(f"valkey_{name}", description)
@@ -329,14 +332,25 @@ class Pool:
 
 
 @pytest.fixture(scope="session")
-def valkey_cluster_spec() -> ClusterSpec | SpecFields | None:
+def valkey_cluster_spec(request: pytest.FixtureRequest) -> ClusterSpec | SpecFields | None:
     """The specification of `valkey_cluster`. Override this fixture to return a `ClusterSpec` or a dict of its fields.
+
+    By default, it comes from ``--valkey-config``, or from ``[tool.valkey-bootstrap]`` in ``pyproject.toml``.
 
     In a dict, ``from_`` sets the seed data that `valkey_clean_cluster` restores before each test; see `Cluster.load`.
 
     All tests share the cluster, so put the override in the top-level ``conftest.py``.
     """
-    return None
+    config = request.config
+    file = _find_config_file(config)
+    if file is None:
+        return None
+    config.stash[_CONFIG_LABEL_KEY] = file.label
+    getattr(config, "workeroutput", {})["valkey_config"] = file.label
+    file = file.for_another_cluster().for_runtime(_get_option(config, "runtime"))
+    for message in file.warnings:
+        _warn(config, message)
+    return cast("SpecFields", file.as_arguments(_spec_options(config)))
 
 
 @pytest.fixture(scope="session")
@@ -536,17 +550,52 @@ def _get_timeout(config: pytest.Config) -> float:
     return float(config.getini("valkey_timeout"))
 
 
+def _find_config_file(config: pytest.Config) -> ConfigFile | None:
+    from valkey_bootstrap.config.config_file import ConfigFile
+    from valkey_bootstrap.config.project import find_project_config, refuse_insecure
+
+    directory = config.invocation_params.dir
+    if config.getoption("valkey_config"):
+        return ConfigFile.read(directory / config.getoption("valkey_config"))
+    if config.getini("valkey_config"):
+        return ConfigFile.read(config.rootpath / config.getini("valkey_config"))
+    if not directory.is_relative_to(config.rootpath):
+        directory = config.rootpath
+    file = find_project_config(directory, partial(_warn, config))
+    if file is not None:
+        refuse_insecure(file, "--valkey-config")
+    return file
+
+
+def _spec_options(config: pytest.Config) -> dict[str, str]:
+    """Return the fields that the plugin's options override."""
+    options = {name: _get_option(config, name) for name in ("runtime", "image", "server")}
+    return {name: value for name, value in options.items() if value}
+
+
 def _build_spec(config: pytest.Config, spec: ClusterSpec | None, fields: Mapping[str, Any]) -> ClusterSpec:
     from valkey_bootstrap import ClusterSpec
 
-    options = {name: _get_option(config, name) for name in ("runtime", "image", "server")}
-    flags = {name: value for name, value in options.items() if value}
-    merged = replace(spec or ClusterSpec(), **{**fields, **flags})
+    merged = replace(spec or ClusterSpec(), **{**fields, **_spec_options(config)})
     # A port in the specification is kept. Otherwise the cluster gets free ones.
     return replace(merged, name=ClusterSpec().name, base_port=merged.base_port or "auto")
 
 
 # Reports.
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any) -> None:
+    """Record which configuration file a pytest-xdist worker has used."""
+    label = getattr(node, "workeroutput", {}).get("valkey_config")
+    if label:
+        node.config.stash[_CONFIG_LABEL_KEY] = label
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Name the configuration file, if a test has used one."""
+    if _CONFIG_LABEL_KEY in config.stash:
+        terminalreporter.write_line(f"valkey_cluster: using {config.stash[_CONFIG_LABEL_KEY]}")
 
 
 def _warn(config: pytest.Config, message: str, test: str = "") -> None:

@@ -41,7 +41,7 @@ from valkey_bootstrap.redaction import mask_url_credentials
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
-    from valkey_bootstrap.cli.config_file import ConfigFile
+    from valkey_bootstrap.config.config_file import ConfigFile
     from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.operations.state.preview import Preview
     from valkey_bootstrap.planning.plan import Node

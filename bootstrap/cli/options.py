@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 import click
 
-from valkey_bootstrap.cli.config_file import ConfigFile
-from valkey_bootstrap.cli.input_files import read_first_line, read_text
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
+from valkey_bootstrap.config.config_file import ConfigFile
+from valkey_bootstrap.config.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
 from valkey_bootstrap.planning.modes import DEFAULT_PRIMARY_NAME, DEFAULT_SENTINEL_PORT, DEFAULT_SENTINELS
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec, RuntimeKind
@@ -195,7 +195,8 @@ def spec_options(
         click.option(
             "--config", type=click.Path(dir_okay=False, path_type=Path), envvar=f"{PREFIX}_CONFIG", metavar="FILE",
             callback=_read_config_file,
-            help="TOML file with values for these flags, or a valkey.conf. Flags and variables override it.",
+            help="TOML file with values for these flags, or a valkey.conf. Flags and variables override it."
+            "  [default: the table tool.valkey-bootstrap in pyproject.toml]",
         ),
     )  # fmt: skip
 

@@ -60,6 +60,12 @@ def show_warning(output: OutputOptions, message: str) -> None:
     make_progress(output)(Event("warning.raised", "", 0.0, {"message": message}))
 
 
+def show_note(output: OutputOptions, message: str) -> None:
+    """Show a note on stderr before the work begins, unless the flags ask for quiet output."""
+    if output.shows_messages or output.progress == "json":
+        make_progress(output)(Event("note.made", "", 0.0, {"message": message, "important": True}))
+
+
 class JsonProgress(Progress):
     """One JSON object per line: ``event``, ``cluster``, ``at`` in seconds, and the event's fields."""
 

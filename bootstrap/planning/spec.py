@@ -87,6 +87,7 @@ class _DefaultNodeCount(int):
 _DEFAULT_CLUSTER_NODES = _DefaultNodeCount(6)
 
 BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls", "sentinel_auth", "allow_eviction")
+CONTAINER_FIELDS = ("image", "announce", "announce_host", "audience", "publish", "expose", "ephemeral", "memory")
 LIST_FIELDS = ("extra_replica_of", "zones", "modules")
 
 SENTINEL_FIELDS = ("sentinels", "quorum", "sentinel_port", "primary_name", "sentinel_settings", "sentinel_auth")
@@ -434,8 +435,7 @@ def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
 def container_only_flag(spec: ClusterSpec) -> str:
     """Return the flag of a field that is set and applies to containers only; "" if none is set."""
     default = ClusterSpec.__dataclass_fields__
-    fields = ("image", "announce", "announce_host", "audience", "publish", "expose", "ephemeral", "memory")
-    for name in fields:
+    for name in CONTAINER_FIELDS:
         # Local processes announce a host name, too, if clients on other machines can connect.
         if name == "announce_host" and spec.bind is not None:
             continue

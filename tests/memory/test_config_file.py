@@ -4,7 +4,7 @@ import click
 import pytest
 
 from valkey_bootstrap.cli.app import COMMANDS, cli
-from valkey_bootstrap.cli.config_file import ConfigFile
+from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster
 
 

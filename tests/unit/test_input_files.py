@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from valkey_bootstrap import UsageError
-from valkey_bootstrap.cli.input_files import MAX_MEGABYTES, read_config, read_first_line, read_text
+from valkey_bootstrap.config.input_files import MAX_MEGABYTES, read_config, read_first_line, read_text
 
 CONFIGURATION = """\
 # Servers of the shop

@@ -12,7 +12,7 @@ import click
 
 from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.context import ClusterCliContext
-from valkey_bootstrap.cli.input_files import read_first_line, read_text
+from valkey_bootstrap.config.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.planning.text import listing, plural

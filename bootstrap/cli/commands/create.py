@@ -19,6 +19,7 @@ from valkey_bootstrap.cli.context import (
 )
 from valkey_bootstrap.cli.create_output import observe_creation, show_created
 from valkey_bootstrap.cli.dry_run import show_plan
+from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.signals import RERUN_HINT
 from valkey_bootstrap.cli.suggestions import misplaced_command_error
 from valkey_bootstrap.errors import UsageError
@@ -47,6 +48,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     """
     flags["name"] = pop_name(flags)
     ctx = CliContext(flags)
+    flags["config"] = choose_config(flags, ctx)
     login = options.pop_login(flags)
     certificates = options.pop_certificates(flags)
     sources = options.pop_sources(flags)

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, get_args
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.config_file import ConfigFile
 from valkey_bootstrap.cli.context import CliContext, ClusterCliContext, pop_clusters, reject_multiple_clusters
 from valkey_bootstrap.cli.progress import show_warning
+from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable, UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, snippet
@@ -189,13 +189,13 @@ def _check_format_flags(kind: str) -> None:
 
 
 def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> ClusterSpec:
-    """Build the spec of the exported cluster. Only `fields` are read from the flags and ``--config``."""
-    config: ConfigFile | None = flags["config"]
+    """Build the spec of the exported cluster. Only `fields` are read from the flags and the file."""
     names, default = pop_clusters({**flags, "config": None})
     reject_multiple_clusters(names)
     # An omitted boolean flag must not override the configuration file.
     values = {name: flags[name] for name in fields if flags[name] is not False}
     values["name"] = next(iter(names), default or None)
+    config = choose_config({**flags, "name": values["name"], "runtime": None}, ctx)
     if config is not None:
         values["config"] = config.restrict_to({"name", *fields})
     spec, explicit_fields = options.read_spec(values, ctx.output)

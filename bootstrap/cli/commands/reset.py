@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.config_file import ConfigFile
 from valkey_bootstrap.cli.context import ClusterCliContext, raw_args
+from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import with_option
 from valkey_bootstrap.planning.plan import FORMAT_VERSION

@@ -18,6 +18,7 @@ import click
 
 from valkey_bootstrap.cli import create_output, options, signals
 from valkey_bootstrap.cli.context import CliContext, Exit
+from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.exports.environment import NON_CLUSTER_VARIABLES
 from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
@@ -74,6 +75,10 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
     it.
     """
     ctx = CliContext(flags)
+    config = choose_config(flags, ctx)
+    if config is not None and config.is_project:
+        # Tests must neither empty the development cluster nor collide with its ports.
+        flags["config"] = config.for_another_cluster()
     login = options.pop_login(flags)
     certificates = options.pop_certificates(flags)
     _check_variable_names(url_variables)

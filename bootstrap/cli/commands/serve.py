@@ -15,6 +15,7 @@ from valkey_bootstrap.cli.commands.logs import follow_log
 from valkey_bootstrap.cli.context import CliContext, print_lines
 from valkey_bootstrap.cli.create_output import show_created
 from valkey_bootstrap.cli.progress import show_warning
+from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.signals import Interrupted
 from valkey_bootstrap.concurrency import first_exception
 from valkey_bootstrap.errors import UsageError
@@ -55,11 +56,13 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
     ctx = CliContext(flags)
     if positionals:
         _check_positional_name(positionals[0], ctx.output)
+    flags["runtime"] = "process"
+    flags["config"] = choose_config(flags, ctx)
     login = options.pop_login(flags)
     certificates = options.pop_certificates(flags)
     sources = options.pop_sources(flags)
     output = ctx.output
-    spec, explicit_fields = options.read_spec({**flags, "runtime": "process"}, output)
+    spec, explicit_fields = options.read_spec(flags, output)
     marker = HealthyFile(healthy_file)
     from valkey_bootstrap.api import Cluster, make_access, make_sources
     from valkey_bootstrap.operations.lifecycle.create import CreateOptions

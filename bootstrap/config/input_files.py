@@ -86,8 +86,7 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
         if _SERVER_SETTING.match(first_line):
             return _parse_server_config(file, text)
         raise UsageError(f"`{file}` is not TOML: {error}", code="bad-config") from error
-    # Flags have hyphens, where fields have underscores.
-    return {name.replace("-", "_"): value for name, value in fields.items()}, ()
+    return fields, ()
 
 
 def _numbered_lines(text: str) -> Iterator[tuple[int, str]]:

@@ -1,0 +1,154 @@
+"""Reads the file of ``--config``, or the table in ``pyproject.toml``. Both describe a cluster for a whole team."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from valkey_bootstrap.config.input_files import read_config
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.planning.spec import CONTAINER_FIELDS, ClusterSpec
+from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, expand_primaries, parse_spec
+from valkey_bootstrap.planning.text import listing
+
+PYPROJECT = "pyproject.toml"
+TABLE = "[tool.valkey-bootstrap]"
+
+_PORT_FIELDS = ("base_port", "sentinel_port")
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigFile:
+    """The contents of a configuration file.
+
+    Args:
+        fields: the spec fields. They are not validated yet, since flags may override them.
+        sources: the seed data, with paths that are valid in the working directory. None if the file lists none.
+        warnings: one for each line that has no effect.
+        is_project: whether the fields come from the table in a ``pyproject.toml``.
+    """
+
+    path: Path
+    fields: Mapping[str, Any]
+    sources: tuple[str, ...] | None
+    warnings: tuple[str, ...]
+    is_project: bool = False
+
+    @classmethod
+    def read(cls, path: Path) -> ConfigFile:
+        document, warnings = read_config(path)
+        is_project = "tool" in document or "project" in document
+        if is_project:
+            document = _project_table(path, document)
+        # Flags have hyphens, where fields have underscores.
+        fields = {name.replace("-", "_"): value for name, value in document.items()}
+        if "state_root" in fields:
+            raise UsageError(
+                f"`{path}` cannot set state_root: commands without this file would not find the cluster",
+                code="bad-config",
+                hint="use --state-root or VALKEY_BOOTSTRAP_STATE_ROOT instead",
+            )
+        sources = None
+        if "from" in fields:
+            sources = _parse_sources(path, fields.pop("from"))
+        return cls(path, fields, sources, warnings, is_project)
+
+    @property
+    def label(self) -> str:
+        """The file's name in messages."""
+        return f"{TABLE} in `{self.path}`" if self.is_project else f"`{self.path}`"
+
+    def without(self, *names: str) -> ConfigFile:
+        return replace(self, fields={name: value for name, value in self.fields.items() if name not in names})
+
+    def for_another_cluster(self) -> ConfigFile:
+        """Return a copy without the name and the ports, for a cluster that runs beside the one described."""
+        return self.without("name", *(name for name in _PORT_FIELDS if self.fields.get(name) != "auto"))
+
+    def for_runtime(self, runtime: str | None) -> ConfigFile:
+        """Return a copy that drops the fields of the other runtime with a warning."""
+        if runtime == "docker":
+            return self._ignoring(["server", "bind"])
+        if runtime != "process":
+            return self
+        names = set(CONTAINER_FIELDS)
+        if "bind" in self.fields:
+            names.remove("announce_host")
+        return self._ignoring(names)
+
+    def restrict_to(self, names: Collection[str]) -> ConfigFile:
+        """Return a copy that drops other fields with a warning. Unknown fields are kept, to be rejected later."""
+        return replace(self._ignoring({"from", *INPUT_FIELDS.difference(names)}), sources=None)
+
+    def _ignoring(self, names: Collection[str]) -> ConfigFile:
+        ignored = [name for name in self.fields if name in names]
+        if self.sources and "from" in names:
+            ignored.append("from")
+        if not ignored:
+            return self
+        warning = f"these fields of `{self.path}` have no effect here: {listing(ignored, 20)}"
+        return replace(self.without(*ignored), warnings=(*self.warnings, warning))
+
+    def as_arguments(self, overrides: Mapping[str, object]) -> dict[str, Any]:
+        """Return the fields and the seed data as keyword arguments for the Python API. Raises `SpecError`."""
+        values = expand_primaries({**self.fields, **overrides})
+        spec = parse_spec(values)
+        arguments = {name: getattr(spec, name) for name in values}
+        if spec.modules:
+            arguments["modules"] = spec.modules  # they may come from the setting `loadmodule`
+        if self.sources:
+            # The caller may change the working directory.
+            arguments["from_"] = [
+                os.path.realpath(source) if os.path.lexists(source) else source for source in self.sources
+            ]
+        return arguments
+
+    def allows_eviction(self) -> bool:
+        """Return the `allow_eviction` field. Raises `SpecError` if it is not a boolean."""
+        return parse_spec({"allow_eviction": self.fields.get("allow_eviction", False)}).allow_eviction
+
+    def lookup_spec(self) -> ClusterSpec:
+        """Return a spec with only the name and the runtime from the file.
+
+        Raises:
+            SpecError: the file has unknown fields. One of them may be a misspelled `name`.
+        """
+        ignored = INPUT_FIELDS - {"name", "runtime"}
+        return parse_spec({name: value for name, value in self.fields.items() if name not in ignored})
+
+
+def _project_table(file: Path, document: Mapping[str, Any]) -> dict[str, Any]:
+    match document:
+        case {"tool": {"valkey-bootstrap": dict(table)}}:
+            server = table.get("server")
+            if isinstance(server, str) and "/" in server and not server.startswith("~"):
+                # The table also applies in subdirectories.
+                table["server"] = str(file.absolute().parent / server)
+            return table
+        case _:
+            hint = f"add the line {TABLE}, and below it fields such as nodes = 3"
+            raise UsageError(f"`{file}` has no table {TABLE}", code="bad-config", hint=hint)
+
+
+def _parse_sources(file: Path, value: Any) -> tuple[str, ...]:
+    sources = value if isinstance(value, list) else [value]
+    if not all(isinstance(source, str) and source and "\0" not in source for source in sources):
+        hint = 'write from = "seed.txt", or from = ["dump.rdb", "seed.txt"]'
+        raise UsageError(f"`from` in `{file}` is neither a path nor a list of paths", code="bad-config", hint=hint)
+    # A pipe has no parent directory.
+    config_dir = Path(os.path.realpath(file)).parent if file.is_file() else Path.cwd()
+    return tuple(_resolve_source(source, config_dir) for source in sources)
+
+
+def _resolve_source(source: str, config_dir: Path) -> str:
+    """Resolve a source path against the configuration file's directory. Other sources are returned unchanged."""
+    path = config_dir / os.path.expanduser(source)  # noqa: PTH111 - `Path` raises an error for an unknown user
+    is_server_or_stdin = ":" in source or source == "-"
+    if is_server_or_stdin and not os.path.lexists(path):
+        return source
+    if path.is_relative_to(Path.cwd()) and not is_server_or_stdin:
+        return str(path.relative_to(Path.cwd()))
+    return str(path)
