@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.state.preview import Preview
     from valkey_bootstrap.planning.plan import Node
     from valkey_bootstrap.reconcile.deployment import Deployment
+    from valkey_bootstrap.runtimes import ListedCluster
 
 T = TypeVar("T")
 
@@ -160,6 +162,7 @@ class ClusterCliContext(CliContext):
         self._credentials = options.pop_credentials(flags)
         if not self._only_managed:
             self._credentials = with_url_credentials(self._credentials, self.urls)
+        self._location_flags = {name: flags[name] for name in ("runtime", "state_root")}
         self._runtime, self._state_root = pop_location(flags, self.query)
         self._external_seeds: tuple[str, ...] = ()
         self._warn_on_other_cluster = not (clusters or default)
@@ -207,12 +210,10 @@ class ClusterCliContext(CliContext):
     async def find_deployment(self, *, every_seed: bool = False) -> Deployment:
         """Look up the cluster and its nodes again on every call."""
         from valkey_bootstrap.api import make_access
-        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, open_cluster_or_seeds
+        from valkey_bootstrap.operations.lookup.find import open_cluster_or_seeds
         from valkey_bootstrap.reconcile.deployment import external_deployment
 
-        target = self._external_seeds or await find_cluster_or_seeds(
-            self.query, self._runtime, state_root=self._state_root
-        )
+        target = self._external_seeds or await self._find_target()
         access = make_access(self._credentials)
         if self._only_managed and isinstance(target, tuple):
             return external_deployment(target[0], access, ())
@@ -221,6 +222,21 @@ class ClusterCliContext(CliContext):
         self._external_seeds = target if isinstance(target, tuple) else ()
         self._warn_if_not_run_cluster(deployment)
         return deployment
+
+    async def _find_target(self) -> ListedCluster | tuple[str, ...]:
+        """Find the cluster. If the command line leaves open which one is meant, take that of the enclosing `run`."""
+        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds
+
+        try:
+            return await find_cluster_or_seeds(self.query, self._runtime, state_root=self._state_root)
+        except UsageError as error:
+            run_info = current_run_cluster()
+            is_named = self.query.clusters or self.query.default
+            if run_info is None or is_named or error.code not in ("which-cluster", "no-such-cluster"):
+                raise
+        self.query = replace(self.query, clusters=(run_info.name,))
+        self._runtime, self._state_root = pop_location(dict(self._location_flags), self.query)
+        return await find_cluster_or_seeds(self.query, self._runtime, state_root=self._state_root)
 
     def _warn_if_not_run_cluster(self, deployment: Deployment) -> None:
         """Warn if this is not the cluster of the enclosing `run`, since the tests it started would not notice."""

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterCliContext, raw_args
+from valkey_bootstrap.cli.context import ClusterCliContext, is_from_command_line, raw_args
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import with_option
+from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.text import listing
 
@@ -22,7 +23,9 @@ if TYPE_CHECKING:
 
 
 @click.command(short_help="Delete all keys, and load the cluster's first data again.")
-@options.cluster_argument("CLUSTER", "Name of the cluster. It cannot be left out, unless you give --config.")
+@options.cluster_argument(
+    "CLUSTER", "Name of the cluster. Required, except with --config or for a cluster that `run` created."
+)
 @click.option(
     "--from", "given", multiple=True, metavar="SOURCE",
     help="Load this data instead, this time. A SOURCE is the same as for `load`. Repeatable.",
@@ -50,8 +53,12 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     allow_eviction = flags.pop("allow_eviction")
     if allow_eviction is None:
         allow_eviction = config is not None and config.allows_eviction()
+    implied = _implied_run_cluster(flags)
+    if implied:
+        flags["words"] = (implied.name,)
     ctx = ClusterCliContext(flags)
-    _require_name(ctx.query.clusters, ctx.query.name)
+    if not (ctx.query.clusters and ctx.query.name):
+        raise _name_required_error()
 
     async def read_sources(deployment: Deployment) -> Sources | None:
         from valkey_bootstrap.api import make_sources
@@ -68,6 +75,8 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
         return sources
 
     async def work(deployment: Deployment, preview: Preview | None = None) -> tuple[str, Sequence[str]]:
+        if implied and not implied.is_same(deployment):
+            raise _name_required_error()
         sources = await read_sources(deployment)
         await operation.reset(
             deployment,
@@ -90,14 +99,23 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     ctx.show(document, messages=[f'{title} "{name}" is reset, and {state}'])
 
 
-def _require_name(clusters: Sequence[str], name: str) -> None:
-    """Require an explicit name: an environment variable, an address or the default may select the wrong cluster."""
-    if not (clusters and name):
-        raise UsageError(
-            "`reset` deletes all keys, so it needs the name of the cluster",
-            code="which-cluster",
-            hint="give the name, which `valkey-bootstrap list` shows, or --config FILE",
-        )
+def _implied_run_cluster(flags: Mapping[str, Any]) -> RunCluster | None:
+    """Return the cluster of the enclosing `run`, if that created it and the user names no other one."""
+    run_info = current_run_cluster()
+    if run_info is None or not run_info.temporary:
+        return None
+    if flags["words"] or flags["config"] or is_from_command_line("cluster"):
+        return None
+    return run_info if flags["cluster"] in (None, run_info.name) else None
+
+
+def _name_required_error() -> UsageError:
+    """An environment variable, an address or the default may select the wrong cluster."""
+    return UsageError(
+        "`reset` deletes all keys, so it needs the name of the cluster",
+        code="which-cluster",
+        hint="give the name, which `valkey-bootstrap list` shows, or --config FILE",
+    )
 
 
 def _default_sources(deployment: Deployment, config: ConfigFile | None) -> Sequence[str]:

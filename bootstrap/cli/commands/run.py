@@ -174,9 +174,12 @@ def _make_run_cluster(cluster: Cluster, state_root: str | None) -> RunCluster:
     from valkey_bootstrap.reconcile.deployment import require_managed
     from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 
-    record = require_managed(create_output.get_create_result(cluster).deployment).record
+    result = create_output.get_create_result(cluster)
+    record = require_managed(result.deployment).record
     runtime: RuntimeKind = "process" if record.network is None else "docker"
-    return RunCluster(record.name, runtime, str(resolve_state_root(state_root)), record.created_at)
+    return RunCluster(
+        record.name, runtime, str(resolve_state_root(state_root)), record.created_at, temporary=result.made
+    )
 
 
 class ChildProcess:

@@ -20,6 +20,7 @@ class RunCluster(NamedTuple):
     runtime: RuntimeKind
     state_root: str
     created_at: str
+    temporary: bool = False  # whether `run` created the cluster
 
     def as_env(self) -> dict[str, str]:
         return {RUN_ENV_VAR: json.dumps(self._asdict())}
@@ -38,7 +39,7 @@ def current_run_cluster() -> RunCluster | None:
     """Return the cluster of the `run` command that started this process, or None."""
     try:
         document = json.loads(os.environ[RUN_ENV_VAR])
-        return RunCluster(*(document[name] for name in RunCluster._fields))
+        return RunCluster(**{name: document[name] for name in RunCluster._fields if name in document})
     except (KeyError, TypeError, ValueError):
         # The environment variable is unset, or was not set by `run`.
         return None
