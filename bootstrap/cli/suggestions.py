@@ -14,6 +14,30 @@ from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint
 _MIN_SIMILARITY = 0.8
 """How closely an argument must match a command. It may be a cluster name: "shop" is not a typo for `stop`."""
 
+_SYNONYMS: Mapping[str, tuple[str, ...]] = {
+    # A command of other tools -> this tool's arguments.
+    **dict.fromkeys(("up", "new", "init"), ("create",)),
+    **dict.fromkeys(("down", "destroy", "remove"), ("delete",)),
+    **dict.fromkeys(("shell", "connect", "exec", "repl"), ("cli",)),
+    **dict.fromkeys(("env", "url"), ("status", "-o", "env")),
+    **dict.fromkeys(("kubernetes", "k8s"), ("export", "--format", "kubernetes")),
+    "compose": ("export", "--format", "compose"),
+    "repair": ("doctor",),
+    "ps": ("list",),
+    "nodes": ("status",),
+    "flush": ("reset",),
+    "version": ("--version",),
+}
+_SERVER_COMMANDS = {"DBSIZE", "DEL", "FLUSHALL", "GET", "KEYS", "MONITOR", "PING", "PUBLISH", "SCAN", "SUBSCRIBE"}
+
+_CLIENT_FLAG_HINTS: Mapping[str, str] = {
+    # A flag of valkey-cli -> what to do in `cli`.
+    "-p": "pass the address as --node HOST:PORT, or leave it out",
+    "-u": "pass the URL without a flag",
+    "-a": "leave it out if this tool created the cluster; otherwise use --password-file FILE",
+    "--scan": "use `valkey-bootstrap cli KEYS '*'`",
+}
+
 
 def explain_click_error(error: click.ClickException, argv: Sequence[str], commands: Collection[str]) -> UsageError:
     """Convert a click parsing error into a `UsageError` with a hint."""
@@ -21,6 +45,8 @@ def explain_click_error(error: click.ClickException, argv: Sequence[str], comman
     if order_error:
         return order_error
     if isinstance(error, click.NoSuchOption):
+        if argv[0] == "cli" and error.option_name in _CLIENT_FLAG_HINTS:
+            return UsageError(f"`cli` has no flag {error.option_name}", hint=_CLIENT_FLAG_HINTS[error.option_name])
         suggestion = _command_for_flag(argv, error.option_name)
         if suggestion:
             return UsageError(f"`{argv[0]}` has no flag {error.option_name}", hint=f"use {suggestion}")
@@ -55,13 +81,32 @@ def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> Usa
     """Return the error for a first argument that is not a command."""
     name, *rest = argv
     matches = get_close_matches(name, commands, n=1, cutoff=_MIN_SIMILARITY)
-    if rest and rest[0] in commands:
+    if name == "help":
+        hint = f"use {format_command_hint(*rest[:1], '--help')}"
+    elif rest and rest[0] in commands:
         hint = f"use {format_command_hint(rest[0], '-c', name, *rest[1:])}"
+    elif name in _SYNONYMS:
+        hint = _synonym_hint(name, rest)
+    elif name.upper() in _SERVER_COMMANDS:
+        if name.upper() == "KEYS" and not rest:
+            rest = ["*"]
+        hint = f"use {format_command_hint('cli', name.upper(), *rest)}"
     elif matches:
         hint = f"did you mean {format_command_hint(matches[0], *rest)}?"
     else:
         hint = "see `valkey-bootstrap --help`"
     return UsageError(f"there is no command {name!r}", hint=hint)
+
+
+def _synonym_hint(name: str, args: Sequence[str]) -> str:
+    # These flags of `docker compose up` and `down` ask for what `create` and `delete` do anyway.
+    args = [arg for arg in args if arg not in ("-d", "--detach", "--wait", "--volumes")]
+    command = format_command_hint(*_SYNONYMS[name], *args)
+    if name == "down":
+        return f"{format_command_hint('stop', *args)} keeps the data, and {command} deletes it"
+    if name == "repair":
+        return f"{command} prints the repairs; {format_command_hint('heal', *args)} undoes injected faults"
+    return f"use {command}"
 
 
 def misplaced_options_error(

@@ -26,6 +26,8 @@ from valkey_bootstrap.runtimes.base import Record
 @click.option("--all", "all_", is_flag=True, help="Delete all clusters that this tool created.")
 @click.option("--orphans", is_flag=True, help="Delete clusters that a killed `run` or program left behind.")
 @click.option("--dry-run", is_flag=True, help="Only print which clusters would be deleted.")
+# The command never asks, but scripts pass these out of habit.
+@click.option("--yes", "-y", is_flag=True, hidden=True, expose_value=False)
 @options.location_options
 @options.output_options("text", "json", quiet="Print only warnings and errors.")
 def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
