@@ -22,6 +22,7 @@ from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, re
 from valkey_bootstrap.operations.lifecycle.delete import delete_locked, delete_temporary
 from valkey_bootstrap.operations.lifecycle.rollback import RollbackPolicy, rollback
 from valkey_bootstrap.operations.nodes.certificate_reload import reload_certificates
+from valkey_bootstrap.operations.nodes.port_conflicts import naming_orphans
 from valkey_bootstrap.operations.observe.liveness import monitor_liveness
 from valkey_bootstrap.operations.plan_inputs import plan_for_site, prepare_resources
 from valkey_bootstrap.operations.security.auth_check import warn_if_open
@@ -138,7 +139,8 @@ async def create_locked(
     # The pull time depends on the image registry and the connection, so the timeout starts afterwards.
     await runtime.fetch(record, reporter)
     creator.deadline.restart()
-    return await creator.run_on_free_ports(ctx)
+    async with naming_orphans(spec.name, runtime, spec.state_root):
+        return await creator.run_on_free_ports(ctx)
 
 
 async def plan_creation(
@@ -150,9 +152,9 @@ async def plan_creation(
         ctx = OperationContext(cluster, Reporter(spec.name), Deadline.after(DEFAULT_TIMEOUT), dry_run=True)
         await ctx.admit(Intent("create"))
     values = SecretValues.from_files((await runtime.stored_secrets(spec.name)).files)
-    return await plan_for_site(
-        values.conceal_spec(spec, record.spec if record else None), runtime, record, explicit_fields=explicit_fields
-    )
+    concealed = values.conceal_spec(spec, record.spec if record else None)
+    async with naming_orphans(spec.name, runtime, spec.state_root):
+        return await plan_for_site(concealed, runtime, record, explicit_fields=explicit_fields)
 
 
 @dataclass(frozen=True, slots=True)

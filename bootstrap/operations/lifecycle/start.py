@@ -11,6 +11,7 @@ from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_st
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create_locked
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.nodes.port_conflicts import naming_orphans
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped
 from valkey_bootstrap.operations.security.protection import login_from_access, open_deployment
 from valkey_bootstrap.operations.state.policy_table import Intent
@@ -50,7 +51,8 @@ async def start_selected(
         names = {(await find_node(cluster, ref)).name for ref in refs}
         await ctx.load_plan()
         await ctx.undo_node_faults(names)
-        await start_if_stopped(ctx, names)
+        async with naming_orphans(cluster.name, cluster.runtime):
+            await start_if_stopped(ctx, names)
         await driver_for(cluster).join(ctx, names)
         views = await mark_stopped(cluster, await ctx.all_clients.poll())
         return make_status(cluster, await ctx.final_state(), views)

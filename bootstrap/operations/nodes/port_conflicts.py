@@ -6,14 +6,16 @@ deletes its keys.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, suppress
 
-from valkey_bootstrap.errors import PortTaken, RuntimeUnavailable
+from valkey_bootstrap.errors import BootstrapError, PortTaken, RuntimeUnavailable
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.sentinel_file import peer_address
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
-from valkey_bootstrap.runtimes.base import Runtime
+from valkey_bootstrap.runtimes import list_clusters
+from valkey_bootstrap.runtimes.base import Record, Runtime
 
 
 async def find_taken_ports(plan: Plan, runtime: Runtime, stopped: Collection[str]) -> dict[int, str]:
@@ -66,3 +68,30 @@ def _uses_host_port(plan: Plan, node: PlannedNode) -> bool:
 def taken_ports_error(taken: Mapping[int, str], connecting: str) -> PortTaken:
     """Return the error for taken ports. `connecting` is ``the Sentinels``, ``a replica`` or ``a client``."""
     return PortTaken(f"{port_taken_error(taken).message}; {connecting} would connect there", ports=taken)
+
+
+@asynccontextmanager
+async def naming_orphans(cluster: str, runtime: Runtime, state_root: str | None = None) -> AsyncIterator[None]:
+    """If the block raises `PortTaken` because of orphans, name them, and the command that deletes them."""
+    try:
+        yield
+    except PortTaken as error:
+        records: list[Record] = []
+        with suppress(BootstrapError):
+            records += await runtime.inventory()
+            other_kind = "process" if runtime.kind == "docker" else "docker"
+            records += [listed.record for listed in (await list_clusters(other_kind, state_root=state_root)).clusters]
+        orphans = {port: name for port, name in _orphan_ports(records) if port in error.ports and name != cluster}
+        if not orphans:
+            raise
+        holders = {port: f'"{name}", an orphan of a killed `run` or test' for port, name in orphans.items()}
+        hint = f"delete the orphan with its data: `valkey-bootstrap delete {' '.join(sorted(set(orphans.values())))}`"
+        raise port_taken_error(error.ports | holders, hint=hint) from None
+
+
+def _orphan_ports(records: Iterable[Record]) -> Iterator[tuple[int, str]]:
+    for record in records:
+        for node in record.nodes:
+            if record.orphan and node.name in record.running:
+                yield node.port, record.name
+                yield node.addresses.bus_port, record.name
