@@ -116,7 +116,7 @@ class CliContext:
         if self.output.quiet and quiet is not None:
             print_lines(quiet)
         else:
-            print_lines(text, color=self.stdout.color)
+            print_lines(style.lay_out(text, self.stdout, self.output.state_root), color=self.stdout.color)
         for line in messages:
             self.output.print_message(line)
 
@@ -128,16 +128,12 @@ class CliContext:
             print_verbatim(text)
 
     def show_status(self, status: Status, document: object = None) -> None:
-        text = self.adapt_commands(render.format_status(status, self.stdout, self.output.verbose))
+        text = render.format_status(status, self.stdout, self.output.verbose)
         self.show(document or status.as_dict(), text, quiet=[hosts_line(status.nodes)])
 
     def reporter(self, deployment: Deployment) -> Reporter:
         """Return the progress reporter for an operation that is called directly."""
         return Reporter(deployment.name, self.progress)
-
-    def adapt_commands(self, lines: Iterable[str]) -> Iterable[str]:
-        """Adapt the commands in `lines` to how this tool was invoked."""
-        return (style.adapt_commands(line, self.output.state_root) for line in lines)
 
 
 class ClusterCliContext(CliContext):
@@ -196,7 +192,8 @@ class ClusterCliContext(CliContext):
         heading = f'{title} "{preview.name}":'
         lines = [f"{heading} there is nothing to do"]
         if preview.steps:
-            lines = [heading, *style.format_table(preview.steps, indent="  ", has_header=False), "Nothing was changed."]
+            steps = style.format_table(preview.steps, indent="  ", has_header=False)
+            lines = [heading, *map(style.Prose, steps), "Nothing was changed."]
         self.show(preview.as_dict(), lines)
 
     def run_on_deployment(self, work: Callable[[Deployment], Awaitable[T]]) -> T:

@@ -51,7 +51,7 @@ def report_ready(cluster: Cluster, output: OutputOptions, suffix: str = "") -> N
     else:
         subject = f"The cluster of {plural(len(cluster.nodes), 'server')}"
     stderr = style.stderr(output.color)
-    stderr.write(f"{subject} is {state} ({result.seconds:.1f}s){suffix}")
+    stderr.write_wrapped(f"{subject} is {state} ({result.seconds:.1f}s){suffix}")
     if output.verbose:
         stderr.write("\n".join([*render.timeline_lines(result.timeline, result.seconds), ""]))
 

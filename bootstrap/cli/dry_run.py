@@ -42,7 +42,7 @@ def show_plan(plan: Plan, output: OutputOptions) -> None:
         lines = [f"{entry['node']}: {entry['command']}" for entry in commands]
         stdout = style.stdout(output.color)
         text = render.format_plan(plan, stdout, lines)
-        print_lines((style.adapt_commands(line, output.state_root) for line in text), color=stdout.color)
+        print_lines(style.lay_out(text, stdout, output.state_root), color=stdout.color)
 
 
 def cluster_commands(plan: Plan) -> list[dict[str, str]]:

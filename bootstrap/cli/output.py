@@ -34,4 +34,4 @@ class OutputOptions:
     def print_message(self, message: str) -> None:
         """Write a status message to stderr, unless the flags suppress it."""
         if self.shows_messages:
-            style.stderr(self.color).write(style.adapt_commands(message, self.state_root))
+            style.stderr(self.color).write_wrapped(style.adapt_commands(message, self.state_root))

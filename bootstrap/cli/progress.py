@@ -30,7 +30,7 @@ class Progress:
     def __call__(self, event: Event) -> None:
         notice = self._formatter.format_event(event)
         if notice:
-            self._style.write(notice)
+            self._style.write_wrapped(notice)
 
     def close(self) -> None:
         """Stop showing progress, and restore the terminal."""
@@ -151,7 +151,7 @@ class PlainProgress(Progress):
 
     def _write(self, text: str) -> None:
         self._last_line_at = time.monotonic()
-        self._style.write(text)
+        self._style.write_wrapped(text)
 
 
 class LiveProgress(PlainProgress):
@@ -194,11 +194,11 @@ class LiveProgress(PlainProgress):
 
     def _write(self, text: str) -> None:
         if self._live is None:
-            self._style.write(text)
+            self._style.write_wrapped(text)
         else:
             from rich.text import Text
 
-            self._live.console.print(Text.from_ansi(text), soft_wrap=True)
+            self._live.console.print(Text.from_ansi("\n".join(self._style.wrap(text))), soft_wrap=True)
 
     def close(self) -> None:
         if self._live is not None:

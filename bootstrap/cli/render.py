@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from valkey_bootstrap.cli.style import Style, format_table
+from valkey_bootstrap.cli.style import Prose, Style, format_table
 from valkey_bootstrap.exports.environment import AddressedNode
 from valkey_bootstrap.planning.addressing import HOST_GATEWAY
 from valkey_bootstrap.planning.modes import ModeInfo
@@ -39,16 +39,16 @@ def as_json(document: Any) -> str:
 
 def format_plan(plan: Plan, style: Style, commands: Sequence[str] = ()) -> Iterable[str]:
     """Yield a human-readable plan: what would be created, where each node is placed, and what was assumed."""
-    yield _plan_headline(plan)
+    yield Prose(_plan_headline(plan))
     yield ""
     plus = style.paint("+", fg="green")
-    yield from (f"  {plus} {line}" for line in _resource_lines(plan))
+    yield from (Prose(f"  {plus} {line}") for line in _resource_lines(plan))
     heading, *lines = _plan_table(plan)
     mark = plus if plan.creations else " "
     yield f"    {heading}"
     yield from (f"  {mark} {line}" for line in lines)
     yield ""
-    yield from _plan_details(plan)
+    yield from map(Prose, _plan_details(plan))
     yield from _warning_lines(plan.warnings, style)
     if commands:
         yield ""
@@ -106,7 +106,7 @@ def _plan_summary(plan: Plan) -> str:
 
 def _warning_lines(warnings: Iterable[str], style: Style) -> Iterable[str]:
     label = style.paint("warning:", fg="yellow")
-    return (f"{label} {text}" for text in warnings)
+    return (Prose(f"{label} {text}") for text in warnings)
 
 
 def timeline_lines(timeline: Timeline, seconds: float) -> list[str]:
@@ -195,23 +195,23 @@ def format_status(status: Status, style: Style, verbose: int = 0) -> Iterable[st
     addresses and the node ids.
     """
     if len(status.stopped) == len(status.nodes):
-        yield format_stopped(status)
+        yield Prose(format_stopped(status))
         for issue in status.agreement.doubts:
             if issue.port_taken:
-                yield from style.wrap(f"{style.bullet} {issue}")
+                yield Prose(f"{style.bullet} {issue}")
         return
     if status.healthy:
         health = style.paint("healthy", fg="green")
     else:
         health = style.paint("not healthy", fg="red")
-        yield _availability_line(status)
+        yield Prose(_availability_line(status))
     responding = len(status.nodes) - len(status.agreement.of("silent"))
     summary = f"{responding} of {plural(len(status.nodes), 'node')} answered"
     headline = f'{status.discovery.title} "{status.name}" is {health}: {summary}'
     servers = _nodes_by_server(status)
     if len(servers) == 1:
         headline += f" ({min(servers)})"
-    yield headline
+    yield Prose(headline)
     if status.url:
         yield f"URL: {status.url}"
     yield ""
@@ -237,7 +237,7 @@ def _nodes_by_server(status: Status) -> dict[str, list[str]]:
 
 def _paragraph(lines: Iterable[str]) -> list[str]:
     """Return the lines preceded by a blank line, or nothing if there are none."""
-    body = list(lines)
+    body = list(map(Prose, lines))
     return ["", *body] if body else []
 
 
@@ -323,7 +323,7 @@ def _issue_lines(status: Status, style: Style) -> Iterable[str]:
             nodes.append(issue.node)
     for message, nodes in by_message.items():
         prefix = f"{listing(nodes, limit=8)}: " if nodes else ""
-        yield from style.wrap(f"{style.bullet} {prefix}{message}")
+        yield Prose(f"{style.bullet} {prefix}{message}")
 
 
 def format_records(records: Sequence[Record]) -> list[str]:

@@ -171,7 +171,7 @@ def print_error(error: BootstrapError, output: OutputOptions) -> int:
         style.write(json.dumps({"event": "error", **error.as_dict()}))
         return error.exit_code
     for line in error_lines(error, style, output.state_root):
-        style.write(line)
+        style.write_wrapped(line)
     if output.verbose:
         style.write()
         style.write("".join(traceback.format_exception(error)).rstrip())

@@ -8,8 +8,8 @@ import shlex
 import shutil
 import socket
 import sys
-import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TextIO
 
@@ -19,6 +19,18 @@ from valkey_bootstrap.redaction import redact, redact_result
 
 _ANSI_STYLE = r"\x1b\[(?:[012]|3[1-6])m"
 """The ANSI codes for plain, bold and dim text, and for the colours that are legible on every background."""
+
+
+_INDENTED_LABEL = r" +\S{1,24}  +"
+"""Matches the first column of a row such as ``    repair   TEXT``. The text wraps within its own column."""
+
+_DEFAULT_WIDTH = 80
+
+
+class Prose(str):
+    """A line of a result that is wrapped in a terminal, unlike tables, code and commands; see `lay_out`."""
+
+    __slots__ = ()
 
 
 class Style:
@@ -43,17 +55,41 @@ class Style:
         self.stream.write(sanitize_for_terminal(text, color=self.color, sanitizer=redact) + "\n")
         self.stream.flush()
 
+    def write_wrapped(self, text: str) -> None:
+        # Redact first, since a line break could split a secret.
+        self.write("\n".join(self.wrap(sanitize_for_terminal(text, color=self.color, sanitizer=redact))))
+
     def wrap(self, text: str) -> list[str]:
-        """Word-wrap text to the terminal width. If the stream is not a terminal, return it as one line.
+        """Word-wrap text to the terminal width. If the stream is not a terminal, return it unchanged.
 
         A command in backticks stays on one line, so that it can be copied.
         """
         if not self.stream.isatty():
             return [text]
-        width = shutil.get_terminal_size().columns
-        protected = re.sub(r"`[^`]*`", lambda match: match[0].replace(" ", "\0"), text)
-        lines = textwrap.wrap(protected, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
-        return [line.replace("\0", " ") for line in lines]
+        width = self._terminal_width()
+        return [wrapped for line in text.split("\n") for wrapped in _wrap_line(line, width)]
+
+    def _terminal_width(self) -> int:
+        # `shutil` reads $COLUMNS, and then asks only stdout, which may be a pipe.
+        columns = 0
+        with suppress(OSError):
+            columns = os.get_terminal_size(self.stream.fileno()).columns
+        return shutil.get_terminal_size((columns or _DEFAULT_WIDTH, 0)).columns
+
+
+def _wrap_line(line: str, width: int) -> Iterator[str]:
+    """Wrap one line. Unlike `textwrap`, this does not count colour codes."""
+    label = re.match(_INDENTED_LABEL, line)
+    current = label[0] if label else ""
+    margin = len(line) - len(line.lstrip(" "))
+    indent = " " * (len(current) or margin + 2)
+    for space, word in re.findall(r"( *)((?:`[^`]*`|[^ ])+)", line.removeprefix(current)):
+        if space and current and len(click.unstyle(current + space + word)) > width:
+            yield current
+            current = indent + word
+        else:
+            current += space + word
+    yield current
 
 
 def sanitize_for_terminal(text: str, *, color: bool, sanitizer: Callable[[str], str] = redact_result) -> str:
@@ -127,6 +163,15 @@ def adapt_commands(hint: str, state_root: str | None = None, *, after_exit: bool
         return f"`{program_name(after_exit=after_exit)}{subcommand}{rest}`"
 
     return re.sub(r"`valkey-bootstrap((?: [a-z][a-z-]*)?)( [^`]*|)`", adapt_match, hint)
+
+
+def lay_out(lines: Iterable[str], style: Style, state_root: str | None) -> Iterator[str]:
+    """Adapt the commands in each `Prose` line, and then wrap it. Other lines are left as they are."""
+    for line in lines:
+        if isinstance(line, Prose):
+            yield from style.wrap(sanitize_for_terminal(adapt_commands(line, state_root), color=style.color))
+        else:
+            yield line
 
 
 def format_table(rows: Sequence[Sequence[str]], *, indent: str = "", has_header: bool = True) -> list[str]:

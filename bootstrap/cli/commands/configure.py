@@ -12,6 +12,7 @@ import click
 
 from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.context import ClusterCliContext
+from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.config.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import Pull
@@ -275,4 +276,4 @@ def upgrade(
         return
     steps = [f"  {number}. {node} {action}" for number, (node, action) in enumerate(result.steps, 1)]
     summary = f"Plan: {plural(len(result.steps), 'node')} to restart. Nothing was changed."
-    ctx.show(result.as_dict(), [f'Upgrade of "{result.name}" to {result.server}', *steps, summary])
+    ctx.show(result.as_dict(), map(Prose, [f'Upgrade of "{result.name}" to {result.server}', *steps, summary]))

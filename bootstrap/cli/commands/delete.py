@@ -11,6 +11,7 @@ import click
 from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.context import CliContext, pop_clusters, pop_location, raw_args
 from valkey_bootstrap.cli.signals import print_error
+from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, find_similar_name, no_cluster_error
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -71,7 +72,7 @@ def _format_dry_run(records: Sequence[Record]) -> list[str]:
         return []
     rows = [(record.name, _describe_record(record)) for record in records]
     table = style.format_table(rows, indent="  ", has_header=False)
-    return ["These clusters would be deleted with their data:", *table, "Nothing was changed."]
+    return ["These clusters would be deleted with their data:", *map(Prose, table), "Nothing was changed."]
 
 
 def _describe_record(record: Record) -> str:

@@ -11,6 +11,7 @@ import click
 
 from valkey_bootstrap.cli import options, render, style
 from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, ClusterCliContext, Exit
+from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, snippet_lines
@@ -56,7 +57,7 @@ def doctor(quick: bool, client: Client | None, primary_name: str | None, **flags
         document = _adapt_json_commands(document)
     ctx.show(
         document,
-        ctx.adapt_commands(_format_diagnosis(diagnosis, client, ctx.stdout)),
+        _format_diagnosis(diagnosis, client, ctx.stdout),
         quiet=[f"{finding.node or diagnosis.status.name} {finding.cause}" for finding in diagnosis.findings],
     )
     if not diagnosis.healthy:
@@ -89,7 +90,7 @@ def _adapt_json_commands(value: object) -> object:
 def _format_diagnosis(diagnosis: Diagnosis, client: Client | None, stdout: style.Style) -> Iterator[str]:
     causes = {finding.cause for finding in diagnosis.findings}
     if len(diagnosis.status.stopped) == len(diagnosis.status.nodes) and causes == {"server-stopped"}:
-        yield render.format_stopped(diagnosis.status)
+        yield Prose(render.format_stopped(diagnosis.status))
         return
     for group in _group_findings(diagnosis):
         for finding in _merge_findings(group.findings):
@@ -100,16 +101,16 @@ def _format_diagnosis(diagnosis: Diagnosis, client: Client | None, stdout: style
     if diagnosis.remap and "stale-address" not in causes:
         library = client or "redis-py"
         access = make_client_access(diagnosis.status, remap=diagnosis.remap)
-        yield f"Clients on this machine need an address map to reach the cluster, as in {library}:"
+        yield Prose(f"Clients on this machine need an address map to reach the cluster, as in {library}:")
         yield ""
         yield from (f"    {line}".rstrip() for line in snippet_lines(library, access))
         yield ""
     elif client and diagnosis.healthy:
-        yield "Clients on this machine need no address map: they can reach the announced addresses"
-    yield from diagnosis.notes
+        yield Prose("Clients on this machine need no address map: they can reach the announced addresses")
+    yield from map(Prose, diagnosis.notes)
     for origin in diagnosis.evidence.skipped_checks:
-        yield f"not tried {origin}"
-    yield _summary_line(diagnosis)
+        yield Prose(f"not tried {origin}")
+    yield Prose(_summary_line(diagnosis))
 
 
 class _FindingGroup(NamedTuple):
@@ -163,11 +164,11 @@ def _finding_lines(finding: Finding, stdout: style.Style) -> Iterator[str]:
     node = stdout.paint(finding.node, bold=True)
     if finding.node:
         node += ": "
-    yield f"{mark} {node}{finding.text} ({finding.cause})"
+    yield Prose(f"{mark} {node}{finding.text} ({finding.cause})")
     if finding.setting:
         yield _detail_row("setting", finding.setting)
     yield from (_detail_row("seen", line) for line in finding.evidence)
 
 
 def _detail_row(title: str, text: str) -> str:
-    return f"    {title:<8} {text}"
+    return Prose(f"    {title:<8} {text}")

@@ -11,6 +11,7 @@ import click
 from valkey_bootstrap.cli import options, render, style
 from valkey_bootstrap.cli.context import ClusterCliContext, missing_node_error, raw_args, reject_positional_count
 from valkey_bootstrap.cli.signals import RERUN_HINT, Interrupted
+from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.environment import hosts_line
 from valkey_bootstrap.operations.lookup.cluster_query import (
@@ -280,7 +281,7 @@ def format_change_plan(result: ShapeChange, stdout: style.Style) -> Iterator[str
     if result.changes:
         rows = [(change.node, change.address, change.text) for change in result.changes]
         for change, line in zip(result.changes, style.format_table(rows, has_header=False), strict=True):
-            yield f"  {stdout.paint(change.sign, fg=colors[change.sign])} {line}"
+            yield Prose(f"  {stdout.paint(change.sign, fg=colors[change.sign])} {line}")
     if result.moves:
         yield ""
         yield "slots to move:"
@@ -292,7 +293,7 @@ def format_change_plan(result: ShapeChange, stdout: style.Style) -> Iterator[str
         yield ""
     counts = {sign: sum(change.sign == sign for change in result.changes) for sign in colors}
     slots = sum(move.count for move in result.moves)
-    yield (
+    yield Prose(
         f"Plan: {counts['+']} to add, {counts['~']} to change, {counts['-']} to remove, "
         f"{plural(slots, 'slot')} to move. Nothing was changed."
     )
