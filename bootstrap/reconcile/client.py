@@ -105,7 +105,7 @@ class _Stream:
             line = await self._reader.readline()
         if not line:
             raise ConnectionError("connection closed by server")
-        return line.rstrip()
+        return line.rstrip(b"\r\n")
 
     async def read_chunk(self, seconds: float) -> bytes:
         with anyio.fail_after(seconds):

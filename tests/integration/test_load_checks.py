@@ -73,7 +73,9 @@ def library(answer):
 
 def test_a_key_that_is_evicted_during_a_load_is_an_error_and_an_earlier_one_is_not(cluster, port, source):
     source.write_bytes(snapshot(Entry("a")))
-    with pytest.raises(NodeFailed, match=r"arrived: the servers evicted 1 key to stay below `maxmemory`$") as caught:
+    with pytest.raises(
+        NodeFailed, match=r"arrived: the servers evicted 1 key to stay below `maxmemory`\nhint"
+    ) as caught:
         cluster.load(source, observer=after_the_keys(lambda: evict_a_key(port)))
     assert caught.value.code == "keys-missing"
     assert cluster.load(source, replace=True).keys == 1
@@ -133,7 +135,9 @@ def test_an_error_counts_the_commands_that_were_in_flight(cluster, port, tmp_pat
     (tmp_path / "seed.txt").write_text("SET a 1\nHSET b c 1\nSET d 1\nINCR e\nSET f 1\n")
     ask(port, "ACL", "SETUSER", "default", "-hset", "-multi")
     try:
-        with pytest.raises(NodeFailed, match=r"line 2 failed: .*\(2 later commands .* confirmed line is 1$") as caught:
+        with pytest.raises(
+            NodeFailed, match=r"line 2 failed: .*\(2 later commands .* confirmed line is 1\nhint"
+        ) as caught:
             cluster.load(tmp_path / "seed.txt")
         assert caught.value.hint.endswith("load only the lines after line 4, and before them line 2")
     finally:

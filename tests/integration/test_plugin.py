@@ -552,3 +552,26 @@ def test_a_fault_of_a_fixture_on_an_event_loop(suite: Suite) -> None:
         """,
     )
     assert "1 passed" in suite()
+
+
+def test_the_project_configuration_describes_the_default_cluster(suite: Suite) -> None:
+    suite = replace(suite, environment={"XDG_STATE_HOME": str(suite.directory.parent / "home")})
+    fields = 'name = "shop"\nruntime = "process"\nbase-port = 1\nfrom = "seed.txt"\n'
+    suite.write("pyproject.toml", f"[tool.valkey-bootstrap]\nprimaries = 2\n{fields}")
+    suite.write("other.toml", f"nodes = 3\n{fields}")
+    suite.write("seed.txt", "SET seed yes\n")
+    suite.write(
+        "test_it.py",
+        """
+        def test_it(valkey_cluster, valkey_cluster_client):
+            assert valkey_cluster.name != "shop"
+            assert valkey_cluster.endpoints()[0].port != 1
+            print(len(valkey_cluster.nodes), "nodes with", valkey_cluster_client.get("seed"))
+        """,
+    )
+    assert "1 nodes with None" in suite(), "the overridden fixture replaces the table"
+    suite.write("conftest.py", "")
+    output = suite("-n", "1")
+    assert "2 nodes with b'yes'" in output
+    assert "valkey_cluster: using [tool.valkey-bootstrap] in" in output
+    assert "3 nodes with b'yes'" in suite("--valkey-config", "other.toml")

@@ -375,6 +375,10 @@ def test_a_run_that_is_killed_leaves_an_orphan_which_alone_is_deleted(command):
         "mine": False,
         "alone": True,
     }
+    _, _, port = command.json("status", "alone")["url"].rpartition(":")
+    stderr = command.fails(4, "run", "--mode", "standalone", "--base-port", port, "true")
+    assert '"alone", an orphan' in stderr
+    assert " delete alone`" in stderr
     assert command.json("delete", "--orphans")["deleted"] == ["alone"]
     command.ok("status", "mine", "--exit-code")
     command.ok("delete", "mine")

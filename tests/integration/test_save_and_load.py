@@ -143,7 +143,7 @@ def test_commands_run_until_the_first_error_and_a_reset_restores_them(processes,
         for wrong in ("RPUSH before x", "RPUSH n x", "INCR user:1", "SET x 1 NOTHING"):
             after = "".join(f"SET after{number} 1\n" for number in range(20))
             (tmp_path / "wrong.txt").write_text(f"SET before 1\n\n{wrong}\n{after}")
-            with pytest.raises(NodeFailed, match=r"line 3 failed: .*; the last confirmed line is 1$"):
+            with pytest.raises(NodeFailed, match=r"line 3 failed: .*; the last confirmed line is 1\nhint"):
                 cluster.load(tmp_path / "wrong.txt")
             assert contents(client).keys() == {*first, b"before"}
         client.function_flush()

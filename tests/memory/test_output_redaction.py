@@ -11,7 +11,7 @@ from valkey_bootstrap.exports.text import string_literal
 
 URL = "redis://app:needle@127.0.0.1:1/0"
 ESCAPE = "x\x1b[2J\x9b\ry"
-NOT_IN_MEMORY = ("run", "serve", "save", "completion")
+NOT_IN_MEMORY = ("cli", "run", "serve", "save", "completion")
 NOT_TRIED = ("--state-root", "--export", "--user")
 """The first two write into the working directory. `export` writes a user name into its snippet."""
 

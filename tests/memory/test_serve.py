@@ -54,7 +54,7 @@ async def test_each_start_has_its_own_settings_and_modules(command: InMemoryCli)
     with pytest.raises(Conflict, match="with --base-port 6379, not 7000") as refused:
         async with serving(base_port=7000):
             pytest.fail("the cluster keeps its ports")
-    assert "use the old values" in refused.value.hint
+    assert "use the old values" in refused.value.cli_hint
 
 
 async def test_a_container_starts_again_with_its_first_arguments(command: InMemoryCli) -> None:
@@ -269,7 +269,7 @@ async def test_new_settings_that_would_delete_everything_are_refused(command: In
     with pytest.raises(Conflict, match="would evict every key") as refused:
         async with serving(settings={**cache, "maxmemory": "100"}):
             pytest.fail("no server may get this limit")
-    assert (refused.value.hint, running(command)) == ("did you mean `--set maxmemory=100mb`?", [])
+    assert (refused.value.cli_hint, running(command)) == ("did you mean `--set maxmemory=100mb`?", [])
     async with serving(settings=cache):
         assert command.kept()
 

@@ -268,11 +268,11 @@ def test_without_some_nodes_no_slot_is_lost(
         assert refused is not None
         assert refused.code == "last-primary"
         successors = any(shard.slots and set(shard.nodes) - set(leaving) for shard in layout.shards)
-        assert ("failover" in refused.hint) == successors
+        assert ("failover" in refused.cli_hint) == successors
         return
     if refused is not None:
         assert refused.code == "too-few-replicas"
-        assert "--fewer-replicas" in refused.hint
+        assert "--fewer-replicas" in refused.cli_hint
         assert not fewer
         assert refused.nodes
         return

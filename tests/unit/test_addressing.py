@@ -89,7 +89,7 @@ def test_a_remote_engine_needs_a_name() -> None:
     with pytest.raises(UsageError) as caught:
         choose("remote", machine=LAN)
     assert caught.value.code == "remote-engine"
-    assert "--announce-host me.lan" in caught.value.hint
+    assert "--announce-host me.lan" in caught.value.cli_hint
 
 
 @pytest.mark.parametrize("place", ["remote", "dind"])
@@ -151,7 +151,7 @@ def test_a_given_strategy_is_used_or_refused(
         choose(place, server, announce=strategy, publish=publish)
     assert caught.value.code == "announce-impossible"
     assert caught.value.message.startswith(f"--announce {strategy} ")
-    assert caught.value.hint == "leave out --announce"
+    assert caught.value.cli_hint == "leave out --announce"
 
 
 @pytest.mark.parametrize(
@@ -215,7 +215,7 @@ def test_a_name_that_does_not_resolve_is_refused(place: EngineLocation, hint: st
         choose(place, machine=HERE, announce_host="you.lan")
     assert caught.value.code == "announce-host-unknown"
     assert "cannot resolve the name you.lan" in caught.value.message
-    assert hint in caught.value.hint
+    assert hint in caught.value.cli_hint
 
 
 @pytest.mark.parametrize(
@@ -278,7 +278,7 @@ def test_an_address_of_this_machine_cannot_be_announced_as_a_name() -> None:
     with pytest.raises(UsageError) as caught:
         choose_announcement(ClusterSpec(announce_host=LAN.address), site)
     assert caught.value.code == "announce-host-address"
-    assert "`192.168.1.5 myhost.local`" in caught.value.hint
+    assert "`192.168.1.5 myhost.local`" in caught.value.cli_hint
 
 
 @pytest.mark.parametrize("place", ["local", "desktop", "rootless"])
@@ -287,7 +287,7 @@ def test_a_name_of_another_machine_is_refused(place: EngineLocation) -> None:
         choose(place, machine=FAR, announce_host="me.lan")
     assert caught.value.code == "announce-host-elsewhere"
     assert "me.lan resolves to 203.0.113.9" in caught.value.message
-    assert "/etc/hosts" in caught.value.hint
+    assert "/etc/hosts" in caught.value.cli_hint
 
 
 HOST, INSIDE, GATEWAY = Address(LOOPBACK, 6380), Address("172.28.0.3", 6380), Address("172.28.0.1", 6380)
@@ -527,7 +527,7 @@ def test_no_publish_is_refused_if_clients_need_published_ports(place: EngineLoca
     with pytest.raises(UsageError) as caught:
         choose_announcement(ClusterSpec(publish=False), site)
     assert caught.value.code == "announce-impossible"
-    assert caught.value.hint == "leave out --no-publish"
+    assert caught.value.cli_hint == "leave out --no-publish"
 
 
 @pytest.mark.parametrize(("whose", "taken"), [("loopback", False), ("own", False), ("elsewhere", True)])
@@ -543,7 +543,7 @@ def test_in_a_container_a_name_must_resolve_outside_it(whose: Any, taken: bool) 
     with pytest.raises(UsageError) as caught:
         choose_announcement(spec, site)
     assert caught.value.code == "announce-host-elsewhere"
-    assert "--add-host out.lan:host-gateway" in caught.value.hint
+    assert "--add-host out.lan:host-gateway" in caught.value.cli_hint
 
 
 def test_from_a_container_too_ports_are_opened_to_a_local_network_only_with_a_password() -> None:
@@ -625,7 +625,7 @@ def test_an_audience_that_cannot_be_served_is_refused(
         choose(place, NEW, **asked)
     assert caught.value.code == "audience-impossible"
     assert words in caught.value.message
-    assert hint in caught.value.hint
+    assert hint in caught.value.cli_hint
 
 
 def test_addresses_of_containers_that_only_they_can_use() -> None:

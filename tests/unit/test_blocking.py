@@ -24,7 +24,7 @@ def results(function: Callable[..., Any]) -> str:
 PUBLIC = [name for name in vars(api.Cluster) if not name.startswith("_")]
 # The only difference is the kind of client that is created.
 METHODS = [name for name in PUBLIC if name != "client"]
-FUNCTIONS = [name for name in blocking.__all__ if name != "Cluster"]
+FUNCTIONS = [name for name in blocking.__all__ if name.islower()]
 
 
 def test_nothing_is_missing() -> None:

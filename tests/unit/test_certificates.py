@@ -71,7 +71,7 @@ def test_certificates_that_nodes_refuse(name: str, words: str, hint: str) -> Non
     owner = REFUSED[name]
     with pytest.raises(UsageError, match=words) as caught:
         check_trust(ROOT.certificate, owner.certificate, owner.key)
-    assert hint in caught.value.hint
+    assert hint in caught.value.cli_hint
 
 
 @pytest.mark.parametrize(("key", "words"), [(ROOT.key, "key values mismatch"), (b"key", "not a PEM file")])
@@ -87,7 +87,7 @@ def test_a_key_with_a_passphrase() -> None:
     for wrong, words in ((None, "has a passphrase"), ("other", "has another passphrase")):
         with pytest.raises(UsageError, match=words) as caught:
             decrypt_key(locked, wrong)
-        assert "--tls-key-password-file" in caught.value.hint
+        assert "--tls-key-password-file" in caught.value.cli_hint
 
 
 def test_the_key_of_a_client_certificate_has_a_passphrase(tmp_path: Path) -> None:
@@ -98,4 +98,4 @@ def test_the_key_of_a_client_certificate_has_a_passphrase(tmp_path: Path) -> Non
     assert credentials.tls_context()
     with pytest.raises(UsageError) as caught:
         replace(credentials, key_password=None).tls_context()
-    assert "add --tls-key-password-file FILE" in caught.value.hint
+    assert "add --tls-key-password-file FILE" in caught.value.cli_hint

@@ -220,7 +220,7 @@ async def test_another_specification_is_refused_by_field(lab: Lab) -> None:
     with pytest.raises(Conflict, match="with --nodes 6, not 8; without --zones a,b") as caught:
         await lab.create(nodes=8, zones=("a", "b"))
     assert caught.value.code == "spec-differs"
-    assert "`valkey-bootstrap start valkey`" in caught.value.hint
+    assert "`valkey-bootstrap start valkey`" in caught.value.cli_hint
     assert not any(is_mutating(command) for _, command in lab.servers.journal)
 
 
@@ -293,15 +293,15 @@ async def test_an_address_that_this_machine_has_lost_is_named(lab: Lab) -> None:
     lab.runtime.deaths = dict(death)
     with pytest.raises(NodeFailed, match="this machine lacks the address at which it listens") as caught:
         await lab.create(bind="192.0.2.5", insecure=True)
-    assert caught.value.hint == "give --bind an address of this machine"
+    assert caught.value.cli_hint == "give --bind an address of this machine"
     lab.runtime.deaths.clear()
     await lab.create(bind="192.0.2.5", insecure=True)
     await lab.runtime.control("valkey", "valkey0", "stop")
     lab.runtime.deaths = death
     with pytest.raises(NodeFailed) as caught:
         await lab.create(bind="192.0.2.5", insecure=True)
-    assert "`sudo ip address add 192.0.2.5/32 dev lo`" in caught.value.hint
-    assert "--bind" not in caught.value.hint
+    assert "`sudo ip address add 192.0.2.5/32 dev lo`" in caught.value.cli_hint
+    assert "--bind" not in caught.value.cli_hint
 
 
 async def test_logs_that_cannot_be_kept_do_not_stop_the_removal(
@@ -337,7 +337,9 @@ async def test_a_refused_command_is_reported_with_its_node(lab: Lab, node: str, 
     with pytest.raises(NodeFailed, match=rf"{node} refused `CLUSTER {command} [^`]+`: ERR not today") as caught:
         await lab.create()
     assert caught.value.code == "refused"
-    assert caught.value.hint.startswith("see the logs of its servers in "), "`logs` would not find the cluster any more"
+    assert caught.value.cli_hint.startswith("see the logs of its servers in "), (
+        "`logs` would not find the cluster any more"
+    )
     assert not await lab.names()
     names = [event.name for event in lab.events]
     assert names.index("settings.restored") < names.index("rollback.started") < names.index("rollback.finished")
@@ -434,7 +436,7 @@ async def test_the_deadline_names_the_node_with_the_blocked_bus_port(lab: Lab) -
     error = caught.value
     assert isinstance(error, TimeoutError)
     assert "valkey3: its bus port 127.0.0.1:16382 does not answer: a firewall drops what is sent there" in error.message
-    assert "127.0.0.1:16382" in error.hint
+    assert "127.0.0.1:16382" in error.cli_hint
     assert error.nodes["valkey3"].startswith("its bus port 127.0.0.1:16382 does not answer")
     assert "in handshake with 127.0.0.1:6382" in error.nodes["valkey0"]
     assert not await lab.names()
@@ -510,7 +512,7 @@ async def test_a_server_that_exited_without_a_log_is_reported_as_gone(lab: Lab) 
         await lab.create()
     assert caught.value.code == "server-gone"
     assert caught.value.nodes == {"valkey3": "disappeared"}
-    assert "run the same command again" in caught.value.hint
+    assert "run the same command again" in caught.value.cli_hint
 
 
 async def test_a_stopped_cluster_needs_its_old_ports(lab: Lab) -> None:
@@ -519,7 +521,7 @@ async def test_a_stopped_cluster_needs_its_old_ports(lab: Lab) -> None:
     lab.runtime.taken_ports[result.plan.nodes[2].addresses.control.port] = "redis-server (pid 7)"
     with pytest.raises(PortTaken) as caught:
         await lab.create()
-    assert caught.value.hint == "free it, and run the same command again"
+    assert caught.value.cli_hint == "free it, and run the same command again"
     assert await lab.names() == ["valkey"]
 
 

@@ -650,3 +650,8 @@ def test_a_refused_sentinel_gets_the_credentials_but_the_plan_shows_no_password(
 )
 def test_not_every_error_reply_to_a_sentinel_is_about_credentials(facts):
     assert ("s", "sentinel-login") not in causes(evidence(both(leader=monitored_instance("a", refused=True)), **facts))
+
+
+@pytest.mark.parametrize(("installed", "client"), [(True, "valkey-cli -h"), (False, "valkey-bootstrap cli --node")])
+def test_commands_for_external_nodes_use_a_client_that_is_installed(installed, client):
+    assert evidence(cluster="", has_valkey_cli=installed).call_command("PING", nodes=["a"]).startswith(f"`{client} ")

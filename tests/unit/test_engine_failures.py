@@ -98,7 +98,7 @@ def test_a_port_that_is_taken_is_named(message: str, port: int) -> None:
     assert isinstance(error, Taken), "a new plan may choose another port"
     assert list(error.ports) == [port]
     assert f"port {port} of valkey0 was taken by " in error.message
-    assert error.hint == "free it, and run the same command again"
+    assert error.cli_hint == "free it, and run the same command again"
 
 
 def test_the_holder_of_a_port_is_named() -> None:
@@ -167,7 +167,7 @@ def test_what_a_refusal_to_start_means(
     assert type(error) is kind
     assert error.code == code
     assert words in error.message
-    assert error.hint
+    assert error.cli_hint
     assert not isinstance(error, Taken)
 
 
@@ -194,7 +194,7 @@ def test_a_full_disk_has_its_own_code() -> None:
         raise refusal(500, "mkdir /var/lib/docker/overlay2/4f-init: no space left on device")
     assert caught.value.code == "no-space"
     assert "no space left to start valkey0" in caught.value.message
-    assert "docker system df" in caught.value.hint
+    assert "docker system df" in caught.value.cli_hint
 
 
 def test_a_more_exact_error_is_raised_instead() -> None:
@@ -248,7 +248,7 @@ def test_a_container_that_exited_meanwhile(status: int, message: str, ended: boo
     if mapped is not None:
         assert isinstance(mapped, NodeFailed)
         assert mapped.code == "not-running"
-        assert "`valkey-bootstrap start valkey`" in mapped.hint
+        assert "`valkey-bootstrap start valkey`" in mapped.cli_hint
 
 
 def test_the_sdk_raises_the_errors_that_are_expected_here() -> None:
@@ -270,7 +270,7 @@ def test_a_pull_that_is_refused(message: str, code: str) -> None:
     assert isinstance(error, RuntimeUnavailable)
     assert error.code == code
     assert "x" in error.message
-    assert error.hint
+    assert error.cli_hint
 
 
 def test_an_invalid_image_name() -> None:
@@ -285,9 +285,9 @@ def test_foreign_objects_are_named() -> None:
     one, many = name_taken_error("volume", ["a-data"]), name_taken_error("network", [*"abcdef"])
     assert (one.code, many.code) == ("volume-taken", "network-taken")
     assert "the volume a-data exists and does not belong to this cluster" in one.message
-    assert "`docker volume rm a-data`" in one.hint
+    assert "`docker volume rm a-data`" in one.cli_hint
     assert "a, b, c, d and 2 more" in many.message
-    assert "`docker network rm a b c d`" in many.hint
+    assert "`docker network rm a b c d`" in many.cli_hint
 
 
 # Engines that cannot be reached: real errors of the SDK.
@@ -312,7 +312,7 @@ def failed_to_reach(host: str, monkeypatch: pytest.MonkeyPatch) -> RuntimeUnavai
     assert caught.value.exit_code == 3
     assert host in caught.value.message
     assert "\n" not in caught.value.message
-    assert caught.value.hint
+    assert caught.value.cli_hint
     return caught.value
 
 
@@ -335,7 +335,7 @@ def test_no_engine_at_a_socket_that_is_not_there(monkeypatch: pytest.MonkeyPatch
     error = failed_to_reach(f"unix://{tmp_path}/nope.sock", monkeypatch)
     assert error.code == "no-engine"
     assert "no Docker Engine answers" in error.message
-    assert "DOCKER_HOST" in error.hint
+    assert "DOCKER_HOST" in error.cli_hint
 
 
 @with_sdk
@@ -343,8 +343,8 @@ def test_the_hint_names_docker_host_only_if_it_is_set(monkeypatch: pytest.Monkey
     monkeypatch.delenv("DOCKER_HOST", raising=False)
     error = unavailable_error(FileNotFoundError("nope"), 1)
     assert error.code == "no-engine"
-    assert "DOCKER_HOST" not in error.hint
-    assert "--runtime process" in error.hint
+    assert "DOCKER_HOST" not in error.cli_hint
+    assert "--runtime process" in error.cli_hint
 
 
 @pytest.fixture
@@ -391,7 +391,7 @@ def test_an_engine_that_denies_access(
     finally:
         tmp_path.chmod(0o700)
     assert error.code == "engine-permission"
-    assert "usermod -aG docker" in error.hint
+    assert "usermod -aG docker" in error.cli_hint
 
 
 @with_sdk
@@ -444,7 +444,7 @@ def test_an_address_that_cannot_be_queried(host: str, why: str, monkeypatch: pyt
     error = failed_to_reach(host, monkeypatch)
     assert error.code == "engine-gone"
     assert error.message.startswith(f"the Docker Engine at {host} cannot be used: {why}")
-    assert "DOCKER_HOST" in error.hint
+    assert "DOCKER_HOST" in error.cli_hint
 
 
 @with_sdk

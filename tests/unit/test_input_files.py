@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from valkey_bootstrap import UsageError
+from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.input_files import MAX_MEGABYTES, read_config, read_first_line, read_text
 
 CONFIGURATION = """\
@@ -62,7 +63,7 @@ def test_toml(tmp_path: Path, text: str) -> None:
 def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:
     file = tmp_path / "cluster.toml"
     file.write_text("base-port = 7000\nmin_primaries = 3\n")
-    assert read_config(file) == ({"base_port": 7000, "min_primaries": 3}, ())
+    assert ConfigFile.read(file).fields == {"base_port": 7000, "min_primaries": 3}
 
 
 @pytest.mark.parametrize(

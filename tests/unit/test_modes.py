@@ -109,7 +109,7 @@ def test_chosen_ports_avoid_the_bus_of_a_cluster_and_given_ones_name_it():
     assert ports(plan(QUEUE, site=site))[3] == 26385
     with pytest.raises(PortTaken, match='held by the cluster "shop"') as raised:
         plan(QUEUE, site=site, sentinel_port=26379)
-    assert "--sentinel-port" in raised.value.hint
+    assert "--sentinel-port" in raised.value.cli_hint
 
 
 @pytest.mark.parametrize("fields", [{"base_port": "auto"}, {"sentinel_port": 6380}, {"base_port": 26378}])
@@ -128,7 +128,7 @@ def test_sentinels_are_refused_where_their_addresses_would_not_work():
     assert plan(site=site, mode="standalone", replicas=1).announcement.strategy == "client-address"
     with pytest.raises(UsageError, match="cannot reach") as raised:
         plan(site=site, mode="sentinel")
-    assert "--runtime process" in raised.value.hint
+    assert "--runtime process" in raised.value.cli_hint
 
 
 def test_a_sentinel_knows_everything_from_its_file():

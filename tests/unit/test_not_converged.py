@@ -22,7 +22,7 @@ def test_the_error_says_for_each_node_what_is_missing() -> None:
     )
     assert str(error) == '"valkey" was not ready after 1.5 s: valkey1: its bus port is shut'
     assert error.nodes["valkey1"].startswith("its bus port is shut; ")
-    assert error.hint == "open it"
+    assert error.cli_hint == "open it"
 
 
 def test_the_error_says_if_the_cluster_is_ready_by_now() -> None:
@@ -30,4 +30,4 @@ def test_the_error_says_if_the_cluster_is_ready_by_now() -> None:
     settle(plan, simulation)
     error = not_converged_error(plan, simulation.views(), seconds=1.5, causes={}, hint="")
     assert str(error) == '"valkey" was not ready after 1.5 s: it took a little longer'
-    assert "--timeout" in error.hint
+    assert "--timeout" in error.cli_hint

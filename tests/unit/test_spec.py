@@ -156,7 +156,7 @@ def test_valid_specifications(fields: dict[str, Any]) -> None:
         ({"modules": (None,)}, "modules", "None does not begin with the full path of a module"),
         ({"settings": "save"}, "settings", "'save' is not a table of settings"),
         ({"settings": {"Save It": "1"}}, "settings", "'Save It' is not the name of a server setting"),
-        ({"settings": {"save": 1}}, "settings", "the value of save must be text of one line"),
+        ({"settings": {"save": [1]}}, "settings", "the value of save is a list"),
         ({"settings": {"save": "1\nport 1"}}, "settings", "the value of save must be text of one line"),
         ({"settings": {"cluster-announce-ip": "x"}}, "settings", "cluster-announce-ip is reserved"),
         ({"settings": {"port": "1"}}, "settings", "port is reserved: valkey-bootstrap sets it; use --base-port"),

@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from valkey_bootstrap.cli.style import Style, adapt_commands
+from valkey_bootstrap.cli.style import Prose, Style, adapt_commands, lay_out
 
 
 class Terminal(io.StringIO):
@@ -33,3 +33,18 @@ def test_commands_work_after_the_container_has_exited(monkeypatch: pytest.Monkey
     assert adapt_commands(hint) == "`docker exec 28bcf53213ed valkey-bootstrap scale --nodes 8`"
     inside = "docker run --rm --volumes-from 28bcf53213ed --entrypoint valkey-bootstrap IMAGE"
     assert adapt_commands(hint, after_exit=True) == f"`{inside} scale --nodes 8`"
+
+
+def test_rows_wrap_within_their_column_and_colours_take_no_space(monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "24")
+    style = Style(Terminal(), "always")
+    label = style.paint("hint:", fg="cyan")
+    lines = [Prose(f"{label} exactly this width"), Prose("  repair  start the stopped node"), "a line of a table " * 2]
+    assert list(lay_out(lines, style, None)) == [lines[0], "  repair  start the", "          stopped node", lines[2]]
+
+
+def test_a_secret_is_redacted_before_its_line_is_wrapped(monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "24")
+    terminal = Terminal()
+    Style(terminal).write_wrapped("redis://app:a very long needle@host")
+    assert terminal.getvalue() == "redis://***@host\n"

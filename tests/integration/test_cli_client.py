@@ -1,0 +1,193 @@
+"""`cli`, the command-line client, compared with valkey-cli."""
+
+import os
+import pty
+import select
+import signal
+import subprocess
+from contextlib import closing, contextmanager
+
+import pytest
+
+from tests.support.commands.rigs import every_mode, open_rig
+from tests.support.external_servers import ExternalServers
+from tests.support.raw_client import ask
+
+pytestmark = pytest.mark.xdist_group("cli-client")
+
+SCRIPT = rb"""FLUSHALL
+SET {a}text "two\nlines \"\\ \x00\xff\xc3\xa9\x1b"
+GET {a}text
+SET {a}ok OK
+MGET {a}ok {a}missing
+TYPE {a}ok
+GET {a}missing
+RPUSH {a}list 1 2 3 4 5 6 7 8 9 10 ""
+LRANGE {a}list 0 -1
+LRANGE {a}missing 0 -1
+XADD {a}stream 1-1 field value
+XRANGE {a}stream - +
+NONSENSE
+MULTI
+INCR {a}ok
+INCR {a}number
+EXEC
+"""
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    """Two primaries with replicas. The key `b` is on node 0, and `a` is on node 1."""
+    with open_rig("process", tmp_path_factory.mktemp("cli") / "state") as rig:
+        rig.ok("--nodes", 4, "--replicas", 1, "--set", "cluster-databases=4", "--set", "notify-keyspace-events=EA")
+        yield rig
+
+
+def pipe(rig, script, *args):
+    argv = rig.command.argv("cli", *args)
+    return subprocess.run(argv, input=script, env=rig.command.env(), capture_output=True, timeout=120, check=False)
+
+
+def replies(rig, script, *args):
+    return pipe(rig, script.replace("; ", "\n").encode(), *args).stdout.decode().split()
+
+
+@contextmanager
+def prompt(rig):
+    """Run `cli` in a terminal. Yield its process, and a function that types keys and waits for some output."""
+    ours, theirs = pty.openpty()
+    unread = ""
+
+    def type_keys(keys, *expected):
+        nonlocal unread
+        os.write(ours, keys.encode())
+        for text in expected:
+            while text not in unread:
+                assert select.select([ours], [], [], 60)[0], unread
+                unread += os.read(ours, 4096).decode()
+            _, _, unread = unread.partition(text)
+
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), theirs)
+    with subprocess.Popen(rig.command.argv("cli"), env=rig.command.env(), **streams) as process:
+        try:
+            type_keys("", f"{rig.name}> ")
+            yield process, type_keys
+            type_keys("exit\n")
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+            os.close(ours)
+            os.close(theirs)
+
+
+@pytest.mark.parametrize("flags", [(), ("--no-raw",)])
+def test_replies_look_as_in_valkey_cli(shop, valkey_cli, flags):
+    theirs = subprocess.run(
+        [valkey_cli, "-p", str(shop.ports()[1]), *flags], input=SCRIPT, capture_output=True, check=True
+    )
+    ours = pipe(shop, SCRIPT, *flags)
+    assert (ours.stdout, ours.stderr, ours.returncode) == (theirs.stdout, b"", 5)
+
+
+def test_keys_of_all_primaries_in_the_selected_database(shop):
+    script = "FLUSHALL; SET a 1; SET b 2; DBSIZE; KEYS *; SCAN 0; SCAN 1; SELECT 0; DBSIZE"
+    assert " ".join(replies(shop, script, "valkey", "--db", 2)) == "OK OK OK 2 b a 1 b 0 a OK 0"
+    assert shop.ok("cli", f"redis://127.0.0.1:{shop.ports()[0]}/2", "get", "a") == "1\n"
+    assert shop.ok("cli", "--node", 1, "-n", 2, "KEYS", "*") == "a\n"
+    assert "refused `SELECT`" in shop.error(5, "refused", "cli", "--db", 9, "FLUSHDB")
+
+
+def test_a_replica_serves_reads_after_readonly(shop):
+    shop.ok("cli", "FLUSHALL")
+    shop.await_replicas()
+    shop.ok("cli", "SET", "a", "1")
+    shop.await_replicas()
+    [replica] = [node["name"] for node in shop.nodes() if node["primary"] == "valkey1"]
+    result = pipe(shop, b"GET a\nREADONLY\nGET a\n", "--node", replica)
+    assert (result.stdout, result.stderr) == (b"1\nOK\n1\n", b"-> Redirected to valkey1\n")
+
+
+def test_no_command_escapes_its_transaction(shop):
+    words = replies(
+        shop, "FLUSHALL; MULTI; SET a 1; SET b 1; EXEC; WATCH a; SET a 2; MULTI; SET a 3; EXEC; KEYS *; GET a"
+    )
+    assert "EXECABORT" in words
+    assert words[-2:] == ["a", "2"]
+
+
+def test_ask_redirections_are_followed(shop):
+    shop.ok("hold-slot", "--key", "a")
+    try:
+        assert replies(shop, "SET {a}new 1; GET {a}new") == ["OK", "1"]
+    finally:
+        shop.ok("heal")
+
+
+@pytest.mark.parametrize("command", ["SUBSCRIBE x news", "SUBSCRIBE __keyevent@0__:set", "MONITOR"])
+def test_messages_are_streamed_from_all_primaries_once(shop, command):
+    expected = ["a", "b"]
+    with shop.start("cli", *command.split()) as process:
+        try:
+            assert process.stderr.readline().startswith("Reading messages")
+            replies(shop, "PUBLISH news a; PUBLISH news b" if "news" in command else "SET a a; SET b b")
+            last_words = (line.split()[-1].strip('"') for line in process.stdout)
+            received = (word for word in last_words if word in expected)
+            assert sorted([next(received), next(received)]) == expected
+        finally:
+            process.send_signal(signal.SIGINT)
+        assert process.wait(60) == 130
+
+
+def test_bad_input_stops_a_script(shop):
+    result = pipe(shop, b'\xef\xbb\xbf# comment\r\nPING\r\nSET a "b\nPING\n')
+    assert (result.returncode, result.stdout, b"line 3" in result.stderr) == (2, b"PONG\n", True)
+    shop.error(2, "usage", "cli", "HELLO", 3)
+    shop.error(5, "no-answer", "cli", "--timeout", 0.1, "BLPOP", "empty", 0)
+
+
+@pytest.mark.sampled("process-sentinel", "docker-cluster")
+@every_mode
+def test_the_prompt_survives_ctrl_c_and_a_failover(rig):
+    rig.ok("--nodes", 2, "--replicas", 1, "--tls", "--generate-password")
+    with prompt(rig) as (process, type_keys):
+        type_keys("NCR a\x01I\n", "(integer) 1", "> ")  # Ctrl-A moves to the start of the line
+        type_keys("SUBSCRIBE news\n", "Reading messages")
+        process.send_signal(signal.SIGINT)
+        type_keys("", "> ")
+        type_keys("INCR a\n", "(integer) 2", "> ")
+        rig.ok("failover", 1)
+        type_keys("INCR a\n", "(integer) 3", "> ")
+        type_keys("MULTI\n", "(TX)> ")
+        rig.ok("cli", "CLIENT", "KILL", "TYPE", "normal")
+        rig.ok("cli", "--node", 0, "CLIENT", "KILL", "TYPE", "normal")
+        type_keys("INCR a\n", "error:", f"{rig.name}> ")
+    assert rig.ok("cli", "GET", "a") == "3\n"
+
+
+@every_mode
+def test_the_printed_commands_work_without_valkey_cli(processes, tmp_path):
+    rig = processes
+    env = rig.command.env() | {"PATH": str(tmp_path), "VALKEY_BOOTSTRAP_PROGRAM": " ".join(rig.command.argv())}
+
+    def run(line):
+        return subprocess.run(
+            line, shell=True, env=env, input="PING", capture_output=True, text=True, check=True
+        ).stdout
+
+    _, _, table = run("$VALKEY_BOOTSTRAP_PROGRAM --nodes 2 --replicas 1 --generate-password").partition("\n\n")
+    commands = dict(line.split(maxsplit=1) for line in table.splitlines())
+    assert commands["url"] == f"redis://127.0.0.1:{rig.ports()[0]}"
+    assert run(commands["shell"]) == "PONG\n"
+    if rig.mode == "cluster":
+        assert run(commands["replica"]) == "OK\n\n"
+    if rig.mode == "sentinel":
+        assert run(commands["sentinel"]) == f"127.0.0.1\n{rig.ports()[0]}\n"
+
+
+def test_external_servers_and_sentinels(command, tmp_path):
+    with closing(ExternalServers(tmp_path / "external")) as servers:
+        server = servers.start("requirepass", "secret", cluster=False)
+        sentinel = servers.start_sentinel(f"monitor main 127.0.0.1 {server.port} 1")
+        ask(server.port, "SET", "a", "1", password="secret")
+        assert command.ok("cli", f"redis://:secret@{server.address}", "KEYS", "*") == "a\n"
+        assert command.ok("cli", "--node", sentinel.address, "SENTINEL", "SET", "main", "quorum", 2) == "OK\n"

@@ -1,0 +1,88 @@
+"""What new users type without reading the manual."""
+
+import pytest
+
+from valkey_bootstrap import ClusterSpec, blocking
+from valkey_bootstrap.operations.lookup.enclosing_run import RUN_ENV_VAR, RunCluster
+
+
+def roles(document):
+    return tuple(sum(node["role"] == role for node in document["nodes"]) for role in ("primary", "replica"))
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("3", (3, 3)),
+        ("2", (2, 0)),
+        ("7 --replicas 0", (7, 0)),
+        ("2 --replicas 2", (2, 4)),
+        ("1 --mode sentinel", (1, 2)),
+    ],
+)
+def test_primaries_in_place_of_nodes(command, monkeypatch, flags, expected):
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_NODES", "9")
+    assert roles(command.json("--dry-run", "--primaries", *flags.split())) == expected
+
+
+@pytest.mark.parametrize("flags", ["0", "many", "3 --nodes 8", "2 --mode standalone"])
+def test_impossible_primaries(command, flags):
+    assert "error: --primaries: " in command.fails(2, "--primaries", *flags.split())
+
+
+def test_primaries_of_an_existing_cluster(command):
+    command.ok("--primaries", 1, "--replicas", 1)
+    assert "(spec-differs)" in command.fails(4, "--primaries", 2)
+    assert roles(command.json("scale", "--primaries", 2)) == (2, 2)
+
+
+@pytest.mark.parametrize(
+    ("guess", "suggestion"),
+    [
+        ("up -d --nodes 3", "create --nodes 3"),
+        ("down shop", "delete shop"),
+        ("shell", "cli"),
+        ("keys", "cli KEYS '*'"),
+        ("get a", "cli GET a"),
+        ("env", "status -o env"),
+        ("compose", "export --format compose"),
+        ("repair", "doctor"),
+        ("help kill", "kill --help"),
+        ("cli GET a --db 1", "cli --db 1 GET a"),
+    ],
+)
+def test_an_error_names_the_right_command(command, guess, suggestion):
+    assert f"`valkey-bootstrap {suggestion}`" in command.fails(2, *guess.split())
+
+
+def enter_run(command, monkeypatch, **fields):
+    """Create two clusters, and behave as the child of a `run` that has the second one."""
+    command.ok("create", "dev", "--nodes", 1)
+    command.ok("create", "tests", "--nodes", 1)
+    created_at = command.json("list")["clusters"][1]["created_at"]
+    run = RunCluster("tests", "process", "/state", created_at)._replace(**fields)
+    monkeypatch.setenv(RUN_ENV_VAR, run.as_env()[RUN_ENV_VAR])
+
+
+def test_under_run_only_delete_asks_for_the_cluster(command, monkeypatch):
+    enter_run(command, monkeypatch, temporary=True)
+    assert command.json("status")["name"] == command.json("reset")["name"] == "tests"
+    assert command.json("stop", "--node", 0)["stopped"] == ["tests0"]
+    assert "(which-cluster)" in command.fails(2, "delete", "--yes")
+    assert "(no-such-cluster)" in command.fails(2, "status", "missing")
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "dev")
+    assert command.json("status")["name"] == "dev"
+    assert "(which-cluster)" in command.fails(2, "reset")
+
+
+@pytest.mark.parametrize("fields", [{}, {"temporary": True, "created_at": "earlier"}])
+def test_reset_asks_unless_run_created_the_cluster(command, monkeypatch, fields):
+    enter_run(command, monkeypatch, **fields)
+    assert "(which-cluster)" in command.fails(2, "reset")
+
+
+def test_settings_take_numbers_and_booleans(command):
+    spec = ClusterSpec(mode="sentinel", settings={"appendonly": False}, sentinel_settings={"parallel-syncs": 2})
+    assert (spec.settings, spec.sentinel_settings) == ({"appendonly": "no"}, {"parallel-syncs": "2"})
+    cluster = blocking.create(nodes=1, runtime="process", settings={"cluster-node-timeout": 6000})
+    assert cluster.configure({"cluster-node-timeout": 7000}).configured["cluster-node-timeout"] == "7000"

@@ -1,0 +1,97 @@
+"""Which commands read [tool.valkey-bootstrap], and from which pyproject.toml."""
+
+import json
+import os
+
+import pytest
+
+import valkey_bootstrap
+from tests.support.prerequisites import require_root
+
+TABLE = '[tool.valkey-bootstrap]\nname = "shop"\nprimaries = 2\nbase-port = 7100\n'
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    """The project's file. Commands run in a subdirectory."""
+    root = tmp_path / "project"
+    (root / "app").mkdir(parents=True)
+    monkeypatch.chdir(root / "app")
+    file = root / "pyproject.toml"
+    file.write_text(TABLE)
+    return file
+
+
+def planned(command, *args):
+    plan = command.json("create", "--dry-run", *args)
+    return plan["name"], len(plan["nodes"]), int(plan["nodes"][0]["addresses"]["host"].partition(":")[2])
+
+
+DEFAULT = ("valkey", 6, 6379)
+SHOP = ("shop", 2, 7100)
+
+
+def test_create_and_export_read_the_table_but_the_api_does_not(command, project):
+    project.write_text(TABLE + 'from = "seed.txt"\n')
+    project.with_name("seed.txt").write_text("SET a 1\n")
+    stderr = command("create").stderr
+    assert f"note: using [tool.valkey-bootstrap] in `{project}`" in stderr
+    assert "Ran 1 command" in stderr
+    assert "7100-7101" in command.ok("export", "--format", "compose")
+    assert valkey_bootstrap.plan().name == "valkey"
+
+
+def test_flags_override_it_and_config_replaces_it(command, project):
+    assert planned(command) == planned(command, "--config", project) == SHOP
+    assert planned(command, "--nodes", 5) == ("shop", 5, 7100)
+    assert planned(command, "--config", os.devnull) == DEFAULT
+
+
+@pytest.mark.parametrize("flags", [(), ("--config", "../pyproject.toml")])
+def test_run_leaves_the_development_cluster_alone(command, project, flags):
+    command.ok("create")
+    result = command("run", *flags, "--progress", "json", "true")
+    started = [event for event in map(json.loads, result.stderr.splitlines()) if event["event"] == "node.started"]
+    assert (result.returncode, len(started)) == (0, 2)
+    assert all(event["cluster"] != "shop" and ":710" not in event["address"] for event in started)
+
+
+def test_another_mode_and_another_existing_cluster_ignore_it(command, project):
+    assert planned(command, "--mode", "standalone") == ("valkey", 1, 6379)
+    assert planned(command, "other") == ("other", 2, 6379)
+    command.ok("create", "other", "--nodes", 1)
+    assert len(command.json("create", "other")["nodes"]) == 1
+
+
+def test_the_fields_of_another_runtime_cause_a_warning(command, project):
+    project.write_text(TABLE + 'image = "redis:8"\n')
+    result = command("create", "--runtime", "process")
+    assert (result.returncode, "have no effect here: image" in result.stderr) == (0, True)
+
+
+@pytest.mark.parametrize("text", ['[project]\ndependencies = ["valkey-bootstrap"]', "valkey-bootstrap [broken"])
+def test_the_search_skips_other_files_and_stops_at_the_repository_root(command, project, text):
+    (project.parent / "app/pyproject.toml").write_text(text)
+    assert planned(command) == SHOP
+    (project.parent / "app/.git").write_text("gitdir: elsewhere")
+    assert planned(command) == DEFAULT
+
+
+@pytest.mark.parametrize("text", [TABLE + "broken", "[tool.valkey_bootstrap]", "[tool]\nvalkey-bootstrap = 1"])
+def test_a_broken_table_is_an_error_that_names_the_file(command, project, text):
+    project.write_text(text)
+    assert str(project) in command.fails(2, "create")
+
+
+@pytest.mark.root
+def test_a_file_of_another_user_is_ignored(command, project):
+    require_root()
+    os.chown(project, 12345, -1)
+    assert planned(command) == DEFAULT
+    assert "belongs to another user" in command("--dry-run").stderr
+
+
+def test_insecure_needs_an_explicit_config(command, project):
+    project.write_text(TABLE + 'bind = "0.0.0.0"\ninsecure = "yes"\n')
+    assert f"pass --config {project}" in command.fails(2, "--dry-run")
+    assert planned(command, "--config", project) == SHOP
