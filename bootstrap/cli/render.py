@@ -42,11 +42,11 @@ def format_plan(plan: Plan, style: Style, commands: Sequence[str] = ()) -> Itera
     yield Prose(_plan_headline(plan))
     yield ""
     plus = style.paint("+", fg="green")
-    yield from (Prose(f"  {plus} {line}") for line in _resource_lines(plan))
+    yield from (Prose(f" {plus} {line}") for line in _resource_lines(plan))
     heading, *lines = _plan_table(plan)
     mark = plus if plan.creations else " "
-    yield f"    {heading}"
-    yield from (f"  {mark} {line}" for line in lines)
+    yield f"   {heading}"
+    yield from (f" {mark} {line}" for line in lines)
     yield ""
     yield from map(Prose, _plan_details(plan))
     yield from _warning_lines(plan.warnings, style)

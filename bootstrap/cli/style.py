@@ -24,6 +24,9 @@ _ANSI_STYLE = r"\x1b\[(?:[012]|3[1-6])m"
 _INDENTED_LABEL = r" +\S{1,24}  +"
 """Matches the first column of a row such as ``    repair   TEXT``. The text wraps within its own column."""
 
+_UNBREAKABLE = r"(?:`[^`]*`|--[a-z-]+ [\dA-Z]+\b(?: (?=--))?|[^ ])+"
+"""Matches a word, a command in backticks, or flags with their values, such as ``--nodes 6 --replicas 1``."""
+
 _DEFAULT_WIDTH = 80
 
 
@@ -83,7 +86,7 @@ def _wrap_line(line: str, width: int) -> Iterator[str]:
     current = label[0] if label else ""
     margin = len(line) - len(line.lstrip(" "))
     indent = " " * (len(current) or margin + 2)
-    for space, word in re.findall(r"( *)((?:`[^`]*`|[^ ])+)", line.removeprefix(current)):
+    for space, word in re.findall(f"( *)({_UNBREAKABLE})", line.removeprefix(current)):
         if space and current and len(click.unstyle(current + space + word)) > width:
             yield current
             current = indent + word

@@ -64,7 +64,7 @@ def test_a_survey_says_that_a_cluster_exists(command: InMemoryCli) -> None:
     text = command.ok(*survey, "-v", "--state-root", "/data/v")
     assert text.endswith("\n\nPlan: the cluster exists. Nothing was changed.\n")
     assert "use `valkey-bootstrap scale --state-root /data/v shop --nodes 6 --replicas 1`" in text
-    assert "\n  + " not in text
+    assert "\n + " not in text
     assert "CLUSTER" not in text, "no command would create it"
     assert command.json(*survey)["creates"] == []
 

@@ -131,8 +131,8 @@ async def test_the_json_form(shop):
     }  # fmt: skip
     result, unchanged = (await shop.reshard(0, count=7, sources=[1])).as_dict(), (await shop.rebalance()).as_dict()
     assert result.keys() == unchanged.keys() == {
-        "mode", "primary_name", "sentinel_auth",
-        "format_version", "name", "runtime", "health", "serving", "url", "login", "tls", "unfinished", "doubts", "warnings",
+        "mode", "primary_name", "sentinel_auth", "url",
+        "format_version", "name", "runtime", "health", "serving", "login", "tls", "unfinished", "doubts", "warnings",
         "faults", "nodes", "changed", "seconds", "changes", "moves",
     }  # fmt: skip
     assert (planned | {"changed": True, "health": "ok"}).items() <= result.items()
