@@ -318,7 +318,7 @@ def test_nothing_at_all_prints_the_help(command: Command) -> None:
     assert all(f"\n  {subcommand} " in done.stdout for subcommand in SUBCOMMANDS)
     # Each example is on its own line.
     examples = [line for line in done.stdout.splitlines() if line.strip().startswith("valkey-bootstrap ")]
-    assert len(examples) == 5
+    assert len(examples) == 6
 
 
 @pytest.mark.parametrize("verb", SUBCOMMANDS)
@@ -482,6 +482,7 @@ def test_a_dry_run_touches_nothing(command: Command) -> None:
 def test_a_survey_changes_nothing(cluster: Command) -> None:
     before = nodes(cluster)
     text = cluster.ok(*SPEC, "--dry-run", "--survey")
-    assert [address(node) for node in before] == [line.split()[2] for line in text.splitlines() if "    valkey" in line]
+    rows = [line.split() for line in text.splitlines() if re.match(r"\s+valkey\d", line)]
+    assert [address(node) for node in before] == [row[2] for row in rows]
     assert nodes(cluster) == before
     cluster.fails(4, "--nodes", 5, "--dry-run", "--survey")

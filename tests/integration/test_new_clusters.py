@@ -267,7 +267,7 @@ def test_the_table_of_containers(made):
 def test_the_lines_to_copy_work(made):
     lines, strategy = made.lines, made.announced.strategy
     containers = ["exec", "network"] if strategy in STRATEGIES else ["exec"] if strategy else []
-    assert list(lines) == ["python", "shell", *containers, "replica", "status", "delete"]
+    assert list(lines) == ["url", "python", "shell", *containers, "replica", "status", "delete"]
     for label in ("shell", *containers, "replica") if strategy else ():
         assert re.search(rf"(^|[ |]){cli_of(made.version)} ", lines[label])
     assert made.shell("python -", f"import redis; print({lines['python']}.get('key'))") == "b'there'\n"
