@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack, cast, overload
 
@@ -26,7 +25,16 @@ from valkey_bootstrap.planning.modes import Mode, ReplicationMode, entry_nodes
 from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import merge
-from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, CommonSpecFields, Pull, RuntimeKind, SpecFields
+from valkey_bootstrap.planning.spec import (
+    SPEC_FLAGS,
+    ClusterSpec,
+    CommonSpecFields,
+    Pull,
+    RuntimeKind,
+    SpecArguments,
+    SpecFields,
+)
+from valkey_bootstrap.planning.spec_parsing import expand_primaries, override_spec
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, require_managed, resolve_node
 from valkey_bootstrap.reconcile.nodes import Credentials, auth_kwargs
 from valkey_bootstrap.reconcile.urls import format_url, url_to_address, with_url_credentials
@@ -986,6 +994,8 @@ class CreateArguments(CommonSpecFields, total=False):
 
     observer: Observer | None
     timeout: float
+    primaries: int
+    password: str | None
     login: Login | str | None
     certificates: Certificates | None
     compare: Collection[str] | None
@@ -993,7 +1003,7 @@ class CreateArguments(CommonSpecFields, total=False):
     from_login: Credentials | str | None
 
 
-def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fields: Unpack[SpecFields]) -> Plan:
+def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fields: Unpack[SpecArguments]) -> Plan:
     """Return the plan for a cluster. This function is pure: it creates nothing and does not inspect this machine.
 
     Args:
@@ -1006,7 +1016,7 @@ def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fiel
     from valkey_bootstrap.planning.build import build_plan
     from valkey_bootstrap.planning.secret_values import SecretValues
 
-    requested = replace(spec or ClusterSpec(), **fields)
+    requested = override_spec(spec or ClusterSpec(), fields)
     requested.check()
     return build_plan(SecretValues().conceal_spec(requested), site or Site.assumed(requested))
 
@@ -1032,12 +1042,13 @@ async def cluster(
     keep: bool = False,
     observer: Observer | None = None,
     timeout: float = 60.0,
+    password: str | None = None,
     login: Login | str | None = None,
     certificates: Certificates | None = None,
     compare: Collection[str] | None = None,
     from_: Source | Sequence[Source] = (),
     from_login: Credentials | str | None = None,
-    **fields: Unpack[SpecFields],
+    **fields: Unpack[SpecArguments],
 ) -> AsyncIterator[Cluster]:
     """Create a cluster for an ``async with`` block, verify that it works, and delete it when the block exits.
 
@@ -1049,6 +1060,7 @@ async def cluster(
         keep: leave the cluster running when the block exits.
         observer: called with every event.
         timeout: seconds to wait for the cluster to become ready.
+        password: short for ``login=Login(password)``.
         login: a password or `Login` to protect the cluster with. It applies to the `user` in the specification.
         certificates: the certificates to use if the specification enables `tls`. By default, they are generated.
         compare: the fields that an existing cluster must match. Defaults to all fields of `spec`, or to the passed
@@ -1062,7 +1074,7 @@ async def cluster(
     result = await _create(
         make_spec(spec, fields),
         observer,
-        login,
+        make_login(login, password),
         timeout=timeout,
         owner=None if keep else os.getpid(),
         certificates=certificates,
@@ -1083,7 +1095,7 @@ def _fields_to_compare(
 ) -> frozenset[str] | None:
     """Return the fields that an existing cluster must match, or None for all fields."""
     if compare is None:
-        return frozenset(fields) if spec is None else None
+        return frozenset(expand_primaries(fields)) if spec is None else None
     if set(compare) - SPEC_FLAGS.keys():
         hint = "give a list of field names, such as ['nodes', 'replicas']"
         raise UsageError(f"compare={compare!r} does not name fields of ClusterSpec", hint=hint)
@@ -1110,12 +1122,13 @@ async def create(
     observer: Observer | None = None,
     timeout: float = 60.0,
     retain: bool = False,
+    password: str | None = None,
     login: Login | str | None = None,
     certificates: Certificates | None = None,
     compare: Collection[str] | None = None,
     from_: Source | Sequence[Source] = (),
     from_login: Credentials | str | None = None,
-    **fields: Unpack[SpecFields],
+    **fields: Unpack[SpecArguments],
 ) -> Cluster:
     """Create a cluster that keeps running after this process exits, and verify that it works.
 
@@ -1127,6 +1140,7 @@ async def create(
         observer: called with every event.
         timeout: seconds to wait for the cluster to become ready.
         retain: keep the servers of a new cluster if this call fails or is cancelled. By default, they are deleted.
+        password: short for ``login=Login(password)``.
         login: a password or `Login` to protect the cluster with. It applies to the `user` in the specification.
         certificates: the certificates to use if the specification enables `tls`. By default, they are generated.
         compare: the fields that an existing cluster must match. Defaults to all fields of `spec`, or to the passed
@@ -1145,7 +1159,7 @@ async def create(
     result = await _create(
         make_spec(spec, fields),
         observer,
-        login,
+        make_login(login, password),
         timeout=timeout,
         retain=retain,
         certificates=certificates,
@@ -1262,7 +1276,16 @@ def make_spec(spec: ClusterSpec | None, fields: SpecFields | Mapping[str, Any]) 
     if spec is None:
         # End with a letter, because `node_name` inserts a hyphen after a trailing digit.
         spec = ClusterSpec(name=f"vb-{os.urandom(4).hex()}x", base_port="auto")
-    return replace(spec, **fields)
+    return override_spec(spec, fields)
+
+
+def make_login(login: Login | str | None, password: str | None = None) -> Login:
+    """Return the `Login` for the arguments of the same names."""
+    if password is None:
+        return login if isinstance(login, Login) else Login(login)
+    if login is not None:
+        raise UsageError("password= cannot be combined with login=", hint="pass only login=Login(password, ...)")
+    return Login(password)
 
 
 def make_access(login: Credentials | str | None = None, *, urls: Sequence[str] = ()) -> Access:
@@ -1298,13 +1321,9 @@ def _to_fraction(number: float, code: str) -> Fraction:
         raise UsageError(f"{number} is not a finite number", code=code, hint="such as 1 or 0.5") from error
 
 
-async def _create(
-    spec: ClusterSpec, observer: Observer | None, login: Login | str | None, **options: Any
-) -> CreateResult:
+async def _create(spec: ClusterSpec, observer: Observer | None, login: Login, **options: Any) -> CreateResult:
     from valkey_bootstrap.operations.lifecycle.create import CreateOptions
     from valkey_bootstrap.operations.lifecycle.create import create as run
 
-    if not isinstance(login, Login):
-        login = Login(login)
     create_options = CreateOptions(login=login, **options)
     return await run(spec, make_access(), observer=observer, options=create_options)

@@ -37,6 +37,13 @@ if TYPE_CHECKING:
     from valkey_bootstrap.planning.spec import CommonSpecFields, RuntimeKind
     from valkey_bootstrap.reconcile.deployment import Deployment
 
+    class _FactoryArguments(CommonSpecFields, total=False):
+        primaries: int
+        password: str | None
+        login: Login | str | None
+        from_: Data
+
+
 Data: TypeAlias = "Source | Sequence[Source]"
 
 PREFIX = "pytest-"
@@ -67,9 +74,7 @@ class ClusterFactory(Protocol):
         /,
         *,
         mode: ReplicationMode,
-        login: Login | str | None = None,
-        from_: Data = (),
-        **fields: Unpack[CommonSpecFields],
+        **arguments: Unpack[_FactoryArguments],
     ) -> ReplicationGroup: ...
     @overload
     def __call__(
@@ -78,9 +83,7 @@ class ClusterFactory(Protocol):
         /,
         *,
         mode: Mode = ...,
-        login: Login | str | None = None,
-        from_: Data = (),
-        **fields: Unpack[CommonSpecFields],
+        **arguments: Unpack[_FactoryArguments],
     ) -> Cluster: ...
 
 
@@ -341,6 +344,7 @@ def valkey_cluster_spec(request: pytest.FixtureRequest) -> ClusterSpec | SpecFie
 
     All tests share the cluster, so put the override in the top-level ``conftest.py``.
     """
+    _warn_of_ignored_parameter(request)
     config = request.config
     file = _find_config_file(config)
     if file is None:
@@ -372,11 +376,12 @@ def valkey_cluster_factory(request: pytest.FixtureRequest) -> Iterator[ClusterFa
         spec: ClusterSpec | None = None,
         /,
         *,
+        password: str | None = None,
         login: Login | str | None = None,
         from_: Data = (),
         **fields: Unpack[SpecFields],
     ) -> Cluster:
-        return pool.get(_build_spec(request.config, spec, fields), _to_login(login), from_)
+        return pool.get(_build_spec(request.config, spec, fields), _to_login(login, password), from_)
 
     yield cast("ClusterFactory", factory)
     pool.close()
@@ -393,6 +398,8 @@ def valkey_cluster(
 
     Its methods are blocking, so any kind of test can call them. Asynchronous tests can get a client from
     `async_client`. Data from earlier tests remains in the cluster; use `valkey_clean_cluster` to start without it.
+
+    An indirect parameter chooses the mode. The specification applies only to its own mode.
     """
     spec: ClusterSpec | None = None
     fields: dict[str, Any] = {}
@@ -401,9 +408,18 @@ def valkey_cluster(
     else:
         spec = valkey_cluster_spec
     pool = _get_pool(request.config)
-    if pool.run.worker and _get_option(request.config, "shared"):
+    configured_mode = spec.mode if spec else fields.get("mode", "cluster")
+    mode: Any = getattr(request, "param", configured_mode)
+    if mode not in ("cluster", "standalone", "sentinel"):
+        _warn_of_ignored_parameter(request)
+        mode = configured_mode
+    cluster: Cluster
+    if mode != configured_mode:
+        cluster = valkey_cluster_factory(mode=mode, login=valkey_cluster_login)
+    elif pool.run.worker and _get_option(request.config, "shared"):
         data = fields.pop("from_", ())
-        cluster = pool.get_shared(_build_spec(request.config, spec, fields), _to_login(valkey_cluster_login), data)
+        login = _to_login(valkey_cluster_login, fields.pop("password", None))
+        cluster = pool.get_shared(_build_spec(request.config, spec, fields), login, data)
     else:
         cluster = valkey_cluster_factory(spec, login=valkey_cluster_login, **fields)
     pool.fixture_values = {
@@ -438,6 +454,7 @@ def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster
 
     If workers share the cluster, tests that use this fixture run one at a time.
     """
+    _warn_of_ignored_parameter(request)
     pool = _get_pool(request.config)
     timeout = _get_timeout(request.config)
     with pool.lock_if_shared(valkey_cluster):
@@ -449,8 +466,9 @@ def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster
 
 
 @pytest.fixture
-def valkey_cluster_client(valkey_clean_cluster: Cluster) -> Iterator[RedisCluster]:
+def valkey_cluster_client(request: pytest.FixtureRequest, valkey_clean_cluster: Cluster) -> Iterator[RedisCluster]:
     """A redis-py client for `valkey_clean_cluster`."""
+    _warn_of_ignored_parameter(request)
     client = valkey_clean_cluster.client()
     yield client
     client.close()
@@ -540,10 +558,10 @@ def _get_pool(config: pytest.Config) -> Pool:
     return config.stash[_POOL_KEY]
 
 
-def _to_login(login: Login | str | None) -> Login:
-    from valkey_bootstrap import Login
+def _to_login(login: Login | str | None, password: str | None) -> Login:
+    from valkey_bootstrap.api import make_login
 
-    return login if isinstance(login, Login) else Login(login)
+    return make_login(login, password)
 
 
 def _get_timeout(config: pytest.Config) -> float:
@@ -575,8 +593,9 @@ def _spec_options(config: pytest.Config) -> dict[str, str]:
 
 def _build_spec(config: pytest.Config, spec: ClusterSpec | None, fields: Mapping[str, Any]) -> ClusterSpec:
     from valkey_bootstrap import ClusterSpec
+    from valkey_bootstrap.planning.spec_parsing import override_spec
 
-    merged = replace(spec or ClusterSpec(), **{**fields, **_spec_options(config)})
+    merged = override_spec(spec or ClusterSpec(), {**fields, **_spec_options(config)})
     # A port in the specification is kept. Otherwise the cluster gets free ones.
     return replace(merged, name=ClusterSpec().name, base_port=merged.base_port or "auto")
 
@@ -596,6 +615,12 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     """Name the configuration file, if a test has used one."""
     if _CONFIG_LABEL_KEY in config.stash:
         terminalreporter.write_line(f"valkey_cluster: using {config.stash[_CONFIG_LABEL_KEY]}")
+
+
+def _warn_of_ignored_parameter(request: pytest.FixtureRequest) -> None:
+    if hasattr(request, "param"):
+        advice = "parametrize `valkey_cluster` with modes, or call `valkey_cluster_factory`"
+        _warn(request.config, f"`{request.fixturename}` ignores this indirect parameter; {advice}")
 
 
 def _warn(config: pytest.Config, message: str, test: str = "") -> None:

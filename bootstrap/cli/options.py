@@ -84,7 +84,7 @@ def spec_options(
         mode_option,
         _option(*name_flags, "name", field="name", metavar="NAME", help=f"Name of the new cluster.  [default: {name}]"),
         _option(
-            "--base-port", field="base_port", metavar="PORT|auto",
+            "--base-port", "--port", "base_port", field="base_port", metavar="PORT|auto",
             help="Port of the first node. The other nodes get the ports after it. Fails if one of them is in use."
             f" `auto` takes random free ports.  [default: {base_port}]",
         ),

@@ -10,6 +10,7 @@ import click
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, is_address
+from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE
 
 _MIN_SIMILARITY = 0.8
 """How closely an argument must match a command. It may be a cluster name: "shop" is not a typo for `stop`."""
@@ -19,8 +20,9 @@ _SYNONYMS: Mapping[str, tuple[str, ...]] = {
     **dict.fromkeys(("up", "new", "init"), ("create",)),
     **dict.fromkeys(("down", "destroy", "remove"), ("delete",)),
     **dict.fromkeys(("shell", "connect", "exec", "repl"), ("cli",)),
-    **dict.fromkeys(("env", "url"), ("status", "-o", "env")),
     **dict.fromkeys(("kubernetes", "k8s"), ("export", "--format", "kubernetes")),
+    "env": ("status", "-o", "env"),
+    "url": ("status", "-o", "url"),
     "compose": ("export", "--format", "compose"),
     "repair": ("doctor",),
     "ps": ("list",),
@@ -45,6 +47,9 @@ def explain_click_error(error: click.ClickException, argv: Sequence[str], comman
     if order_error:
         return order_error
     if isinstance(error, click.NoSuchOption):
+        if error.option_name == "--password":
+            hint = f"set {PASSWORD_VARIABLE}, or use --password-file FILE or, for a new cluster, --generate-password"
+            return UsageError("there is no flag --password, since other users can see command lines", hint=hint)
         if argv[0] == "cli" and error.option_name in _CLIENT_FLAG_HINTS:
             return UsageError(f"`cli` has no flag {error.option_name}", hint=_CLIENT_FLAG_HINTS[error.option_name])
         suggestion = _command_for_flag(argv, error.option_name)
@@ -83,6 +88,9 @@ def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> Usa
     matches = get_close_matches(name, commands, n=1, cutoff=_MIN_SIMILARITY)
     if name == "help":
         hint = f"use {format_command_hint(*rest[:1], '--help')}"
+    elif name == "config":
+        assignment = f"{rest[1]}={rest[2]}" if rest[:1] == ["set"] and len(rest) == 3 else "KEY=VALUE"
+        hint = f"`valkey-bootstrap set` lists the settings; to change one, use {format_command_hint('set', assignment)}"
     elif rest and rest[0] in commands:
         hint = f"use {format_command_hint(rest[0], '-c', name, *rest[1:])}"
     elif name in _SYNONYMS:

@@ -137,6 +137,12 @@ class SpecFields(CommonSpecFields, total=False):
     mode: Mode
 
 
+class SpecArguments(SpecFields, total=False):
+    """`SpecFields`, and `primaries` in place of `nodes`."""
+
+    primaries: int
+
+
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
     """The specification of a cluster.

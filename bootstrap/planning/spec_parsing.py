@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, get_args
 
 from valkey_bootstrap.errors import Problem, SpecError
@@ -29,7 +30,17 @@ def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
     return spec
 
 
-def expand_primaries(raw: Mapping[str, object]) -> dict[str, object]:
+def override_spec(spec: ClusterSpec, arguments: Mapping[str, Any]) -> ClusterSpec:
+    """Return `spec` with the keyword arguments of an API call applied. Raises `TypeError` for an unknown one."""
+    for name in arguments:
+        if name not in INPUT_FIELDS:
+            hint = "use password=, login= or certificates=" if _is_secret_field(name) else _unknown_field_hint(name)
+            raise TypeError(f"unexpected keyword argument {name!r}: {hint}")
+    inherited: dict[str, Any] = {"mode": spec.mode, "replicas": spec.replicas}
+    return replace(spec, **expand_primaries(inherited | dict(arguments)))
+
+
+def expand_primaries(raw: Mapping[str, object]) -> dict[str, Any]:
     """Replace ``primaries`` with the ``nodes`` and ``replicas`` that result in that many. Raises `SpecError`."""
     values = dict(raw)
     if "primaries" not in values:
@@ -43,9 +54,10 @@ def expand_primaries(raw: Mapping[str, object]) -> dict[str, object]:
         return values
     if "nodes" in values:
         raise SpecError([Problem("primaries", "cannot be combined with --nodes", "leave out one of them")])
-    # As with --nodes, there are replicas by default only if they can take over automatically.
-    default_replicas = 1 if primaries >= _PRIMARIES_FOR_FAILOVER else 0
-    replicas = _parse_field("replicas", values.setdefault("replicas", default_replicas))
+    if values.get("replicas") is None:
+        # As with --nodes, there are replicas by default only if they can take over automatically.
+        values["replicas"] = 1 if primaries >= _PRIMARIES_FOR_FAILOVER else 0
+    replicas = _parse_field("replicas", values["replicas"])
     if is_between(replicas, 0, MAX_NODES):
         values["nodes"] = primaries * (replicas + 1)
     return values
@@ -84,9 +96,30 @@ def _split_at_commas(text: str) -> tuple[str, ...]:
     return tuple(part.strip() for part in text.split(","))
 
 
+_FIELD_SYNONYMS = {
+    "config": "settings",
+    "set": "settings",
+    "port": "base_port",
+    "shards": "primaries",
+    "masters": "primaries",
+    "version": "image",
+}
+
+
+def _is_secret_field(name: str) -> bool:
+    return "password" in name or name.startswith(("acl", "tls_"))
+
+
 def _unknown_field_hint(name: str) -> str:
     from difflib import get_close_matches
 
+    if _is_secret_field(name):
+        return (
+            "secrets cannot be in this file: pass them with flags, as in `valkey-bootstrap --generate-password`, or"
+            " with the pytest fixture `valkey_cluster_login`"
+        )
+    if name in _FIELD_SYNONYMS:
+        return f"did you mean {_FIELD_SYNONYMS[name]}?"
     similar = get_close_matches(name, INPUT_FIELDS, n=1)
     if similar:
         return f"did you mean {similar[0]}?"

@@ -575,3 +575,22 @@ def test_the_project_configuration_describes_the_default_cluster(suite: Suite) -
     assert "2 nodes with b'yes'" in output
     assert "valkey_cluster: using [tool.valkey-bootstrap] in" in output
     assert "3 nodes with b'yes'" in suite("--valkey-config", "other.toml")
+
+
+def test_an_indirect_parameter_chooses_the_mode(suite: Suite) -> None:
+    suite = replace(suite, environment={"XDG_STATE_HOME": str(suite.directory.parent / "home")})
+    suite.write(
+        "test_it.py",
+        """
+        import pytest
+
+        @pytest.mark.parametrize("valkey_cluster", ["cluster", "standalone"], indirect=True)
+        def test_modes(request, valkey_clean_cluster):
+            assert request.node.name == f"test_modes[{valkey_clean_cluster.mode}]"
+
+        @pytest.mark.parametrize("valkey_clean_cluster", ["sentinel"], indirect=True)
+        def test_default(valkey_clean_cluster):
+            assert (valkey_clean_cluster.mode, len(valkey_clean_cluster.nodes)) == ("cluster", 1)
+        """,
+    )
+    assert "`valkey_clean_cluster` ignores this indirect parameter" in suite("--valkey-runtime", "process")

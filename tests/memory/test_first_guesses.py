@@ -45,6 +45,8 @@ def test_primaries_of_an_existing_cluster(command):
         ("keys", "cli KEYS '*'"),
         ("get a", "cli GET a"),
         ("env", "status -o env"),
+        ("url", "status -o url"),
+        ("config set hz 20", "set hz=20"),
         ("compose", "export --format compose"),
         ("repair", "doctor"),
         ("help kill", "kill --help"),
@@ -86,3 +88,23 @@ def test_settings_take_numbers_and_booleans(command):
     assert (spec.settings, spec.sentinel_settings) == ({"appendonly": "no"}, {"parallel-syncs": "2"})
     cluster = blocking.create(nodes=1, runtime="process", settings={"cluster-node-timeout": 6000})
     assert cluster.configure({"cluster-node-timeout": 7000}).configured["cluster-node-timeout"] == "7000"
+
+
+def test_a_port_and_the_url_alone(command):
+    command.ok("--nodes", 1, "--port", 7100)
+    assert command.ok("status", "-o", "url") == "redis://127.0.0.1:7100\n"
+
+
+def test_password_and_primaries_in_python(command):
+    cluster = blocking.create(primaries=2, password="secret", runtime="process", base_port=7100)
+    assert (len(cluster.nodes), cluster.url) == (2, "redis://default:secret@127.0.0.1:7100")
+    assert len(blocking.plan(ClusterSpec(replicas=2), primaries=3).nodes) == 9
+    with pytest.raises(TypeError, match="'port': did you mean base_port"):
+        blocking.create(port=7100)
+
+
+def test_a_password_in_the_wrong_place_leads_to_the_right_one(command, tmp_path):
+    (tmp_path / "cluster.toml").write_text('password = "needle"')
+    for flags in (("--password", "needle"), ("--config", tmp_path / "cluster.toml")):
+        stderr = command.fails(2, *flags)
+        assert ("--generate-password" in stderr, "needle" in stderr) == (True, False)

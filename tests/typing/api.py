@@ -250,7 +250,7 @@ async def clients_by_mode(mode: Literal["cluster", "standalone", "sentinel"], un
         constants(server)
     assert_type(await valkey_bootstrap.create(mode="standalone", retain=True), valkey_bootstrap.ReplicationGroup)
     assert_type(blocking.create(mode="sentinel"), blocking.ReplicationGroup)
-    assert_type(blocking.create(mode="cluster"), blocking.Cluster)
+    assert_type(blocking.create(mode="cluster", primaries=3, password="secret"), blocking.Cluster)
     assert_type(blocking.create(mode=mode), blocking.Cluster)
     cluster_client: redis.RedisCluster = blocking.create(**unknown).client()
     cluster_client.close()

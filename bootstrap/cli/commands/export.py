@@ -73,7 +73,13 @@ _COMMON_PARAMS = (
 @click.option("--nodes", metavar="N", help="In a file: number of nodes.  [default: 6 for a cluster]")
 @click.option("--primaries", metavar="N", help="In a file: number of primaries, in place of --nodes.")
 @click.option("--replicas", metavar="R", help="In a file: replicas of each primary.  [default: as in `create`]")
-@click.option("--base-port", metavar="PORT", help="In a compose file: port of the first node.  [default: 6379]")
+@click.option(
+    "--base-port",
+    "--port",
+    "base_port",
+    metavar="PORT",
+    help="In a compose file: port of the first node.  [default: 6379]",
+)
 @click.option(
     "--mode", metavar="cluster|standalone|sentinel", help="In a compose file: as in `create`.  [default: cluster]"
 )

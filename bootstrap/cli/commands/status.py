@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -22,6 +23,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.exports.environment import deployment_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.urls import format_public_url
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import Status
@@ -67,13 +69,14 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
 )
 @options.auth_options
 @options.location_options
-@options.output_options("text", "json", "env")
+@options.output_options("text", "json", "env", "url")
 def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     """Show the role, health, address and slots of every node of a cluster. Nothing is changed.
 
     -v adds the ids of the nodes, and the addresses that they announce to clients.
 
-    `--output env` prints the environment variables that `run` sets, such as VALKEY_URL.
+    `--output env` prints the environment variables that `run` sets, such as VALKEY_URL. `--output url` prints only the
+    URL, without credentials.
     """
     from valkey_bootstrap.operations.observe.status import read_status
 
@@ -81,8 +84,8 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     if watch:
         _watch_status(ctx)
         return
-    if ctx.output.format == "env":
-        cluster_status = ctx.run_on_deployment(_print_env)
+    if ctx.output.format in ("env", "url"):
+        cluster_status = ctx.run_on_deployment(partial(_print_for_clients, ctx.output.format))
     else:
         # `Cluster.status` would read the record a second time.
         cluster_status = ctx.run_on_deployment(read_status)
@@ -91,12 +94,15 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
         raise Exit(EXIT_NOT_HEALTHY)
 
 
-async def _print_env(deployment: Deployment) -> Status:
+async def _print_for_clients(output_format: str, deployment: Deployment) -> Status:
     from valkey_bootstrap.operations.connect.seed import find_seed_node
     from valkey_bootstrap.operations.observe.status import read_status
 
     seed = await find_seed_node(deployment)
-    print_lines(format_env_vars(deployment_env_vars(deployment, seed.name)))
+    if output_format == "url":
+        print_lines([format_public_url(seed.addresses.host, deployment.credentials)])
+    else:
+        print_lines(format_env_vars(deployment_env_vars(deployment, seed.name)))
     return await read_status(deployment)
 
 
