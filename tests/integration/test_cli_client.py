@@ -191,3 +191,23 @@ def test_external_servers_and_sentinels(command, tmp_path):
         ask(server.port, "SET", "a", "1", password="secret")
         assert command.ok("cli", f"redis://:secret@{server.address}", "KEYS", "*") == "a\n"
         assert command.ok("cli", "--node", sentinel.address, "SENTINEL", "SET", "main", "quorum", 2) == "OK\n"
+
+
+def test_a_command_without_a_key_goes_to_the_named_address(shop):
+    for port in shop.ports():
+        assert replies(shop, "CONFIG GET port; FLUSHALL; SET a 1; SET b 2; DBSIZE", f"localhost:{port}") == [
+            "port",
+            str(port),
+            "OK",
+            "OK",
+            "OK",
+            "2",
+        ]
+
+
+def test_flushall_empties_nothing_if_a_primary_is_down(processes):
+    processes.ok("--nodes", 2)
+    processes.ok("cli", "SET", "b", "1")
+    processes.ok("stop", "--node", 1)
+    assert processes("cli", "FLUSHALL").returncode == 5
+    assert processes.ok("cli", "--node", 0, "DBSIZE") == "1\n"

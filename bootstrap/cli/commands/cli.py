@@ -66,7 +66,9 @@ def cli(
         db = parse_url(ctx.urls[0]).database
     if raw is None:
         raw = not sys.stdout.isatty()
-    if not run_session(deployment, SessionOptions(timeout, node, db or 0), ReplyPrinter(ctx.output, raw=raw), command):
+    addresses = ctx.query.addresses
+    session_options = SessionOptions(timeout, node, db or 0, address=addresses[0] if len(addresses) == 1 else None)
+    if not run_session(deployment, session_options, ReplyPrinter(ctx.output, raw=raw), command):
         raise Exit(NodeFailed.exit_code)
 
 

@@ -97,4 +97,6 @@ class Connections:
                 error.cli_hint = f"allow more time with --timeout; or {error.cli_hint}"
             elif error.code == "login-failed":
                 error.cli_hint = "pass the password with --password-file, and its user with --user"
+            elif "certificate" in error.message:
+                error.cli_hint = "pass the certificate of its CA with --tls-ca FILE"
             raise error.with_node(self.name_of(address)) from error

@@ -17,6 +17,7 @@ from valkey_bootstrap.operations.connect.connections import Connections
 from valkey_bootstrap.operations.connect.seed import find_seed_node, find_sentinel
 from valkey_bootstrap.operations.lookup.call import has_shut_down
 from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError, Unreachable
@@ -31,11 +32,13 @@ class SessionOptions:
     Args:
         timeout: seconds to wait for each reply.
         node: the node that receives every command first. By default, the session chooses.
+        address: the ``host:port`` by which the user named the cluster. Commands without a key go there.
     """
 
     timeout: float
     node: str | None = None
     database: int = 0
+    address: str | None = None
 
 
 class SessionOutput(Protocol):
@@ -55,18 +58,30 @@ async def open_session(
     pinned = None
     if options.node is not None:
         pinned = (await find_node(deployment, options.node)).addresses.control
+    named = await _find_named_node(deployment, options.address) if options.address else None
     async with aclosing(Connections(deployment, options.timeout)) as connections:
         if options.database:
             connections.setup["SELECT"] = [b"SELECT", b"%d" % options.database]
-        yield Session(connections, pinned, output)
+        yield Session(connections, output, pinned=pinned, named=named)
+
+
+async def _find_named_node(deployment: Deployment, address: str) -> Address:
+    try:
+        return (await find_node(deployment, address)).addresses.control
+    except UsageError:
+        # No node announces the address of a forwarded port.
+        return parse_targets([address])[0].address
 
 
 class Session:
     """Runs one command at a time. A command is never repeated after a lost connection, since it may have run."""
 
-    def __init__(self, connections: Connections, pinned: Address | None, output: SessionOutput) -> None:
+    def __init__(
+        self, connections: Connections, output: SessionOutput, *, pinned: Address | None, named: Address | None
+    ) -> None:
         self._connections = connections
         self._pinned = pinned
+        self._named = named
         self._output = output
         self._default: Address | None = None  # the node for commands without a key
         self._watching: Address | None = None  # the node that has received WATCH
@@ -125,6 +140,9 @@ class Session:
             reply = await self._scan(nodes, command)
         elif routing.needs_all_primaries(command):
             nodes = await self._primaries(node)
+            # If a primary is down, `FLUSHALL` must fail before it has emptied the others.
+            for primary in nodes:
+                await self._connections.request(primary, [b"PING"])
             reply = routing.merge_replies(command, [await self._connections.request(each, command) for each in nodes])
         else:
             node, reply = await self._follow_redirections(node, command)
@@ -150,9 +168,12 @@ class Session:
             return self._watching
         if self._pinned:
             return self._pinned
-        if connections.deployment.sentinels and routing.match_command(command, {"SENTINEL"}):
+        sentinels = connections.deployment.sentinels.values()
+        if sentinels and self._named not in sentinels and routing.match_command(command, {"SENTINEL"}):
             await connections.refresh()
             return (await find_sentinel(connections.deployment)).addresses.control
+        if self._named:
+            return self._named
         if self._default is None or not connections.is_open(self._default):
             # A failover closes the connections of the old primary.
             await connections.refresh()
@@ -236,6 +257,8 @@ class Session:
     async def _continue_transaction(self, node: Address, command: Sequence[bytes]) -> Reply:
         """Send a command after `MULTI`. Only the first one may be redirected, and takes the transaction with it."""
         connections = self._connections
+        if routing.needs_all_primaries(command) and connections.deployment.discovery.has_slots and not self._pinned:
+            self._output.show_note(f"In a transaction, this runs only on {connections.name_of(node)}")
         reply = await connections.request(node, command)
         redirection = routing.parse_redirection(reply)
         if redirection and not redirection.asking and self._can_move_transaction:
