@@ -26,7 +26,6 @@ from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import merge
 from valkey_bootstrap.planning.spec import (
-    SPEC_FLAGS,
     ClusterSpec,
     CommonSpecFields,
     Pull,
@@ -34,10 +33,10 @@ from valkey_bootstrap.planning.spec import (
     SpecArguments,
     SpecFields,
 )
-from valkey_bootstrap.planning.spec_parsing import expand_primaries, override_spec
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, require_managed, resolve_node
+from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, override_spec
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, require_managed, resolve_node
 from valkey_bootstrap.reconcile.nodes import Credentials, auth_kwargs
-from valkey_bootstrap.reconcile.urls import format_url, url_to_address, with_url_credentials
+from valkey_bootstrap.reconcile.urls import format_url, is_url, refuse_database, url_to_address, with_url_credentials
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import with_listed_nodes
 
@@ -281,7 +280,8 @@ class Cluster(Handle):
         async def find() -> Node:
             return await find_seed_node(await self._current_deployment())
 
-        any_node_works = self.mode == "cluster" and not self._was_disrupted
+        has_faults = isinstance(self._deployment, ManagedDeployment) and self._deployment.record.state.faults
+        any_node_works = self.mode == "cluster" and not (self._was_disrupted or has_faults)
         if any_node_works or len(self._deployment.addresses) == 1:
             return first_running_node(self._deployment)
         return run(find)
@@ -1095,8 +1095,8 @@ def _fields_to_compare(
 ) -> frozenset[str] | None:
     """Return the fields that an existing cluster must match, or None for all fields."""
     if compare is None:
-        return frozenset(expand_primaries(fields)) if spec is None else None
-    if set(compare) - SPEC_FLAGS.keys():
+        return frozenset(fields) if spec is None else None
+    if set(compare) - INPUT_FIELDS:
         hint = "give a list of field names, such as ['nodes', 'replicas']"
         raise UsageError(f"compare={compare!r} does not name fields of ClusterSpec", hint=hint)
     return frozenset(compare)
@@ -1233,6 +1233,7 @@ async def attach(
 
     if len(where) > 1 and not all(map(is_address, where)):
         raise UsageError("give one name, or the addresses of some nodes", code="bad-address")
+    refuse_database(where, "attach")
     query = ClusterQuery(tuple(map(url_to_address, where)))
     # The handle can delete data, so an address must not match a stopped cluster, which may be the wrong one.
     located = await find_cluster_or_seeds(query, runtime, state_root=state_root, stopped=False)
@@ -1265,6 +1266,8 @@ async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: str | 
     """
     from valkey_bootstrap.operations.lifecycle.delete import delete_by_name
 
+    if is_url(name):
+        raise UsageError("`delete` takes the name of a cluster", hint="for a URL, call `attach`, and then its `delete`")
     return await delete_by_name(name, await list_clusters(runtime, state_root=state_root, name=name))
 
 

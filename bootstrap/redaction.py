@@ -33,7 +33,7 @@ URL_CREDENTIALS = rf"{_AFTER_SCHEME}(?!<secret-)(?:{_WITH_PASSWORD}|[^\s/@]+)(?:
 _SECRET_PATTERNS = (
     # Each pattern captures the text before a secret, and ends with the secret.
     # Credentials before a host, but not HOST:PORT@MACHINE, IMAGE:TAG@DIGEST or an ACL rule.
-    r"(\w:)(?!\d+@|/)[^\s:@]{1,200}(?<![-+])(?=@(?!sha256:)\w)",
+    r"(\w:)(?!\d+@|PORT@|/)[^\s:@]{1,200}(?<![-+])(?=@(?!sha256:)\w)",
     r"(\w:)\d+(?=@[\w.-]+:\d{1,5}\b)",
     # A quoted setting with its value, as written by a shell, Python or a server log.
     rf"('[\w.-]*?{_SENSITIVE_SUFFIX}[= ]){_NOT_PLACEHOLDER}(?:'\"'\"'|\\'|[^'\n])+",

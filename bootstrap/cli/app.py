@@ -7,6 +7,7 @@ import signal
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from importlib import import_module
 from itertools import pairwise, takewhile
 from typing import TYPE_CHECKING, Any
@@ -223,7 +224,11 @@ def _handle_error(error: BootstrapError, argv: Sequence[str]) -> int:
     if isinstance(error, UsageError):
         # Look for valkey-cli syntax only after a usage error, so that a wrong guess never rejects a valid command line.
         error = suggestions.valkey_cli_syntax_error(argv, COMMANDS) or error
-    return signals.print_error(error, _early_output_options(argv))
+    output = _early_output_options(argv)
+    if argv and argv[0] not in COMMAND_NAMES and not argv[0].startswith("-"):
+        # The flags of an unknown command, such as `down -v`, do not ask for a traceback.
+        output = replace(output, verbose=0)
+    return signals.print_error(error, output)
 
 
 def _early_output_options(argv: Sequence[str]) -> OutputOptions:

@@ -151,8 +151,9 @@ class ClusterCliContext(CliContext):
         if not all(map(is_address, clusters)):
             reject_multiple_clusters(clusters)
         addresses = tuple(map(url_to_address, clusters))
-        self.query = ClusterQuery(addresses, nodes, url_to_address(default), raw_args(), for_one_node)
-        self.urls = [ref for ref in clusters or [default] if is_url(ref)]
+        node_refs = tuple(map(url_to_address, nodes))
+        self.query = ClusterQuery(addresses, node_refs, url_to_address(default), raw_args(), for_one_node)
+        self.urls = [ref for ref in (*(clusters or [default]), *nodes) if is_url(ref)]
         # A command without credential flags rejects external servers without connecting to them.
         self._only_managed = "password_file" not in flags
         self._credentials = options.pop_credentials(flags)

@@ -18,7 +18,7 @@ from valkey_bootstrap.config.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
 from valkey_bootstrap.planning.modes import DEFAULT_PRIMARY_NAME, DEFAULT_SENTINEL_PORT, DEFAULT_SENTINELS
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec, RuntimeKind
-from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, expand_primaries, parse_spec
+from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, parse_spec
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.security.protection import Certificates, Login
@@ -485,7 +485,7 @@ def read_spec(
         raise SpecError([*problems, *error.problems]) from None
     if problems:
         raise SpecError(problems)
-    return spec, frozenset(expand_primaries(values))
+    return spec, frozenset(values)
 
 
 def _precedence(flags: Mapping[str, Any], name: str) -> int:

@@ -15,6 +15,7 @@ from valkey_bootstrap.cli.progress import Progress
 from valkey_bootstrap.cli.style import Style, adapt_commands, stderr
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError
 from valkey_bootstrap.planning.spec import SPEC_FLAGS
+from valkey_bootstrap.planning.spec_parsing import UNKNOWN_FIELD
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.redaction import redact
 
@@ -222,4 +223,6 @@ def _node_lines(nodes: Mapping[str, str]) -> Iterator[str]:
 
 
 def _format_problem(problem: Problem) -> str:
+    if problem.message == UNKNOWN_FIELD:
+        return str(problem)
     return f"{_FIELD_FLAGS.get(problem.field, problem.field)}: {problem.message}"

@@ -96,9 +96,7 @@ def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> Usa
     elif name in _SYNONYMS:
         hint = _synonym_hint(name, rest)
     elif name.upper() in _SERVER_COMMANDS:
-        if name.upper() == "KEYS" and not rest:
-            rest = ["*"]
-        hint = f"use {format_command_hint('cli', name.upper(), *rest)}"
+        hint = _server_command_hint(name.upper(), rest)
     elif matches:
         hint = f"did you mean {format_command_hint(matches[0], *rest)}?"
     else:
@@ -106,12 +104,23 @@ def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> Usa
     return UsageError(f"there is no command {name!r}", hint=hint)
 
 
+def _server_command_hint(name: str, args: list[str]) -> str:
+    cluster: list[str] = []
+    if args[:1] in (["-c"], ["--cluster"], ["--name"]):
+        cluster, args = args[:2], args[2:]
+    elif name == "KEYS" and len(args) == 1 and "*" not in args[0]:
+        cluster, args = args, []
+    if name == "KEYS" and not args:
+        args = ["*"]
+    return f"use {format_command_hint('cli', *cluster, name, *args)}"
+
+
 def _synonym_hint(name: str, args: Sequence[str]) -> str:
     # These flags of `docker compose up` and `down` ask for what `create` and `delete` do anyway.
-    args = [arg for arg in args if arg not in ("-d", "--detach", "--wait", "--volumes")]
+    args = [arg for arg in args if arg not in ("-d", "--detach", "--wait", "-v", "--volumes", "up")]
     command = format_command_hint(*_SYNONYMS[name], *args)
     if name == "down":
-        return f"{format_command_hint('stop', *args)} keeps the data, and {command} deletes it"
+        return f"use {command}, or `stop` in its place to keep the data"
     if name == "repair":
         return f"{command} prints the repairs; {format_command_hint('heal', *args)} undoes injected faults"
     return f"use {command}"

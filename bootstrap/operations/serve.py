@@ -51,7 +51,7 @@ from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.daemons import reap_orphans
 from valkey_bootstrap.runtimes.records import identity_fields, spec_differences
 
-_TOPOLOGY_FIELDS = frozenset({"nodes", "replicas", "extra_replica_of"})
+_TOPOLOGY_FIELDS = frozenset({"nodes", "primaries", "replicas", "extra_replica_of"})
 """Fields that apply only to a new cluster: `scale` may have changed them, but a container keeps its arguments."""
 
 _STORAGE_SETTINGS = FILE_SETTINGS | {"appendonly"}

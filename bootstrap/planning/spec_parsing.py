@@ -15,13 +15,15 @@ from valkey_bootstrap.planning.spec import BOOLEAN_FIELDS, LIST_FIELDS, MAX_NODE
 INPUT_FIELDS = frozenset({*SPEC_FLAGS, "primaries"})
 """The names that `parse_spec` accepts."""
 
+UNKNOWN_FIELD = "no such field"
+
 _PRIMARIES_FOR_FAILOVER = 3
 
 
 def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
     """Return the specification for values from flags, the environment or TOML. Numbers may be passed as strings."""
     raw = expand_primaries(raw)
-    unknown = [Problem(name, "no such field", _unknown_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
+    unknown = [Problem(name, UNKNOWN_FIELD, _unknown_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
     values = {name: _parse_field(name, value) for name, value in raw.items() if name in SPEC_FLAGS}
     spec = ClusterSpec(**values)
     problems = (*unknown, *spec.problems())

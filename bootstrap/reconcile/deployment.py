@@ -25,6 +25,7 @@ from valkey_bootstrap.reconcile.journal import read_entries, unrestored_settings
 from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
 from valkey_bootstrap.reconcile.server_identity import verifying_connect
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, fetch_run_ids
+from valkey_bootstrap.reconcile.urls import url_to_address
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_from_record
 
@@ -338,7 +339,7 @@ MAX_INDEX_DIGITS = 4
 
 def resolve_node(ref: str | int, nodes: Sequence[Node], ids: Mapping[str, str] | None = None) -> Node:
     """Return the node that a name, an index, a ``host:port`` or an id prefix refers to. `ids`: node name -> node id."""
-    text = str(ref)
+    text = url_to_address(str(ref))
     matches = _matching_nodes(text, nodes, ids or {})
     if not matches:
         names = listing([node.name for node in nodes], 12)

@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.nodes import Credentials, auth_kwargs
 
 TLS_BY_SCHEME = {"redis": False, "valkey": False, "rediss": True, "valkeys": True}
-URL_SYNTAX = "redis://HOST:PORT/DATABASE, with `USER:PASSWORD@` before the host if it needs a login"
+URL_SYNTAX = "redis://HOST:PORT/DATABASE, with any user and password before the host"
 _DEFAULT_PORT = 6379
 
 
@@ -130,3 +130,11 @@ def with_url_credentials(credentials: Credentials, refs: Iterable[str]) -> Crede
     for url in filter(is_url, refs):
         credentials = parse_url(url).merge_credentials(credentials)
     return credentials
+
+
+def refuse_database(refs: Iterable[str], command: str) -> None:
+    """Raise `UsageError` if a URL selects a database, since `command` would silently use another one."""
+    for url in map(parse_url, filter(is_url, refs)):
+        if url.database:
+            hint = "leave the database out of the URL; `valkey-bootstrap cli` runs commands in any database"
+            raise UsageError(f"`{command}` cannot select database {url.database}", code="bad-address", hint=hint)

@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.server_config import default_settings
 from valkey_bootstrap.planning.settings import merge_settings, normalize_settings
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
-from valkey_bootstrap.planning.spec import SENTINEL_FIELDS, ClusterSpec, split_modules
+from valkey_bootstrap.planning.spec import SENTINEL_FIELDS, ClusterSpec, replica_counts, split_modules
 from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.base import Record
@@ -103,6 +103,11 @@ def spec_differences(
 
     Only the fields in `explicit`, which the user set, are compared; the rest are defaults. None compares all fields.
     """
+    if explicit and "primaries" in explicit and record.discovery.has_slots:
+        # The number of primaries is not a field: it follows from two others.
+        primaries = sum(node.primary is None for node in record.nodes)
+        if primaries != len(replica_counts(spec)):
+            explicit = {*explicit, "nodes", "replicas"}
     recorded = _effective_spec(record)
     requested = identity_fields(spec)
     if spec.server is not None:

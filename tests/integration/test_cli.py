@@ -482,7 +482,7 @@ def test_a_dry_run_touches_nothing(command: Command) -> None:
 def test_a_survey_changes_nothing(cluster: Command) -> None:
     before = nodes(cluster)
     text = cluster.ok(*SPEC, "--dry-run", "--survey")
-    rows = [line.split() for line in text.splitlines() if re.match(r"\s+valkey\d", line)]
+    rows = [line.split() for line in text.splitlines() if line.startswith(" ") and " valkey" in line and ":" in line]
     assert [address(node) for node in before] == [row[2] for row in rows]
     assert nodes(cluster) == before
     cluster.fails(4, "--nodes", 5, "--dry-run", "--survey")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from valkey_bootstrap import ClusterSpec, blocking
+from valkey_bootstrap import ClusterSpec, UsageError, blocking
 from valkey_bootstrap.operations.lookup.enclosing_run import RUN_ENV_VAR, RunCluster
 
 
@@ -32,6 +32,7 @@ def test_impossible_primaries(command, flags):
 
 def test_primaries_of_an_existing_cluster(command):
     command.ok("--primaries", 1, "--replicas", 1)
+    assert roles(command.json("--primaries", 1)) == (1, 1)
     assert "(spec-differs)" in command.fails(4, "--primaries", 2)
     assert roles(command.json("scale", "--primaries", 2)) == (2, 2)
 
@@ -43,6 +44,9 @@ def test_primaries_of_an_existing_cluster(command):
         ("down shop", "delete shop"),
         ("shell", "cli"),
         ("keys", "cli KEYS '*'"),
+        ("keys shop", "cli shop KEYS '*'"),
+        ("get -c shop a", "cli -c shop GET a"),
+        ("down -v", "delete"),
         ("get a", "cli GET a"),
         ("env", "status -o env"),
         ("url", "status -o url"),
@@ -108,3 +112,21 @@ def test_a_password_in_the_wrong_place_leads_to_the_right_one(command, tmp_path)
     for flags in (("--password", "needle"), ("--config", tmp_path / "cluster.toml")):
         stderr = command.fails(2, *flags)
         assert ("--generate-password" in stderr, "needle" in stderr) == (True, False)
+
+
+def test_a_url_names_a_node_but_no_other_database(command):
+    command.ok("--nodes", 2, "--port", 7100)
+    url = "redis://127.0.0.1:7101"
+    for name, argument in (("call", "FLUSHDB"), ("load", "seed.txt")):
+        assert "cannot select database 3" in command.fails(2, name, "-c", f"{url}/3", argument)
+    with pytest.raises(UsageError, match="cannot select database 3"):
+        blocking.attach(f"{url}/3")
+    with pytest.raises(UsageError, match="takes the name"):
+        blocking.delete(url)
+    assert command.json("stop", "--node", url)["stopped"] == ["valkey1"]
+
+
+@pytest.mark.parametrize("address", ["http://host", "host:port"])
+def test_the_syntax_in_a_hint_is_not_masked(command, address):
+    stderr = command.fails(2, "status", address)
+    assert ("HOST:PORT" in stderr, "***" in stderr) == (True, False)

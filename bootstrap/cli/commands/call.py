@@ -15,6 +15,7 @@ from valkey_bootstrap.cli.suggestions import misplaced_options_error
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import is_address, misplaced_cluster_error
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
+from valkey_bootstrap.reconcile.urls import refuse_database
 from valkey_bootstrap.redaction import mask_command
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ def call(
     The exit code is 5 if a node refused the command or did not answer.
     """
     ctx = ClusterCliContext(flags, *nodes)
+    refuse_database(ctx.urls, "call")
     flag_error = misplaced_options_error(command, raw_args(), REFUSED_AFTER_COMMAND)
     if flag_error:
         raise flag_error

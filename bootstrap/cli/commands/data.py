@@ -14,6 +14,7 @@ from valkey_bootstrap.cli.context import ClusterCliContext, is_existing_cluster,
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint
 from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.reconcile.urls import refuse_database
 
 
 @click.command(short_help="Save the data of a cluster in a folder.")
@@ -85,6 +86,7 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     if len(sources) > 1 and _is_cluster_name(sources[0], flags):
         flags["words"], sources = sources[:1], sources[1:]
     ctx = ClusterCliContext(flags)
+    refuse_database(ctx.urls, "load")
     if dry_run:
         from valkey_bootstrap.api import make_access
         from valkey_bootstrap.operations.transfer import load as operation
