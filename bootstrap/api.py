@@ -109,6 +109,11 @@ class Handle:
         return self._deployment.nodes
 
     @property
+    def sentinels(self) -> list[tuple[str, int]]:
+        """The host and port of each Sentinel, as `redis.Sentinel` takes them. Empty in other modes."""
+        return [(node.address.host, node.address.port) for node in self.nodes if node.sentinel]
+
+    @property
     def url(self) -> str:
         """The URL for clients on this machine, with credentials and TLS settings, as redis-py's `from_url` takes it.
 

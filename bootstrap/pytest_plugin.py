@@ -97,6 +97,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         ("runtime", "where servers run: auto, docker or process"),
         ("image", "the image of the containers"),
         ("server", "the server binary of local processes"),
+        ("mode", "the mode of `valkey_cluster`: cluster, standalone or sentinel"),
         ("config", "a file that describes `valkey_cluster`, in place of [tool.valkey-bootstrap] in pyproject.toml"),
     ):
         group.addoption(f"--valkey-{name}", metavar=name.upper(), help=description)
@@ -399,7 +400,8 @@ def valkey_cluster(
     Its methods are blocking, so any kind of test can call them. Asynchronous tests can get a client from
     `async_client`. Data from earlier tests remains in the cluster; use `valkey_clean_cluster` to start without it.
 
-    An indirect parameter chooses the mode. The specification applies only to its own mode.
+    An indirect parameter is a mode, or a dict of fields that replaces the specification. That applies only to its own
+    mode.
     """
     spec: ClusterSpec | None = None
     fields: dict[str, Any] = {}
@@ -409,13 +411,10 @@ def valkey_cluster(
         spec = valkey_cluster_spec
     pool = _get_pool(request.config)
     configured_mode = spec.mode if spec else fields.get("mode", "cluster")
-    mode: Any = getattr(request, "param", configured_mode)
-    if mode not in ("cluster", "standalone", "sentinel"):
-        _warn_of_ignored_parameter(request)
-        mode = configured_mode
+    requested = _requested_fields(request)
     cluster: Cluster
-    if mode != configured_mode:
-        cluster = valkey_cluster_factory(mode=mode, login=valkey_cluster_login)
+    if requested not in ({}, {"mode": configured_mode}):
+        cluster = valkey_cluster_factory(**{"login": valkey_cluster_login, **requested})
     elif pool.run.worker and _get_option(request.config, "shared"):
         data = fields.pop("from_", ())
         login = _to_login(valkey_cluster_login, fields.pop("password", None))
@@ -615,6 +614,19 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     """Name the configuration file, if a test has used one."""
     if _CONFIG_LABEL_KEY in config.stash:
         terminalreporter.write_line(f"valkey_cluster: using {config.stash[_CONFIG_LABEL_KEY]}")
+
+
+def _requested_fields(request: pytest.FixtureRequest) -> dict[str, Any]:
+    """Return the fields of `valkey_cluster` that an indirect parameter or ``--valkey-mode`` asks for."""
+    mode = _get_option(request.config, "mode")
+    fields = {"mode": mode} if mode else {}
+    parameter = getattr(request, "param", {})
+    if isinstance(parameter, Mapping):
+        return {**fields, **parameter}
+    if parameter in ("cluster", "standalone", "sentinel"):
+        return {"mode": parameter}
+    _warn_of_ignored_parameter(request)
+    return fields
 
 
 def _warn_of_ignored_parameter(request: pytest.FixtureRequest) -> None:

@@ -321,6 +321,18 @@ def is_existing_cluster(name: str, flags: Mapping[str, Any]) -> bool:
     return any(record.name == name for record in records)
 
 
+def pop_optional_nodes(flags: dict[str, Any]) -> tuple[str, ...]:
+    """Pop the nodes of a command that needs none. A cluster's name in their place selects it, as in ``logs shop``."""
+    positionals = flags["node_words"]
+    if len(positionals) == 1 and not is_from_command_line("cluster"):
+        [name] = positionals
+        # A name that ends in a digit may be that of a node.
+        if not name[-1:].isdecimal() and is_existing_cluster(name, flags):
+            flags["words"] = positionals
+            flags["node_words"] = ()
+    return options.pop_nodes(flags)
+
+
 def reject_multiple_clusters(names: Sequence[str]) -> None:
     if len(set(names)) > 1:
         raise UsageError(f"one cluster is expected, and {len(names)} are named: {listing(names)}", hint="name one")

@@ -228,7 +228,7 @@ def sentinel_options(function: F) -> F:
             f"  [default: {DEFAULT_SENTINEL_PORT}, or the next free ports; auto if --base-port is]",
         ),
         _option(
-            "--primary-name", field="primary_name", metavar="NAME",
+            "--primary-name", "--master-name", field="primary_name", metavar="NAME",
             help=f"Name by which clients ask the Sentinels for the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
         ),
         click.option(

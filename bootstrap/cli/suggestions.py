@@ -89,7 +89,7 @@ def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> Usa
     if name == "help":
         hint = f"use {format_command_hint(*rest[:1], '--help')}"
     elif name == "config":
-        assignment = f"{rest[1]}={rest[2]}" if rest[:1] == ["set"] and len(rest) == 3 else "KEY=VALUE"
+        assignment = "=".join(rest[1:]) if rest[:1] == ["set"] and len(rest) == 3 else "KEY=VALUE"
         hint = f"`valkey-bootstrap set` lists the settings; to change one, use {format_command_hint('set', assignment)}"
     elif rest and rest[0] in commands:
         hint = f"use {format_command_hint(rest[0], '-c', name, *rest[1:])}"
@@ -118,6 +118,8 @@ def _server_command_hint(name: str, args: list[str]) -> str:
 def _synonym_hint(name: str, args: Sequence[str]) -> str:
     # These flags of `docker compose up` and `down` ask for what `create` and `delete` do anyway.
     args = [arg for arg in args if arg not in ("-d", "--detach", "--wait", "-v", "--volumes", "up")]
+    if name == "flush":
+        args = [arg for arg in args if arg not in ("--yes", "-y")]  # `reset` does not ask
     command = format_command_hint(*_SYNONYMS[name], *args)
     if name == "down":
         return f"use {command}, or `stop` in its place to keep the data"

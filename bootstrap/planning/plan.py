@@ -72,6 +72,11 @@ class Node:
     sentinel: bool = field(default=False, kw_only=True, repr=False)
 
     @property
+    def address(self) -> Address:
+        """The host and port to which clients on this machine connect."""
+        return self.addresses.host
+
+    @property
     def in_cluster_mode(self) -> bool:
         """Whether its server runs in cluster mode."""
         return self.addresses.bus_port != 0

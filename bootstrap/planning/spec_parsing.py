@@ -105,6 +105,7 @@ _FIELD_SYNONYMS = {
     "shards": "primaries",
     "masters": "primaries",
     "version": "image",
+    "master_name": "primary_name",
 }
 
 
@@ -120,6 +121,10 @@ def _unknown_field_hint(name: str) -> str:
             "secrets cannot be in this file: pass them with flags, as in `valkey-bootstrap --generate-password`, or"
             " with the pytest fixture `valkey_cluster_login`"
         )
+    if name in ("seed", "load", "data"):
+        return "seed data is `from` in a file, and `from_` in Python"
+    if name == "url_env":
+        return "pass it as a flag: `valkey-bootstrap run --url-env NAME`"
     if name in _FIELD_SYNONYMS:
         return f"did you mean {_FIELD_SYNONYMS[name]}?"
     similar = get_close_matches(name, INPUT_FIELDS, n=1)

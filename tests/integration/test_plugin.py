@@ -588,9 +588,14 @@ def test_an_indirect_parameter_chooses_the_mode(suite: Suite) -> None:
         def test_modes(request, valkey_clean_cluster):
             assert request.node.name == f"test_modes[{valkey_clean_cluster.mode}]"
 
+        @pytest.mark.parametrize("valkey_cluster", [{"replicas": 1}], indirect=True)
+        def test_fields(valkey_cluster):
+            assert (valkey_cluster.mode, len(valkey_cluster.nodes)) == ("standalone", 2)
+
         @pytest.mark.parametrize("valkey_clean_cluster", ["sentinel"], indirect=True)
         def test_default(valkey_clean_cluster):
-            assert (valkey_clean_cluster.mode, len(valkey_clean_cluster.nodes)) == ("cluster", 1)
+            assert (valkey_clean_cluster.mode, len(valkey_clean_cluster.nodes)) == ("standalone", 1)
         """,
     )
-    assert "`valkey_clean_cluster` ignores this indirect parameter" in suite("--valkey-runtime", "process")
+    output = suite("--valkey-runtime", "process", "--valkey-mode", "standalone")
+    assert "`valkey_clean_cluster` ignores this indirect parameter" in output

@@ -24,6 +24,7 @@ def test_the_url_has_credentials_and_tls_and_follows_a_failover(rig):
     cluster = blocking.create(**rig.spec(nodes=2, replicas=1, tls=True, user="app"), login=PASSWORD)
     assert isinstance(cluster, blocking.ReplicationGroup) == (rig.mode != "cluster")
     write_through(cluster.url, rig.mode)
+    assert cluster.sentinels == cluster.connection_kwargs().get("sentinels", [])
     lines = rig.ok("run", "--url-env", "A_URL", "--url-env", "B_URL", "env").splitlines()
     expected = {**cluster.env, "A_URL": cluster.url, "B_URL": cluster.url}
     assert {f"{name}={value}" for name, value in expected.items()} <= set(lines)
@@ -32,7 +33,7 @@ def test_the_url_has_credentials_and_tls_and_follows_a_failover(rig):
     if rig.mode == "cluster":
         cluster.stop(0)
     write_through(cluster.url, rig.mode)
-    assert cluster.env["VALKEY_URL"] == f"rediss://{cluster.node(1).addresses.host}"
+    assert cluster.env["VALKEY_URL"] == f"rediss://{cluster.node(1).address}"
     assert dict(word.split("=") for word in shlex.split(rig.ok("status", "-o", "env"))) == cluster.env
     status = rig.json("status", cluster.url)
     assert status["url"] == f"{cluster.env['VALKEY_URL']}?ssl_ca_certs={cluster.env['VALKEY_CA_FILE']}"

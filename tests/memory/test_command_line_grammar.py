@@ -187,9 +187,6 @@ MISTAKES = {
     "logs shop9": (
         "no node 'shop9' (no-such-node)", "nodes: shop0, shop1, shop2, shop3",
     ),
-    "logs shop": (
-        '"shop" is a cluster, not a node (no-such-node)', "for the cluster use `valkey-bootstrap logs -c shop`",
-    ),
     "call --node shop PING": (
         '"shop" is a cluster, not a node (no-such-node)', "for the cluster use `valkey-bootstrap call -c shop PING`",
     ),
@@ -291,6 +288,7 @@ def test_arguments_override_the_environment(two: InMemoryCli, monkeypatch: pytes
     monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "blog")
     assert two.json("status")["name"] == "blog"
     assert two.json("status", "shop")["name"] == "shop"
+    assert two.ok("logs", "shop") == two.ok("logs", "-c", "shop")
     assert two.ok("logs", "0") == two.ok("logs", "blog0")
     assert two.ok("logs", "shop0") == two.ok("logs", "0", "-c", "shop")
 

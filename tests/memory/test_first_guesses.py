@@ -46,6 +46,7 @@ def test_primaries_of_an_existing_cluster(command):
         ("keys", "cli KEYS '*'"),
         ("keys shop", "cli shop KEYS '*'"),
         ("get -c shop a", "cli -c shop GET a"),
+        ("flush shop --yes", "reset shop"),
         ("down -v", "delete"),
         ("get a", "cli GET a"),
         ("env", "status -o env"),
@@ -130,3 +131,7 @@ def test_a_url_names_a_node_but_no_other_database(command):
 def test_the_syntax_in_a_hint_is_not_masked(command, address):
     stderr = command.fails(2, "status", address)
     assert ("HOST:PORT" in stderr, "***" in stderr) == (True, False)
+
+
+def test_master_name_is_the_primary_name(command):
+    assert command.json("--mode", "sentinel", "--master-name", "orders", "--dry-run")["primary_name"] == "orders"

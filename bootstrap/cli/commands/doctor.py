@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--primary-name",
+    "--master-name",
     metavar="NAME",
     help="Which primary to examine, if HOST:PORT is a Sentinel that watches several.",
 )

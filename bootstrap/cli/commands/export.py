@@ -92,7 +92,7 @@ _COMMON_PARAMS = (
     help=f"In a compose file: port of the first Sentinel.  [default: {DEFAULT_SENTINEL_PORT}]",
 )  # fmt: skip
 @click.option(
-    "--primary-name", metavar="NAME",
+    "--primary-name", "--master-name", metavar="NAME",
     help=f"In a compose file: name by which Sentinels know the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
 )  # fmt: skip
 @click.option(

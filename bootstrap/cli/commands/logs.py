@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterCliContext
+from valkey_bootstrap.cli.context import ClusterCliContext, pop_optional_nodes
 from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import UsageError
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @click.command(short_help="Print the logs of the nodes.")
-@options.node_arguments("[NODE]...")
+@options.node_arguments("[CLUSTER | NODE...]")
 @options.cluster_option
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new lines until Ctrl-C.")
 @click.option("--tail", type=click.IntRange(min=0), metavar="N", help="Print only the last N lines of each log.")
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 @options.output_options("text", quiet="Print only the logs.")
 def logs(follow: bool, tail: int | None, export: str | None, **flags: Any) -> None:
     """Print the log of one node. With several nodes or all of them, each line begins with the name of its node."""
-    nodes = [node for node in options.pop_nodes(flags) if node]
+    nodes = [node for node in pop_optional_nodes(flags) if node]
     ctx = ClusterCliContext(flags, *nodes)
 
     async def work(deployment: Deployment) -> None:
