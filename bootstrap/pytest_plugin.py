@@ -518,6 +518,19 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    """Register the marker, and the warning for tests under `valkey-bootstrap run`."""
+    config.addinivalue_line("markers", "valkey_cluster(**fields): describe the `valkey_cluster` of this test")
+    _warn_of_other_clusters(config)
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Pass the fields of the marker `valkey_cluster` to the fixture, as an indirect parameter."""
+    marker = metafunc.definition.get_closest_marker("valkey_cluster")
+    if marker and marker.kwargs and "valkey_cluster" in metafunc.fixturenames:
+        metafunc.parametrize("valkey_cluster", [marker.kwargs], indirect=True)
+
+
+def _warn_of_other_clusters(config: pytest.Config) -> None:
     """Under `valkey-bootstrap run`, warn if a test disrupts a different cluster: the application would not notice."""
     if "VALKEY_BOOTSTRAP_RUN" not in os.environ:
         return

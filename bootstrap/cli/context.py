@@ -322,14 +322,14 @@ def is_existing_cluster(name: str, flags: Mapping[str, Any]) -> bool:
 
 
 def pop_optional_nodes(flags: dict[str, Any]) -> tuple[str, ...]:
-    """Pop the nodes of a command that needs none. A cluster's name in their place selects it, as in ``logs shop``."""
+    """Pop the nodes of a command that needs none. A cluster's name before them selects it, as in ``logs shop``."""
     positionals = flags["node_words"]
-    if len(positionals) == 1 and not is_from_command_line("cluster"):
-        [name] = positionals
+    if positionals and not is_from_command_line("cluster"):
+        name = positionals[0]
         # A name that ends in a digit may be that of a node.
         if not name[-1:].isdecimal() and is_existing_cluster(name, flags):
-            flags["words"] = positionals
-            flags["node_words"] = ()
+            flags["words"] = (name,)
+            flags["node_words"] = positionals[1:]
     return options.pop_nodes(flags)
 
 

@@ -21,6 +21,8 @@ _SYNONYMS: Mapping[str, tuple[str, ...]] = {
     **dict.fromkeys(("down", "destroy", "remove"), ("delete",)),
     **dict.fromkeys(("shell", "connect", "exec", "repl"), ("cli",)),
     **dict.fromkeys(("kubernetes", "k8s"), ("export", "--format", "kubernetes")),
+    **dict.fromkeys(("dump", "snapshot"), ("save",)),
+    "seed": ("load",),
     "env": ("status", "-o", "env"),
     "url": ("status", "-o", "url"),
     "compose": ("export", "--format", "compose"),

@@ -29,6 +29,7 @@ class ConfigFile:
         sources: the seed data, with paths that are valid in the working directory. None if the file lists none.
         warnings: one for each line that has no effect.
         is_project: whether the fields come from the table in a ``pyproject.toml``.
+        url_variables: the default of ``run --url-env``.
     """
 
     path: Path
@@ -36,6 +37,7 @@ class ConfigFile:
     sources: tuple[str, ...] | None
     warnings: tuple[str, ...]
     is_project: bool = False
+    url_variables: tuple[str, ...] = ()
 
     @classmethod
     def read(cls, path: Path) -> ConfigFile:
@@ -54,7 +56,8 @@ class ConfigFile:
         sources = None
         if "from" in fields:
             sources = _parse_sources(path, fields.pop("from"))
-        return cls(path, fields, sources, warnings, is_project)
+        url_variables = _parse_url_variables(path, fields.pop("url_env", []))
+        return cls(path, fields, sources, warnings, is_project, url_variables)
 
     @property
     def label(self) -> str:
@@ -131,6 +134,14 @@ def _project_table(file: Path, document: Mapping[str, Any]) -> dict[str, Any]:
         case _:
             hint = f"add the line {TABLE}, and below it fields such as nodes = 3"
             raise UsageError(f"`{file}` has no table {TABLE}", code="bad-config", hint=hint)
+
+
+def _parse_url_variables(file: Path, value: Any) -> tuple[str, ...]:
+    names = value if isinstance(value, list) else [value]
+    if not all(isinstance(name, str) for name in names):
+        hint = 'write url_env = "REDIS_URL"'
+        raise UsageError(f"`url_env` in `{file}` is neither a name nor a list of names", code="bad-config", hint=hint)
+    return tuple(names)
 
 
 def _parse_sources(file: Path, value: Any) -> tuple[str, ...]:

@@ -123,8 +123,6 @@ def _unknown_field_hint(name: str) -> str:
         )
     if name in ("seed", "load", "data"):
         return "seed data is `from` in a file, and `from_` in Python"
-    if name == "url_env":
-        return "pass it as a flag: `valkey-bootstrap run --url-env NAME`"
     if name in _FIELD_SYNONYMS:
         return f"did you mean {_FIELD_SYNONYMS[name]}?"
     similar = get_close_matches(name, INPUT_FIELDS, n=1)

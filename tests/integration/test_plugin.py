@@ -588,7 +588,7 @@ def test_an_indirect_parameter_chooses_the_mode(suite: Suite) -> None:
         def test_modes(request, valkey_clean_cluster):
             assert request.node.name == f"test_modes[{valkey_clean_cluster.mode}]"
 
-        @pytest.mark.parametrize("valkey_cluster", [{"replicas": 1}], indirect=True)
+        @pytest.mark.valkey_cluster(replicas=1)
         def test_fields(valkey_cluster):
             assert (valkey_cluster.mode, len(valkey_cluster.nodes)) == ("standalone", 2)
 

@@ -95,3 +95,8 @@ def test_insecure_needs_an_explicit_config(command, project):
     project.write_text(TABLE + 'bind = "0.0.0.0"\ninsecure = "yes"\n')
     assert f"pass --config {project}" in command.fails(2, "--dry-run")
     assert planned(command, "--config", project) == SHOP
+
+
+def test_run_takes_the_url_variable_from_the_table(command, project):
+    project.write_text(TABLE + 'url-env = "CACHE_URL"\n')
+    assert command("run", "sh", "-c", 'test "$CACHE_URL" = "$VALKEY_URL"').returncode == 0

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @click.command(short_help="Print the logs of the nodes.")
-@options.node_arguments("[CLUSTER | NODE...]")
+@options.node_arguments("[CLUSTER] [NODE]...")
 @options.cluster_option
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new lines until Ctrl-C.")
 @click.option("--tail", type=click.IntRange(min=0), metavar="N", help="Print only the last N lines of each log.")

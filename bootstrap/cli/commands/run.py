@@ -79,6 +79,8 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
     if config is not None and config.is_project:
         # Tests must neither empty the development cluster nor collide with its ports.
         flags["config"] = config.for_another_cluster()
+    if config is not None and not url_variables:
+        url_variables = config.url_variables
     login = options.pop_login(flags)
     certificates = options.pop_certificates(flags)
     _check_variable_names(url_variables)
