@@ -109,6 +109,13 @@ class Handle:
         return self._deployment.nodes
 
     @property
+    def primary(self) -> str:
+        """The node name of the current primary. It blocks like `url`. Raises `AttributeError` in cluster mode."""
+        if self.mode == "cluster":
+            raise AttributeError("a cluster has no single `primary`: see `status()`, or pass key= to a fault")
+        return self._seed_node().name
+
+    @property
     def sentinels(self) -> list[tuple[str, int]]:
         """The host and port of each Sentinel, as `redis.Sentinel` takes them. Empty in other modes."""
         return [(node.address.host, node.address.port) for node in self.nodes if node.sentinel]
@@ -407,13 +414,16 @@ class Cluster(Handle):
 
         return await call(self._deployment, command, which, timeout=timeout)
 
-    async def failover(self, node: str | int, *, timeout: float = 60.0, observer: Observer | None = None) -> Status:
+    async def failover(
+        self, node: str | int | None = None, *, timeout: float = 60.0, observer: Observer | None = None
+    ) -> Status:
         """Promote a replica, wait for the cluster to converge, and return its status.
 
         No writes are lost if the primary is running. If it is down, writes that the replica had not received are lost.
 
         Args:
-            node: the replica to promote. If this is a primary, its most up-to-date replica is promoted.
+            node: the replica to promote. If this is a primary, its most up-to-date replica is promoted. With one
+                primary, that is the default.
             timeout: seconds to wait for the cluster to converge.
             observer: called with every event.
 
@@ -423,8 +433,11 @@ class Cluster(Handle):
             NodeFailed: a node rejected a command.
             NotConverged: the cluster did not converge in time.
         """
+        from valkey_bootstrap.operations.connect.seed import find_only_primary
         from valkey_bootstrap.operations.reshape.failover import failover
 
+        if node is None:
+            node = await find_only_primary(await self._current_deployment())
         self._before_disruption()
         return await failover(self._deployment, node, Reporter(self.name, observer), timeout=timeout)
 

@@ -270,10 +270,10 @@ async def monitor_cluster(deployment: Deployment, on_poll: Callable[[ServeStatus
 
 
 async def _running_record(name: str, runtime: Runtime) -> Record:
-    """Return the record of a cluster. Raises `NodeFailed` if none of its servers is running."""
+    """Return the record of a cluster. Raises `NodeFailed` if all servers have exited, except through `kill`."""
     while True:
         record = await find_record(name, runtime)
-        if record is not None and record.running:
+        if record is not None and (record.running or _awaits_heal(record)):
             return record
         try:
             # A command that restarts the only server holds the lock until that server is running again.
@@ -284,9 +284,14 @@ async def _running_record(name: str, runtime: Runtime) -> Record:
             continue
         if record is None:
             raise NodeFailed(f'the cluster "{name}" was deleted', code="removed")
-        if not record.running:
+        if not (record.running or _awaits_heal(record)):
             raise NodeFailed(
                 f'all servers of "{name}" have ended',
                 code="not-running",
                 hint="run the same command again, or start the container again",
             )
+
+
+def _awaits_heal(record: Record) -> bool:
+    killed = {name for fault in record.state.faults if fault.kind == "kill" for name in fault.nodes}
+    return all(node.name in killed for node in record.nodes)

@@ -153,9 +153,10 @@ def test_commands_for_clusters_are_refused_in_one_line(processes):
     for words in (
         ("scale", "--nodes", 2), ("add-node",), ("remove-node", first), ("rebalance",), ("announce", 7000),
         ("reshard", "--to", first, "--count", 1), ("upgrade", "--server", "valkey-server"), ("cut", first),
-        ("partition", first), ("fill-memory", first), ("hold-slot", "--key", "a"),
+        ("partition", first), ("hold-slot", "--key", "a"),
     ):  # fmt: skip
-        [line] = processes.error(2, "only-for-clusters", *words).splitlines()
+        line, *hint = processes.error(2, "only-for-clusters", *words).splitlines()
+        assert bool(hint) == (words[0] in ("cut", "partition", "hold-slot"))
         assert f"`{words[0]}` is only for clusters" in line
 
 

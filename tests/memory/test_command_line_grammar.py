@@ -191,7 +191,7 @@ MISTAKES = {
         '"shop" is a cluster, not a node (no-such-node)', "for the cluster use `valkey-bootstrap call -c shop PING`",
     ),
     "failover shop": (
-        '"shop" is a cluster, not a node (no-such-node)', "name a node: `valkey-bootstrap status shop` lists them",
+        "no node is given (usage)", "nodes: shop0, shop1, shop2, shop3",
     ),
     "add-node shop": (
         "'shop' is not HOST:PORT (bad-address)", "if you mean the cluster, use `valkey-bootstrap add-node -c shop`",

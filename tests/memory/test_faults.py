@@ -50,7 +50,8 @@ def roles(status):
 @pytest.mark.parametrize(
     ("nodes", "replicas", "words", "exit_code", "reason"),
     [
-        (1, 0, "kill", 2, "does not know which node is meant"),
+        (2, 0, "kill", 2, "does not know which node is meant"),
+        (1, 0, "kill", 4, "valkey0 has no replica"),
         (1, 0, "kill 0 --key a", 2, "does not know which node is meant"),
         (2, 0, "hold-slot 0", 2, "give --key KEY"),
         (2, 1, "hold-slot --key a", 2, "two primaries"),

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterCliContext
+from valkey_bootstrap.cli.context import ClusterCliContext, pop_optional_nodes
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
 _FAILOVER_HELP = (
     "It returns when a replica has taken over from each primary among them, and all other nodes serve clients. Where no"
-    " replica can take over, it is refused, unless you add --no-wait."
+    " replica can take over, it is refused, unless you add --no-wait or there is only one standalone server."
 )
 
 _KEY_OR_NODES = options.combine(
-    options.node_arguments("[NODE]..."),
+    options.node_arguments("[CLUSTER] [NODE]..."),
     click.option("--key", metavar="KEY", help="Take the primary that has this key, instead of a NODE."),
 )
 _ONLY_KEY = options.combine(
@@ -35,7 +35,8 @@ def _make_fault_command(
     name: str, summary: str, details: str = "", *, target: Callable[[Any], Any] = _KEY_OR_NODES, waits: bool = True
 ) -> click.Command:
     """Build a fault command. `target` adds the flags that select nodes; `waits` is whether a failover may follow."""
-    paragraphs = (summary, details, _FAILOVER_HELP if waits else "", "`valkey-bootstrap heal` undoes it.")
+    default = "With one primary, that is the default NODE." if target is _KEY_OR_NODES else ""
+    paragraphs = (summary, details, default, _FAILOVER_HELP if waits else "", "`valkey-bootstrap heal` undoes it.")
     no_wait_help = "Do not wait for a takeover, and go on if no replica can take over."
 
     @click.command(name, short_help=summary, help="\n\n".join(filter(None, paragraphs)))
@@ -46,7 +47,7 @@ def _make_fault_command(
     @options.location_options
     @options.output_options("text", "json", quiet="Print only warnings and errors.")
     def command(key: str | None, no_wait: bool, timeout: float, **flags: Any) -> None:
-        nodes = options.pop_nodes(flags)
+        nodes = pop_optional_nodes(flags)
         ctx = ClusterCliContext(flags, *nodes)
 
         async def work(cluster: Cluster) -> tuple[str, Fault]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterCliContext, missing_node_error
+from valkey_bootstrap.cli.context import ClusterCliContext, missing_node_error, pop_optional_nodes
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.text import listing, plural
@@ -85,7 +85,7 @@ def restart(nodes: tuple[str, ...], dry_run: bool, timeout: float, **flags: Any)
 
 
 @click.command(short_help="Let a replica take over from its primary.")
-@options.node_arguments("NODE")
+@options.node_arguments("[CLUSTER] [NODE]")
 @options.cluster_option
 @options.auth_options
 @options.timeout_option()
@@ -96,16 +96,19 @@ def failover(timeout: float, **flags: Any) -> None:
 
     NODE is the replica that takes over. If NODE is a primary, its most up-to-date replica takes over. No data is lost
     if the primary runs. If it is dead, writes that the replica had not received are lost.
+
+    With one primary, NODE can be left out.
     """
-    nodes = [node for node in options.pop_nodes(flags) if node]
+    arguments = pop_optional_nodes(flags)
+    nodes = [node for node in arguments if node]
     if len(nodes) > 1:
         hint = "name one; a cluster needs its flag, -c CLUSTER"
         raise UsageError(f"one node is expected, and {len(nodes)} are named: {listing(nodes)}", hint=hint)
     ctx = ClusterCliContext(flags, *nodes)
 
     async def work(cluster: Cluster) -> Status:
-        if not nodes:
-            raise missing_node_error(cluster.nodes)
-        return await cluster.failover(nodes[0], timeout=timeout, observer=ctx.progress)
+        if arguments and not nodes:
+            raise missing_node_error(cluster.nodes)  # a shell variable was empty
+        return await cluster.failover(*nodes, timeout=timeout, observer=ctx.progress)
 
     ctx.show_status(ctx.run_disruptive(work))

@@ -2,8 +2,18 @@
 
 from __future__ import annotations
 
+from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed, resolve_node
+from valkey_bootstrap.planning.slots import ALL_SLOTS
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.deployment import (
+    Deployment,
+    ManagedDeployment,
+    as_member,
+    require_managed,
+    resolve_node,
+)
+from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 
 
@@ -42,3 +52,17 @@ async def _find_primary(cluster: ManagedDeployment, views: Views) -> str:
     from valkey_bootstrap.reconcile.rules.replication_health import current_primary
 
     return current_primary(views) or (await load_primaries(cluster)).current.primary
+
+
+async def find_only_primary(deployment: Deployment) -> str:
+    """Return the name of the primary, which may be down. Raises `UsageError` unless it has all keys."""
+    if not deployment.discovery.has_slots:
+        return (await find_seed_node(deployment)).name
+    async with deployment.clients() as clients:
+        views = await clients.poll()
+    servers = responding_servers(views)
+    lost = lost_nodes([as_member(node) for node in deployment.nodes if node.name not in servers], views)
+    for shard in current_layout(servers, lost).shards:
+        if shard.slots == ALL_SLOTS:
+            return shard.primary
+    raise UsageError("no node is given", hint=f"nodes: {listing(deployment.names, 12)}")

@@ -26,13 +26,13 @@ from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.state.fault_kinds import FAULT_KINDS, FaultKind, FaultTargets
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.planning.slots import key_slot
+from valkey_bootstrap.planning.slots import ALL_SLOTS, key_slot
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.manual_failover import find_slot_owner
 from valkey_bootstrap.reconcile.rules.topology import current_layout
-from valkey_bootstrap.reconcile.rules.views import Views, responding_nodes, responding_servers
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_nodes, responding_servers
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState
 
 CATCH_UP_SECONDS = 1.0
@@ -72,7 +72,7 @@ class FaultRequest:
 
     Args:
         kind: the name of the command that injects it.
-        nodes: the target nodes, as the user specified them.
+        nodes: the target nodes, as the user specified them. With one primary, that is the default.
         key: a key whose primary is the target, as an alternative to `nodes`.
         wait: whether to wait until replicas of the lost primaries are promoted.
         timeout: the maximum number of seconds to wait.
@@ -95,11 +95,14 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
         kind = FAULT_KINDS[request.kind](cluster, clients)
 
         driver = driver_for(cluster)
-        _refuse_ambiguous_target(cluster, request)
         kind.check()
         targets = await _find_targets(cluster, request, clients)
         lost_primaries = targets.primaries if kind.loses_nodes else []
-        if request.wait and lost_primaries:
+        # A single server is broken in order to test an outage.
+        is_single_server = not cluster.discovery.has_slots and len(cluster.addresses) == 1
+        awaits_failover = request.wait and kind.loses_nodes and not is_single_server
+        kind.check_targets(targets, ctx.stored.faults)
+        if awaits_failover and lost_primaries:
             driver.require_successor(ctx, targets)
         if kind.loses_nodes:
             await _warn_of_settings(targets, lost_primaries, clients, reporter)
@@ -112,7 +115,7 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
                 partial(_wait_for_catch_up, name, targets, clients, phase) for name in lost_primaries
             )
             await _record_and_inject(ctx, request, kind, targets)
-            if request.wait and kind.loses_nodes:
+            if awaits_failover:
                 successors = await driver.await_failover(ctx.for_step(), kind, targets, partial(phase.progress, 0))
         return Fault(request.kind, tuple(targets.names), successors, reporter.elapsed)
 
@@ -120,15 +123,16 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
 # Selecting the target nodes.
 
 
-def _refuse_ambiguous_target(cluster: ManagedDeployment, request: FaultRequest) -> None:
-    """Raise `UsageError` unless the request has either nodes or a key. `hold-slot` needs a key to pick the slot."""
+def _refuse_ambiguous_target(cluster: ManagedDeployment, request: FaultRequest, nodes: Mapping[str, NodeView]) -> None:
+    """Raise `UsageError` unless there are either nodes, a key, or only one primary. `hold-slot` needs a key."""
     has_key = request.key is not None
     has_nodes = bool(request.nodes)
     if request.kind == "hold-slot":
         is_valid = has_key and not has_nodes
         hint = "give --key KEY"
     else:
-        is_valid = (has_key or has_nodes) and not (has_key and has_nodes)
+        has_one_primary = not cluster.discovery.has_slots or any(view.slots == ALL_SLOTS for view in nodes.values())
+        is_valid = (has_key or has_nodes or has_one_primary) and not (has_key and has_nodes)
         hint = f"give --key KEY, or nodes: {listing(cluster.names, 12)}"
     if not is_valid:
         raise UsageError(f"`{request.kind}` does not know which node is meant", hint=hint)
@@ -136,9 +140,12 @@ def _refuse_ambiguous_target(cluster: ManagedDeployment, request: FaultRequest) 
 
 async def _find_targets(cluster: ManagedDeployment, request: FaultRequest, clients: Clients) -> FaultTargets:
     responding = responding_nodes(await clients.poll_with_retries())
+    _refuse_ambiguous_target(cluster, request, responding)
     if request.key is not None:
         slot = key_slot(request.key)
         return FaultTargets([find_slot_owner(slot, responding)], slot, responding)
+    if not request.nodes:
+        return FaultTargets([find_slot_owner(0, responding)], None, responding)
     names = [(await find_node(cluster, ref)).name for ref in request.nodes]
     unresponsive = [name for name in names if name not in responding]
     if unresponsive:

@@ -65,6 +65,10 @@ class FaultKind(ABC):
     def check(self) -> None:  # noqa: B027 - most faults are always possible
         """Raise `UsageError` if this cluster does not support the fault."""
 
+    def check_targets(self, targets: FaultTargets, active: Sequence[InjectedFault]) -> None:
+        """Raise `UsageError` if these nodes cannot have the fault, beside the `active` ones."""
+        del targets, active
+
     async def settings_to_restore(self, targets: FaultTargets) -> Mapping[str, Mapping[str, str]]:
         """Return each node's values of the settings that `inject` replaces."""
         del targets
@@ -104,6 +108,17 @@ class Freeze(FaultKind):
     """The servers accept connections, but never reply."""
 
     effect = "frozen"
+
+    def check_targets(self, targets: FaultTargets, active: Sequence[InjectedFault]) -> None:
+        full = [
+            name for fault in active if fault.kind == "fill-memory" for name in fault.nodes if name in targets.names
+        ]
+        # It stays frozen during `undo`, so its memory limit could not be restored.
+        if full and not self.cluster.discovery.has_slots:
+            hint = f"use `kill`, or first run {self.cluster.command('heal')}"
+            raise UsageError(
+                f"{listing(full)} cannot be frozen during `fill-memory`", code="fault-impossible", hint=hint
+            )
 
     async def inject(self, targets: FaultTargets) -> None:
         cluster = self.cluster
@@ -173,6 +188,13 @@ class FillMemory(FaultKind):
     condition = Condition.MEMORY_FULL
     loses_nodes = False
     makes_unresponsive = False
+
+    def check_targets(self, targets: FaultTargets, active: Sequence[InjectedFault]) -> None:
+        del active
+        for name in targets.names:
+            if name in self.cluster.sentinels:
+                hint = f"use `freeze`, or name a server: {listing(list(self.cluster.addresses))}"
+                raise UsageError(f"{name} is a Sentinel, which stores no keys", code="fault-impossible", hint=hint)
 
     async def settings_to_restore(self, targets: FaultTargets) -> Mapping[str, Mapping[str, str]]:
         return {name: await read_settings(name, self.clients, MEMORY_SETTINGS) or {} for name in targets.names}

@@ -100,9 +100,14 @@ POLICY_TABLE: Mapping[str, tuple[Policy, ...]] = {
 
 CLUSTER_ONLY_ROWS = frozenset({
     "scale", "remove-node --lose-data", "remove-node", "remove-node HOST:PORT", "add-node", "rebalance", "reshard",
-    "announce", "upgrade", "cut", "partition", "fill-memory", "hold-slot",
+    "announce", "upgrade", "cut", "partition", "hold-slot",
 })  # fmt: skip
 """The rows that are refused in the modes ``standalone`` and ``sentinel``. All other rows apply in every mode."""
+
+_NEAREST_FAULT_HINTS = {
+    **dict.fromkeys(("cut", "partition"), "use `freeze`, which also leaves clients and other nodes without a reply"),
+    "hold-slot": "use `failover`, which also sends clients to another server",
+}
 
 EXEMPT_COMMANDS: Mapping[str, str] = {
     "run": "is `create`, and then `delete`",
@@ -181,7 +186,11 @@ def require_supported_mode(row: str, name: str, mode: Mode) -> None:
     """Raise `UsageError` if the command of a row is not supported in the mode of the named deployment."""
     if mode != "cluster" and row in CLUSTER_ONLY_ROWS:
         command, *_ = row.split()
-        raise UsageError(f'`{command}` is only for clusters, and "{name}" has --mode {mode}', code="only-for-clusters")
+        raise UsageError(
+            f'`{command}` is only for clusters, and "{name}" has --mode {mode}',
+            code="only-for-clusters",
+            hint=_NEAREST_FAULT_HINTS.get(row, ""),
+        )
 
 
 def admit_command(intent: Intent, pending: Iterable[PendingState]) -> Admission:
