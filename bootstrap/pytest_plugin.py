@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, Unpack, cast, overlo
 import pytest
 
 if TYPE_CHECKING:
+    from redis import Redis
     from redis.cluster import RedisCluster
 
     from valkey_bootstrap import BootstrapError, ClusterSpec, Login, SpecFields
@@ -57,7 +58,7 @@ PROGRAMMING_ERRORS = (AttributeError, ImportError, NameError, SyntaxError, TypeE
 
 _FIXTURES = {
     "valkey_cluster", "valkey_cluster_factory", "valkey_cluster_client", "valkey_clean_cluster", "valkey_run_cluster",
-    "valkey_standalone", "valkey_sentinel",
+    "valkey_standalone", "valkey_sentinel", "valkey_standalone_client", "valkey_sentinel_client",
 }  # fmt: skip
 _POOL_KEY = pytest.StashKey["Pool"]()
 _CONFIG_LABEL_KEY = pytest.StashKey[str]()
@@ -411,9 +412,9 @@ def valkey_cluster(
         spec = valkey_cluster_spec
     pool = _get_pool(request.config)
     configured_mode = spec.mode if spec else fields.get("mode", "cluster")
-    requested = _requested_fields(request)
+    requested = _requested_fields(request, configured_mode)
     cluster: Cluster
-    if requested not in ({}, {"mode": configured_mode}):
+    if requested != {"mode": configured_mode}:
         cluster = valkey_cluster_factory(**{"login": valkey_cluster_login, **requested})
     elif pool.run.worker and _get_option(request.config, "shared"):
         data = fields.pop("from_", ())
@@ -434,6 +435,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fail a test whose overrides for `valkey_cluster` would be ignored because the cluster already exists."""
     if _POOL_KEY not in item.config.stash:
         return
+    _warn_of_ignored_marker(item, item.config.stash[_POOL_KEY])
     recorded = item.config.stash[_POOL_KEY].fixture_values
     funcargs = getattr(item, "funcargs", {})
     if funcargs.get("valkey_cluster") is not recorded.get("valkey_cluster"):
@@ -495,6 +497,20 @@ def valkey_sentinel(request: pytest.FixtureRequest, valkey_cluster_factory: Clus
     return group
 
 
+@pytest.fixture
+def valkey_standalone_client(valkey_standalone: ReplicationGroup) -> Iterator[Redis]:
+    """A redis-py client for `valkey_standalone`."""
+    with valkey_standalone.client() as client:
+        yield client
+
+
+@pytest.fixture
+def valkey_sentinel_client(valkey_sentinel: ReplicationGroup) -> Iterator[Redis]:
+    """A redis-py client for `valkey_sentinel`."""
+    with valkey_sentinel.client() as client:
+        yield client
+
+
 # The cluster of `valkey-bootstrap run`.
 
 
@@ -525,9 +541,28 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Pass the fields of the marker `valkey_cluster` to the fixture, as an indirect parameter."""
-    marker = metafunc.definition.get_closest_marker("valkey_cluster")
-    if marker and marker.kwargs and "valkey_cluster" in metafunc.fixturenames:
-        metafunc.parametrize("valkey_cluster", [marker.kwargs], indirect=True)
+    fields = _marker_fields(metafunc.definition)
+    if fields and "valkey_cluster" in metafunc.fixturenames:
+        metafunc.parametrize("valkey_cluster", [fields], indirect=True)
+
+
+def _marker_fields(item: pytest.Item) -> dict[str, Any]:
+    """Merge the fields of a test's `valkey_cluster` markers. The closest marker wins."""
+    fields: dict[str, Any] = {}
+    for marker in item.iter_markers("valkey_cluster"):
+        fields = {**marker.kwargs, **fields}
+        for argument in marker.args:
+            fields = _parameter_fields(argument) | fields
+    return fields
+
+
+def _warn_of_ignored_marker(item: pytest.Item, pool: Pool) -> None:
+    fields = _marker_fields(item)
+    parameter = item.callspec.params.get("valkey_cluster") if hasattr(item, "callspec") else None
+    uses_fixture = getattr(item, "funcargs", {}).get("valkey_cluster") is pool.fixture_values.get("valkey_cluster")
+    if fields and not (uses_fixture and parameter == fields):
+        advice = "put it on a function, class or module that uses the plugin's fixture `valkey_cluster`"
+        _warn(item.config, f"the marker `valkey_cluster` has no effect here; {advice}", item.nodeid)
 
 
 def _warn_of_other_clusters(config: pytest.Config) -> None:
@@ -629,17 +664,19 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         terminalreporter.write_line(f"valkey_cluster: using {config.stash[_CONFIG_LABEL_KEY]}")
 
 
-def _requested_fields(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """Return the fields of `valkey_cluster` that an indirect parameter or ``--valkey-mode`` asks for."""
-    mode = _get_option(request.config, "mode")
-    fields = {"mode": mode} if mode else {}
-    parameter = getattr(request, "param", {})
+def _requested_fields(request: pytest.FixtureRequest, configured_mode: str) -> dict[str, Any]:
+    """Return the mode of `valkey_cluster`, and the fields of its indirect parameter."""
+    fields = _parameter_fields(getattr(request, "param", None))
+    if not fields:
+        _warn_of_ignored_parameter(request)
+    return {"mode": _get_option(request.config, "mode") or configured_mode, **fields}
+
+
+def _parameter_fields(parameter: object) -> dict[str, Any]:
+    """Return the fields for a mode or a dict. Any other value has none."""
     if isinstance(parameter, Mapping):
-        return {**fields, **parameter}
-    if parameter in ("cluster", "standalone", "sentinel"):
-        return {"mode": parameter}
-    _warn_of_ignored_parameter(request)
-    return fields
+        return dict(parameter)
+    return {"mode": parameter} if parameter in ("cluster", "standalone", "sentinel") else {}
 
 
 def _warn_of_ignored_parameter(request: pytest.FixtureRequest) -> None:

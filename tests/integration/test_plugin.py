@@ -588,6 +588,10 @@ def test_an_indirect_parameter_chooses_the_mode(suite: Suite) -> None:
         def test_modes(request, valkey_clean_cluster):
             assert request.node.name == f"test_modes[{valkey_clean_cluster.mode}]"
 
+        @pytest.mark.valkey_cluster("cluster")
+        def test_clients(valkey_standalone_client, valkey_sentinel_client):
+            assert valkey_standalone_client.incr("key") == valkey_sentinel_client.incr("key") == 1
+
         @pytest.mark.valkey_cluster(replicas=1)
         def test_fields(valkey_cluster):
             assert (valkey_cluster.mode, len(valkey_cluster.nodes)) == ("standalone", 2)
@@ -599,3 +603,5 @@ def test_an_indirect_parameter_chooses_the_mode(suite: Suite) -> None:
     )
     output = suite("--valkey-runtime", "process", "--valkey-mode", "standalone")
     assert "`valkey_clean_cluster` ignores this indirect parameter" in output
+    assert "the marker `valkey_cluster` has no effect here" in output
+    assert "test_it.py::test_fields" not in output
