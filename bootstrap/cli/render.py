@@ -196,6 +196,7 @@ def format_status(status: Status, style: Style, verbose: int = 0) -> Iterable[st
     """
     if len(status.stopped) == len(status.nodes):
         yield Prose(format_stopped(status))
+        yield from status.faults
         for issue in status.agreement.doubts:
             if issue.port_taken:
                 yield Prose(f"{style.bullet} {issue}")

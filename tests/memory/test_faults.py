@@ -254,3 +254,9 @@ def test_earlier_roles_get_the_present_slots():
 def test_roles_stay_if_the_shards_have_changed(earlier):
     now = make_layout([Shard("b", LOW, ("a",)), Shard("c", HIGH, ("d",))])
     assert layout_before_faults(earlier, now) == now
+
+
+def test_a_full_primary_is_not_healthy_after_another_command(command):
+    command.ok("--nodes", 2, "--replicas", 1)
+    command.ok("fill-memory")
+    assert not command.json("restart", "--node", 1)["healthy"]

@@ -111,3 +111,8 @@ def test_names_of_other_clusters_are_not_typos(name: str) -> None:
 def test_options_are_put_where_they_are_read() -> None:
     assert with_option(("logs", "3", "-f"), "-c", "shop") == "`valkey-bootstrap logs 3 -f -c shop`"
     assert with_option(("call", "--", "GET", "a b"), "-c", "shop") == "`valkey-bootstrap call -c shop -- GET 'a b'`"
+
+
+def test_the_name_of_a_sentinel_selects_its_deployment():
+    known = [KnownCluster("shop"), KnownCluster("queue")]
+    assert choose_cluster(ClusterQuery(nodes=("queue-sentinel0",)), known) == "queue"

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.spec import node_name
+from valkey_bootstrap.planning.spec import node_name, sentinel_name
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.urls import is_url
 from valkey_bootstrap.redaction import REDACTED, mask_command_line
@@ -114,6 +114,8 @@ def choose_cluster(
 
     # Case 3: a NODE is a full name or an address.
     owners = list(dict.fromkeys(cluster.name for cluster in known if any(map(cluster.has_node, query.nodes))))
+    if not owners:
+        owners = [name for name in names if any(_is_sentinel_of(name, node) for node in query.nodes)]
     if len(owners) > 1:
         message = f"these are nodes of different clusters: {listing(query.nodes)}"
         raise UsageError(message, hint="name nodes of one cluster")
@@ -245,3 +247,8 @@ def format_command_hint(*args: str) -> str:
     if safe_args == list(args):
         return command
     return f"{command}, with your secret in place of {REDACTED}"
+
+
+def _is_sentinel_of(cluster: str, node: str) -> bool:
+    prefix = sentinel_name(cluster, 0).removesuffix("0")
+    return node.startswith(prefix) and node.removeprefix(prefix).isdecimal()

@@ -141,6 +141,9 @@ def _refuse_ambiguous_target(cluster: ManagedDeployment, request: FaultRequest, 
 async def _find_targets(cluster: ManagedDeployment, request: FaultRequest, clients: Clients) -> FaultTargets:
     responding = responding_nodes(await clients.poll_with_retries())
     _refuse_ambiguous_target(cluster, request, responding)
+    if not request.nodes and not any(view.slots for view in responding.values()):
+        hint = f"bring it back first: {cluster.command('heal')}"
+        raise Conflict("no primary answers", code="not-healthy", hint=hint)
     if request.key is not None:
         slot = key_slot(request.key)
         return FaultTargets([find_slot_owner(slot, responding)], slot, responding)

@@ -322,7 +322,11 @@ def make_status(
     See `HealthChecker.evaluate_health` for the last three arguments.
     """
     checker = deployment.topology
-    full_report = checker.evaluate_health(views, refusals or {}, before)
+    if refusals is None:
+        # No write was probed, but an injected fault may be known to reject them.
+        primaries = [name for name, view in responding_servers(views).items() if view.slots]
+        refusals = {name: "out of memory" for name in primaries if state.is_memory_full(name)}
+    full_report = checker.evaluate_health(views, refusals, before)
     # Drop the peer entries, so that `dataclasses.asdict` of a status can be serialized as JSON.
     report = HealthReport(full_report.layout, tuple(replace(issue, peer=None) for issue in full_report.told))
     return Status(

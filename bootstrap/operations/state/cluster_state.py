@@ -52,12 +52,15 @@ class ClusterState:
         faults = [fault for fault in self.stored.faults if FAULT_KINDS[fault.kind].loses_nodes]
         return {name for fault in faults for name in fault.nodes}
 
+    def is_memory_full(self, node: str) -> bool:
+        return any(fault.kind == "fill-memory" and node in fault.nodes for fault in self.stored.faults)
+
     def explained_settings(self, node: str) -> set[str]:
         """Return the settings in which a node may differ from the record without having been changed manually."""
         keys: set[str] = set()
         for unfinished in self.stored.unfinished_sets:
             keys.update(unfinished.given, unfinished.unset)
-        if any(fault.kind == "fill-memory" and node in fault.nodes for fault in self.stored.faults):
+        if self.is_memory_full(node):
             keys.update(MEMORY_SETTINGS)
         return keys
 

@@ -32,6 +32,8 @@ from valkey_bootstrap.reconcile.rules.replication_views import sentinel_views, s
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import STOPPED, PollFailure, Views, responding_nodes
 
+_NO_ANSWER = PollFailure("does not answer", "no-answer")
+
 PAUSE_SECONDS = 10.0
 """The maximum time for which a primary pauses writes during a switchover, even if this process is killed."""
 
@@ -55,7 +57,7 @@ async def fail_over(ctx: ManagedContext, ref: str | int) -> Status:
         else:
             await switch_over(ctx, successor, await await_ready(ctx, responding, on_progress), on_progress)
         views = await await_ready(ctx, responding, on_progress)
-    views = {name: views.get(name, PollFailure("does not answer", "no-answer")) for name in ctx.deployment.names}
+    views = {name: views.get(name, _NO_ANSWER) for name in ctx.deployment.names}
     return make_status(ctx.deployment, ctx.state, await mark_stopped(ctx.deployment, views))
 
 
@@ -74,8 +76,8 @@ def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: st
     is_primary = node.name == primary or (primary is None and node.name not in servers)
     is_disputed = primary is not None and bool(health.of("belief"))
     if is_disputed or not replicas or not (is_primary or node.name in replicas):
-        stopped = {name: STOPPED for name in cluster.names if name not in views}
-        raise not_healthy_error(cluster, cluster.topology.check_converged({**stopped, **views}), len(cluster.names))
+        absent = {name: _NO_ANSWER if name in ctx.running else STOPPED for name in cluster.names}
+        raise not_healthy_error(cluster, cluster.topology.check_converged({**absent, **views}), len(cluster.names))
     return freshest_replica(replicas, servers) if is_primary else node.name
 
 
