@@ -64,7 +64,7 @@ def test_hints_point_to_a_node_that_responds_and_repeat_the_credentials(formed: 
         server.settings["requirepass"] = "secret"
     (tmp_path / "password").write_text("secret")
     auth_flags = ("--password-file", tmp_path / "password")
-    stderr = formed.fails(6, "wait", *SERVERS[:2], "--timeout", 0.1, *auth_flags)
+    stderr = formed.fails(6, "wait", *SERVERS[:2], "--timeout", 1, *auth_flags)
     assert f"`valkey-bootstrap doctor {SERVERS[1]} --password-file {tmp_path}/password`" in stderr
     formed.servers.simulation.set_up(SERVERS[0], up=True)
     formed.ok("wait", SERVERS[0], *auth_flags)

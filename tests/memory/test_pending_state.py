@@ -61,7 +61,7 @@ def test_only_its_own_sources_complete_a_creation(half_loaded, seed, tmp_path, m
     other = tmp_path / "other.txt"
     other.write_text("SET c 3\n")
     assert "not loaded completely" in half_loaded("load", other).stderr
-    assert "not loaded completely" in half_loaded.fails(6, "wait", "--timeout", 0.1)
+    assert "not loaded completely" in half_loaded.fails(6, "wait", "--timeout", 1)
     monkeypatch.chdir(tmp_path)
     assert "warning" not in half_loaded("load", seed.name).stderr
     assert half_loaded.json("wait")["unfinished"] is None
@@ -77,7 +77,7 @@ def test_a_creation_from_other_sources_does_not_complete_the_first(half_loaded, 
 
 
 def test_wait_and_the_doctor_name_the_missing_data(half_loaded, seed):
-    assert f"--from={seed}" in half_loaded.fails(6, "wait", "--timeout", 0.1).partition("hint: ")[2]
+    assert f"--from={seed}" in half_loaded.fails(6, "wait", "--timeout", 1).partition("hint: ")[2]
     repairs = {finding["cause"]: finding["repair"] for finding in half_loaded.json("doctor")["findings"]}
     assert f"--from={seed}" in repairs["unfinished"]
 

@@ -67,13 +67,13 @@ def test_a_primary_that_never_had_a_replica_gets_one(shop: InMemoryCli) -> None:
 def test_waiting_until_clients_can_write_although_a_node_is_down(command: InMemoryCli) -> None:
     command.ok("create", "shop", "--nodes", 6, "--replicas", 1)
     command.servers.simulation.set_up("shop0", up=False)
-    assert "clients cannot write to all slots" in command.fails(6, "wait", "--serving", "--timeout", 0.2)
+    assert "clients cannot write to all slots" in command.fails(6, "wait", "--serving", "--timeout", 1)
     assert command.ok("status").startswith("Clients cannot use all slots: no primary accepts writes")
     command.servers.simulation.fail_over("shop4")
     assert command.ok("wait", "--serving") == 'Cluster "shop" serves all slots: 6 nodes\n'
     assert command.ok("status").startswith("All slots are served. shop0 is stopped; shop4 took over.\n")
     assert command.json("status")["serving"] is True
-    command.fails(6, "wait", "--timeout", 0.2)
+    command.fails(6, "wait", "--timeout", 1)
 
 
 def test_a_stopped_cluster_is_one_line(command: InMemoryCli) -> None:
