@@ -604,4 +604,4 @@ def test_an_indirect_parameter_chooses_the_mode(suite: Suite) -> None:
     output = suite("--valkey-runtime", "process", "--valkey-mode", "standalone")
     assert "`valkey_clean_cluster` ignores this indirect parameter" in output
     assert "the marker `valkey_cluster` has no effect here" in output
-    assert "test_it.py::test_fields" not in output
+    assert "5 passed, 2 warnings" in output

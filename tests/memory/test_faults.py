@@ -259,4 +259,4 @@ def test_roles_stay_if_the_shards_have_changed(earlier):
 def test_a_full_primary_is_not_healthy_after_another_command(command):
     command.ok("--nodes", 2, "--replicas", 1)
     command.ok("fill-memory")
-    assert not command.json("restart", "--node", 1)["healthy"]
+    assert command.json("restart", "--node", 1)["health"] == "not ok"

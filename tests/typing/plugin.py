@@ -45,3 +45,8 @@ def test_the_cluster_of_run(valkey_run_cluster: blocking.Cluster) -> None:
 def test_the_other_modes(valkey_standalone: blocking.Cluster, valkey_sentinel: blocking.Cluster) -> None:
     valkey_standalone.client().set("key", "value")
     assert_type(valkey_sentinel.primary_name, str | None)
+
+
+def test_their_clients(valkey_standalone_client: redis.Redis, valkey_sentinel_client: redis.Redis) -> None:
+    valkey_standalone_client.set("key", "value")
+    valkey_sentinel_client.set("key", "value")

@@ -24,5 +24,5 @@ def test_the_api() -> None:
 
 def test_the_plugin() -> None:
     fixtures = [name for name in vars(pytest_plugin) if name.startswith("valkey_")]
-    assert len(fixtures) == 9
+    assert len(fixtures) == 11
     assert set(fixtures) - names_in("plugin.py") == set()
