@@ -69,17 +69,22 @@ def run_session(deployment: Deployment, options: SessionOptions, printer: ReplyP
 def _execute(portal: BlockingPortal, session: Session, command: Sequence[bytes]) -> None:
     """Run a command. Ctrl-C cancels it, and raises `KeyboardInterrupt` once the session has cleaned up."""
     scope = portal.call(anyio.CancelScope)
+    running = anyio.Lock()
 
     async def execute() -> None:
         with scope:
-            await session.execute(command)
+            async with running:
+                await session.execute(command)
 
-    task = portal.start_task_soon(execute)
+    async def cancel() -> None:
+        scope.cancel()
+        await running.acquire()
+
     try:
-        task.result()
+        portal.call(execute)
     except KeyboardInterrupt:
-        portal.call(scope.cancel)
-        task.result()
+        # There may be no future to wait for: the command can be running before the portal has returned one.
+        portal.call(cancel)
         raise
 
 
