@@ -42,6 +42,7 @@ STEPS = {
     "kill the primary": lambda model: model.cluster.kill(key="any", wait=False),
     "kill the last node": lambda model: model.cluster.kill(model.cluster.nodes[-1].name, wait=False),
     "freeze the primary": lambda model: model.cluster.freeze(key="any", wait=False),
+    "fill-memory": lambda model: model.cluster.fill_memory(),
     "heal": lambda model: model.cluster.heal(timeout=SECONDS),
     "set at once": lambda model: model.cluster.configure({"timeout": "300"}),
     "set by restarts": lambda model: model.cluster.configure({"tcp-backlog": "400"}, timeout=SECONDS),
@@ -117,6 +118,8 @@ class ReplicatedModel:
         await self._attach()
         if (step, outcome) == ("reset", "killed"):
             await self.take(step)
+        if (step, outcome, self.cluster.mode) == ("set a password", "killed", "sentinel"):
+            await self.take(step)  # no record says that the Sentinels lack it: see the limits in docs/modes.md
         await self._write()
         return outcome
 
@@ -127,7 +130,7 @@ class ReplicatedModel:
     async def serve(self):
         await self.cluster.stop()
         spec = self.cluster._deployment.spec
-        spec = valkey_bootstrap.api.embedded_spec(spec, {"runtime": "process", "state_root": self.spec["state_root"]})
+        spec = valkey_bootstrap.api.make_spec(spec, {"runtime": "process", "state_root": self.spec["state_root"]})
         async with serve_cluster(spec, make_access(), observer=None, options=CreateOptions(SECONDS, given=frozenset())):
             pass
 
@@ -189,6 +192,8 @@ class ReplicatedModel:
     async def follow_the_advice(self):
         status = await self.cluster.status()
         if "--generate-password" in status.unfinished:
+            if status.stopped:
+                await self.cluster.start(timeout=SECONDS)  # otherwise the command is refused, with this hint
             await self.cluster.change_password()
         await (self.cluster.heal if status.faults else self.cluster.start)(timeout=SECONDS)
         unfinished = dict(re.findall(r"([\w-]+)=(\w+)", (await self.cluster.status()).unfinished))
