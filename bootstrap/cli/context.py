@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from valkey_bootstrap.config.config_file import ConfigFile
     from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.operations.state.preview import Preview
-    from valkey_bootstrap.planning.plan import Node
     from valkey_bootstrap.reconcile.deployment import Deployment
     from valkey_bootstrap.runtimes import ListedCluster
 
@@ -344,16 +343,6 @@ def reject_positional_count(args: Sequence[str], nodes: object) -> None:
     if number and nodes is None:
         suggestion = with_arg_replaced(raw_args(), number, "--nodes", number)
         raise UsageError(f"a number of nodes needs its flag: --nodes {number}", hint=f"use {suggestion}")
-
-
-def missing_node_error(nodes: Sequence[Node], flag: str = "") -> UsageError:
-    """Return the error for a missing NODE. Its hint lists the nodes.
-
-    Args:
-        flag: the flag that takes the node, or "" for a positional argument.
-    """
-    message = f"{flag} is missing" if flag else "no node is given"
-    return UsageError(message, hint=f"nodes: {listing([node.name for node in nodes], limit=12)}")
 
 
 def raw_args() -> tuple[str, ...]:

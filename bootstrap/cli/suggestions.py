@@ -8,6 +8,7 @@ from itertools import pairwise, takewhile
 
 import click
 
+from valkey_bootstrap.cli.options import CLUSTER_FLAGS
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, is_address
 from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE
@@ -108,7 +109,7 @@ def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> Usa
 
 def _server_command_hint(name: str, args: list[str]) -> str:
     cluster: list[str] = []
-    if args[:1] in (["-c"], ["--cluster"], ["--name"]):
+    if args and args[0] in CLUSTER_FLAGS:
         cluster, args = args[:2], args[2:]
     elif name == "KEYS" and len(args) == 1 and "*" not in args[0]:
         cluster, args = args, []

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterCliContext, missing_node_error, pop_optional_nodes
+from valkey_bootstrap.cli.context import ClusterCliContext, pop_optional_nodes
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.lookup.cluster_query import missing_node_error
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.text import listing, plural
 

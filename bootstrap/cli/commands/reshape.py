@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from valkey_bootstrap.cli import options, render, style
-from valkey_bootstrap.cli.context import ClusterCliContext, missing_node_error, raw_args, reject_positional_count
+from valkey_bootstrap.cli.context import ClusterCliContext, raw_args, reject_positional_count
 from valkey_bootstrap.cli.signals import RERUN_HINT, Interrupted
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import UsageError
@@ -17,6 +17,7 @@ from valkey_bootstrap.exports.environment import hosts_line
 from valkey_bootstrap.operations.lookup.cluster_query import (
     format_command_hint,
     is_address,
+    missing_node_error,
     with_arg_replaced,
     with_option,
 )

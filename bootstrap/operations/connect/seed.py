@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.lookup.cluster_query import missing_node_error
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.slots import ALL_SLOTS
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import (
     Deployment,
     ManagedDeployment,
@@ -65,4 +64,4 @@ async def find_only_primary(deployment: Deployment) -> str:
     for shard in current_layout(servers, lost).shards:
         if shard.slots == ALL_SLOTS:
             return shard.primary
-    raise UsageError("no node is given", hint=f"nodes: {listing(deployment.names, 12)}")
+    raise missing_node_error(deployment.nodes)

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import node_name, sentinel_name
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.urls import is_url
@@ -34,8 +35,7 @@ class KnownCluster:
 
     def has_node(self, node: str) -> bool:
         """Return whether `node` is the address or full name of a node. Names match with any index."""
-        prefix = node_name(self.name, 0).removesuffix("0")
-        return node in self.addresses or (node.startswith(prefix) and node.removeprefix(prefix).isdecimal())
+        return node in self.addresses or _matches_any_index(node, node_name(self.name, 0))
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +115,10 @@ def choose_cluster(
     # Case 3: a NODE is a full name or an address.
     owners = list(dict.fromkeys(cluster.name for cluster in known if any(map(cluster.has_node, query.nodes))))
     if not owners:
-        owners = [name for name in names if any(_is_sentinel_of(name, node) for node in query.nodes)]
+        # Servers come first: `a-sentinel0` may also be a server of the cluster "a-sentinel".
+        owners = [
+            name for name in names if any(_matches_any_index(node, sentinel_name(name, 0)) for node in query.nodes)
+        ]
     if len(owners) > 1:
         message = f"these are nodes of different clusters: {listing(query.nodes)}"
         raise UsageError(message, hint="name nodes of one cluster")
@@ -249,6 +252,17 @@ def format_command_hint(*args: str) -> str:
     return f"{command}, with your secret in place of {REDACTED}"
 
 
-def _is_sentinel_of(cluster: str, node: str) -> bool:
-    prefix = sentinel_name(cluster, 0).removesuffix("0")
+def _matches_any_index(node: str, first_name: str) -> bool:
+    """Return whether `node` is `first_name`, with any number in place of its final 0."""
+    prefix = first_name.removesuffix("0")
     return node.startswith(prefix) and node.removeprefix(prefix).isdecimal()
+
+
+def missing_node_error(nodes: Sequence[Node], flag: str = "") -> UsageError:
+    """Return the error for a missing NODE. Its hint lists the nodes.
+
+    Args:
+        flag: the flag that takes the node, or "" for a positional argument.
+    """
+    message = f"{flag} is missing" if flag else "no node is given"
+    return UsageError(message, hint=f"nodes: {listing([node.name for node in nodes], limit=12)}")

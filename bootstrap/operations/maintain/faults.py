@@ -101,7 +101,7 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
         # A single server is broken in order to test an outage.
         is_single_server = not cluster.discovery.has_slots and len(cluster.addresses) == 1
         awaits_failover = request.wait and kind.loses_nodes and not is_single_server
-        kind.check_targets(targets, ctx.stored.faults)
+        kind.check_targets(targets, ctx.state.is_memory_full)
         if awaits_failover and lost_primaries:
             driver.require_successor(ctx, targets)
         if kind.loses_nodes:

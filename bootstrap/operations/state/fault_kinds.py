@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -65,9 +65,9 @@ class FaultKind(ABC):
     def check(self) -> None:  # noqa: B027 - most faults are always possible
         """Raise `UsageError` if this cluster does not support the fault."""
 
-    def check_targets(self, targets: FaultTargets, active: Sequence[InjectedFault]) -> None:
-        """Raise `UsageError` if these nodes cannot have the fault, beside the `active` ones."""
-        del targets, active
+    def check_targets(self, targets: FaultTargets, is_memory_full: Callable[[str], bool]) -> None:
+        """Raise `UsageError` if these nodes cannot have the fault."""
+        del targets, is_memory_full
 
     async def settings_to_restore(self, targets: FaultTargets) -> Mapping[str, Mapping[str, str]]:
         """Return each node's values of the settings that `inject` replaces."""
@@ -109,10 +109,8 @@ class Freeze(FaultKind):
 
     effect = "frozen"
 
-    def check_targets(self, targets: FaultTargets, active: Sequence[InjectedFault]) -> None:
-        full = [
-            name for fault in active if fault.kind == "fill-memory" for name in fault.nodes if name in targets.names
-        ]
+    def check_targets(self, targets: FaultTargets, is_memory_full: Callable[[str], bool]) -> None:
+        full = [name for name in targets.names if is_memory_full(name)]
         # It stays frozen during `undo`, so its memory limit could not be restored.
         if full and not self.cluster.discovery.has_slots:
             hint = f"use `kill`, or first run {self.cluster.command('heal')}"
@@ -189,8 +187,8 @@ class FillMemory(FaultKind):
     loses_nodes = False
     makes_unresponsive = False
 
-    def check_targets(self, targets: FaultTargets, active: Sequence[InjectedFault]) -> None:
-        del active
+    def check_targets(self, targets: FaultTargets, is_memory_full: Callable[[str], bool]) -> None:
+        del is_memory_full
         for name in targets.names:
             if name in self.cluster.sentinels:
                 hint = f"use `freeze`, or name a server: {listing(list(self.cluster.addresses))}"
