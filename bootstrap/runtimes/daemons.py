@@ -38,6 +38,9 @@ STALE_SECONDS = 24 * 3600
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _MACHINE_ID = Path("/etc/machine-id")
 
+_EXITED_STATES = (b"Z", b"X")
+"""The states in /proc of a zombie, and of a zombie that its parent is reaping right now."""
+
 
 def spawn_server(server: str, arguments: Sequence[str], directory: Path) -> int:
     """Start a server in a new session, and return its PID.
@@ -132,14 +135,14 @@ def process_start_time(pid: int) -> str | None:
             fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
             state = fields[0]
             ticks = int(fields[19])
-            if state != b"Z":
+            if state not in _EXITED_STATES:
                 return f"{_BOOT_ID.read_text().strip()} {ticks}"
         return None
     import psutil
 
     with suppress(psutil.Error, OSError):
         process = psutil.Process(pid)
-        if process.status() != psutil.STATUS_ZOMBIE:
+        if process.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
             return str(process.create_time())
     return None
 

@@ -327,3 +327,13 @@ def test_a_port_that_only_a_closed_connection_holds_becomes_free() -> None:
             client.close()
     assert local_ports.busy_port_holders([port]) == {port: TIME_WAIT_HOLDER}
     assert not without_time_wait({port: TIME_WAIT_HOLDER})
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize(("state", "running"), [(b"S", True), (b"T", True), (b"Z", False), (b"X", False)])
+def test_a_process_that_is_being_reaped_is_not_running(monkeypatch, state, running):
+    name, _, fields = Path("/proc/self/stat").read_bytes().rpartition(b") ")
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", lambda _: name + b") " + state + fields[1:])
+        started = daemons.process_start_time(os.getpid())
+    assert (started is not None) == running
