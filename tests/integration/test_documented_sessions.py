@@ -18,7 +18,9 @@ VARYING = {
 }
 """What may differ from run to run. Longer ports also make the column of addresses wider."""
 HEARTBEAT = re.compile(r"^( •|note: waiting up to) .*\n", re.MULTILINE)
-SHORT_PHASE = re.compile(r"^ ✓ (Connected \d+ nodes|Synced \d+ replicas|Every node reports ok) .*\n", re.MULTILINE)
+SHORT_PHASE = re.compile(
+    r"^ ✓ (Connected \d+ nodes|Synced \d+ replicas|Every node (reports ok|agrees)) .*\n", re.MULTILINE
+)
 """A phase of formation is not printed if it begins and ends between two polls."""
 VARIABLES = {"BASE_PORT": "auto", "RUNTIME": "process", "PROGRAM": "valkey-bootstrap"}
 
