@@ -243,6 +243,17 @@ class FaultOptions(TypedDict, total=False):
     observer: Observer | None
 
 
+class FailoverOptions(FaultOptions, total=False):
+    """Optional keyword arguments of `Cluster.kill` and `Cluster.freeze`.
+
+    Args:
+        promote: promote the most current replica immediately, instead of waiting until the other nodes detect the
+            failure. This needs no majority. Defaults to False.
+    """
+
+    promote: bool
+
+
 def _fault_context(
     inject: Callable[Concatenate[Cluster, P], Awaitable[Fault]],
 ) -> Callable[Concatenate[Cluster, P], AbstractAsyncContextManager[Fault]]:
@@ -925,11 +936,11 @@ class Cluster(Handle):
         options = LoadOptions(timeout, replace=replace, keep_going=keep_going, allow_eviction=allow_eviction)
         return await load(self._deployment, data_sources, Reporter(self.name, observer), options)
 
-    async def kill(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
+    async def kill(self, *nodes: str | int, **options: Unpack[FailoverOptions]) -> Fault:
         """Kill the nodes' servers to simulate a crash."""
         return await self._inject_fault("kill", nodes, **options)
 
-    async def freeze(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
+    async def freeze(self, *nodes: str | int, **options: Unpack[FailoverOptions]) -> Fault:
         """Freeze the nodes' servers, so that they accept connections but never respond."""
         return await self._inject_fault("freeze", nodes, **options)
 
@@ -963,6 +974,7 @@ class Cluster(Handle):
         *,
         key: str | bytes | None = None,
         wait: bool = True,
+        promote: bool = False,
         timeout: float = 60.0,
         observer: Observer | None = None,
     ) -> Fault:
@@ -972,7 +984,7 @@ class Cluster(Handle):
             hint = "leave out --valkey-shared, or take a cluster from `valkey_cluster_factory`"
             raise UsageError("other workers use this cluster, too", code="fault-impossible", hint=hint)
         self._before_disruption()
-        request = FaultRequest(kind, nodes, key, wait, timeout)
+        request = FaultRequest(kind, nodes, key, wait, timeout, promote)
         return await inject_fault(self._deployment, request, Reporter(self.name, observer))
 
     async def heal(self, *, timeout: float = 60.0, observer: Observer | None = None) -> Status:

@@ -30,6 +30,7 @@ _IRREGULAR = {
     "generate-password": "login=Login(generate=True)",
     "no-publish": "publish=False",
     "no-wait": "wait=False",
+    "promote": "promote=True",
     "password-file": "login=",
     "tls-ca": "ca=",
     "tls-cert": "certificate=",

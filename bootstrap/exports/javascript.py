@@ -116,6 +116,8 @@ def _ioredis_sentinel(access: ClientAccess) -> _ClientSetup:
         *_array("sentinels", [f"{_host_and_port(address)}," for address in access.addresses]),
         # Without a timeout, one frozen Sentinel would keep the client from querying the others.
         "sentinelCommandTimeout: 1000,",
+        # Subscribes to `+switch-master`. Otherwise the client stays connected to a frozen primary.
+        "failoverDetector: true,",
         *_auth_options(access),
     ]
     if access.discovery.sentinel_auth:

@@ -87,8 +87,8 @@ _MAPPED_SENTINEL = (
 
 def _sentinel_client(library: ClientLibrary, access: ClientAccess) -> list[str]:
     sentinels = ", ".join(f"({string_literal(address.host)}, {address.port})" for address in access.addresses)
-    # Without a timeout, one frozen Sentinel would keep the client from querying the others.
-    sentinel_args = ["socket_timeout=1,"]
+    # With the defaults, one frozen Sentinel would keep the client from querying the others.
+    sentinel_args = ["socket_timeout=1,", "retry=None,"]
     if access.discovery.sentinel_auth:
         sentinel_args.append(f"password={_password_expr(access)},")
     sentinel_args += _tls_arguments(library, access)

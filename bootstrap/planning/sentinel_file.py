@@ -74,6 +74,14 @@ def sentinel_lines(plan: Plan, node: PlannedNode, record: PrimaryRecord) -> list
     return [("sentinel", *args) for args in lines]
 
 
+def hello_message(plan: Plan, sender: PlannedNode, record: PrimaryRecord) -> str:
+    """Return the message with which a Sentinel tells its peers of a primary (`sentinelSendHello`)."""
+    epoch = str(record.epoch)
+    about_sender = (*_address_args(sender.addresses.handed_out), _sentinel_id(sender), epoch)
+    about_primary = (plan.spec.discovery.primary_name, *_address_args(primary_address(plan, record.primary)), epoch)
+    return ",".join((*about_sender, *about_primary))
+
+
 def _address_args(address: Address) -> tuple[str, str]:
     return address.host, str(address.port)
 

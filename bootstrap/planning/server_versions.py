@@ -174,6 +174,16 @@ def replicates_setslot(flavor: str, version: Version) -> bool:
     return flavor == "valkey" and version >= (8, 0, 0)
 
 
+def delays_disk_load(server: Release) -> bool:
+    """Return whether a replica loads a full sync from disk only at its next `replicationCron`, up to a second late."""
+    return server.flavor == "valkey" and server.version >= (9, 0, 0)
+
+
+def limits_manual_failovers(server: Release) -> bool:
+    """Return whether a manual failover fails if its shard had an election within the last few node timeouts."""
+    return server.flavor == "redis" or server.version < (8, 1, 0)
+
+
 def has_bundled_modules(server: Release) -> bool:
     """Return whether a server ships with modules: vector sets are built in, and the official image loads more."""
     return server.flavor == "redis" and server.version >= (8, 0, 0)

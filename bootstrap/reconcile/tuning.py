@@ -89,8 +89,13 @@ def live_change_settings(timing: GossipTiming) -> Mapping[str, str]:
     return {PING_INTERVAL: str(timing.ping), "repl-diskless-sync-delay": "0"}
 
 
+def rejoin_settings(timing: GossipTiming) -> Mapping[str, str]:
+    """Return the settings for a former primary that needs a full sync. It keeps its keys until that has succeeded."""
+    return {PING_INTERVAL: str(timing.ping), "repl-diskless-load": "swapdb"}
+
+
 OverrideFactory = Callable[[GossipTiming], Mapping[str, str]]
-"""Returns the settings for a config override: `formation_settings` or `live_change_settings`."""
+"""Returns the settings for a config override, as `formation_settings` does."""
 
 
 @dataclass(frozen=True, slots=True)

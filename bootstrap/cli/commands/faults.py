@@ -23,6 +23,12 @@ _KEY_OR_NODES = options.combine(
     options.node_arguments("[CLUSTER] [NODE]..."),
     click.option("--key", metavar="KEY", help="Take the primary that has this key, instead of a NODE."),
 )
+_WITH_PROMOTE = options.combine(
+    _KEY_OR_NODES,
+    click.option(
+        "--promote", is_flag=True, help="Promote the most current replica at once, without failure detection or votes."
+    ),
+)
 _ONLY_KEY = options.combine(
     # Nodes are parsed but not documented, so that the operation can explain why it rejects them.
     click.argument("node_words", nargs=-1, metavar="--key KEY"),
@@ -35,7 +41,7 @@ def _make_fault_command(
     name: str, summary: str, details: str = "", *, target: Callable[[Any], Any] = _KEY_OR_NODES, waits: bool = True
 ) -> click.Command:
     """Build a fault command. `target` adds the flags that select nodes; `waits` is whether a failover may follow."""
-    default = "With one primary, that is the default NODE." if target is _KEY_OR_NODES else ""
+    default = "" if target is _ONLY_KEY else "With one primary, that is the default NODE."
     paragraphs = (summary, details, default, _FAILOVER_HELP if waits else "", "`valkey-bootstrap heal` undoes it.")
     no_wait_help = "Do not wait for a takeover, and go on if no replica can take over."
 
@@ -46,13 +52,15 @@ def _make_fault_command(
     @options.timeout_option()
     @options.location_options
     @options.output_options("text", "json", quiet="Print only warnings and errors.")
-    def command(key: str | None, no_wait: bool, timeout: float, **flags: Any) -> None:
+    def command(key: str | None, no_wait: bool, timeout: float, promote: bool = False, **flags: Any) -> None:
         nodes = pop_optional_nodes(flags)
         ctx = ClusterCliContext(flags, *nodes)
 
         async def work(cluster: Cluster) -> tuple[str, Fault]:
             inject = getattr(cluster, name.replace("-", "_"))
-            return cluster.name, await inject(*nodes, key=key, wait=not no_wait, timeout=timeout, observer=ctx.progress)
+            return cluster.name, await inject(
+                *nodes, key=key, wait=not no_wait, promote=promote, timeout=timeout, observer=ctx.progress
+            )
 
         cluster, fault = ctx.run_disruptive(work)
         messages = [f"{new} took over from {old}" for old, new in fault.successors.items()]
@@ -61,8 +69,10 @@ def _make_fault_command(
     return command
 
 
-kill = _make_fault_command("kill", "Kill nodes, as a crash would.")
-freeze = _make_fault_command("freeze", "Freeze nodes: they accept connections, and answer nothing.")
+kill = _make_fault_command("kill", "Kill nodes, as a crash would.", target=_WITH_PROMOTE)
+freeze = _make_fault_command(
+    "freeze", "Freeze nodes: they accept connections, and answer nothing.", target=_WITH_PROMOTE
+)
 cut = _make_fault_command("cut", "Take the containers of nodes off their network.")
 partition = _make_fault_command(
     "partition",

@@ -88,13 +88,21 @@ class ModeDriver(Protocol):
 
     # Injected faults.
 
-    def require_successor(self, ctx: ManagedContext, targets: FaultTargets) -> None:
+    def require_successor(self, ctx: ManagedContext, targets: FaultTargets, *, by_election: bool) -> None:
         """Raise `Conflict` unless each primary among the targets has a replica that can be promoted."""
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
         """Ensure that the current roles are on disk, regardless of what changed them."""
 
+    async def promote_successors(
+        self, ctx: ManagedContext, targets: FaultTargets, on_progress: ProgressCallback
+    ) -> None:
+        """Promote the most current replica of each primary among the targets, which are killed or frozen."""
+
     async def await_failover(
         self, ctx: ManagedContext, kind: FaultKind, targets: FaultTargets, on_progress: ProgressCallback
     ) -> Mapping[str, str]:
         """Wait until clients are served without the targets. Return a mapping of lost primary to successor."""
+
+    async def fail_back(self, ctx: ManagedContext, layout: Layout, on_progress: ProgressCallback) -> Views:
+        """Do what `converge` does, for shards that may have had a failover a moment ago."""

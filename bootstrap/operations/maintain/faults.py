@@ -76,6 +76,7 @@ class FaultRequest:
         key: a key whose primary is the target, as an alternative to `nodes`.
         wait: whether to wait until replicas of the lost primaries are promoted.
         timeout: the maximum number of seconds to wait.
+        promote: whether to promote these replicas immediately, instead of waiting for failure detection.
     """
 
     kind: FaultName
@@ -83,11 +84,13 @@ class FaultRequest:
     key: str | bytes | None
     wait: bool
     timeout: float
+    promote: bool = False
 
 
 async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: Reporter) -> Fault:
     """Inject a fault and, if requested, wait for it to take effect."""
     managed_cluster = require_managed(deployment, f"{request.kind} them")
+    _check_promote(request)
     async with begin_operation(managed_cluster, Intent(request.kind), reporter, timeout=request.timeout) as ctx:
         cluster = ctx.deployment
         # Skip nodes that earlier faults made unresponsive, or every poll would wait for them.
@@ -100,12 +103,12 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
         lost_primaries = targets.primaries if kind.loses_nodes else []
         # A single server is broken in order to test an outage.
         is_single_server = not cluster.discovery.has_slots and len(cluster.addresses) == 1
-        awaits_failover = request.wait and kind.loses_nodes and not is_single_server
+        awaits_failover = request.promote or (request.wait and kind.loses_nodes and not is_single_server)
         kind.check_targets(targets, ctx.state.is_memory_full)
         if awaits_failover and lost_primaries:
-            driver.require_successor(ctx, targets)
+            driver.require_successor(ctx, targets, by_election=not request.promote)
         if kind.loses_nodes:
-            await _warn_of_settings(targets, lost_primaries, clients, reporter)
+            await _warn_of_settings(targets, [] if request.promote else lost_primaries, clients, reporter)
             await driver.persist_roles(ctx)
 
         names = listing(targets.names)
@@ -115,9 +118,21 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
                 partial(_wait_for_catch_up, name, targets, clients, phase) for name in lost_primaries
             )
             await _record_and_inject(ctx, request, kind, targets)
+            on_progress = partial(phase.progress, 0)
+            if request.promote and lost_primaries:
+                await driver.promote_successors(ctx.for_step(), targets, on_progress)
             if awaits_failover:
-                successors = await driver.await_failover(ctx.for_step(), kind, targets, partial(phase.progress, 0))
+                successors = await driver.await_failover(ctx.for_step(), kind, targets, on_progress)
         return Fault(request.kind, tuple(targets.names), successors, reporter.elapsed)
+
+
+def _check_promote(request: FaultRequest) -> None:
+    if not request.promote:
+        return
+    if request.kind not in ("kill", "freeze"):
+        raise UsageError(f"`{request.kind}` cannot promote a replica", hint="use `kill` or `freeze`")
+    if not request.wait:
+        raise UsageError("a promotion is always waited for", hint="pass either --promote or --no-wait")
 
 
 # Selecting the target nodes.
@@ -163,7 +178,7 @@ async def _find_targets(cluster: ManagedDeployment, request: FaultRequest, clien
 async def _warn_of_settings(
     targets: FaultTargets, primaries: Sequence[str], clients: Clients, reporter: Reporter
 ) -> None:
-    """Warn about settings that prevent the cluster from working without the target nodes."""
+    """Warn about settings that keep the cluster from working without the targets. `primaries` need an election."""
     servers = responding_servers(targets.all_views)
     layout = current_layout(servers)
     responding = clients.only(servers)

@@ -41,7 +41,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
             current = current_layout(responding_servers(views))
             earlier = layout_before_faults(ctx.stored.before_faults.shards, current)
             if earlier != current:
-                views = await converge(ctx, earlier, on_progress)
+                views = await driver_for(cluster).fail_back(ctx.for_step(), earlier, on_progress)
         if ctx.stored.before_faults != BeforeFaults():
             await ctx.store_state(replace(ctx.stored, before_faults=BeforeFaults()))
         refusals = await probe_writes(ctx.all_clients, views, cluster.watcher)

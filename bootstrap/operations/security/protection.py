@@ -145,14 +145,14 @@ def has_new_certificate(secrets: Secrets, stored: Secrets) -> bool:
 
 
 def server_files(
-    node: PlannedNode, user: str | None, secrets: Secrets, role: Sequence[ConfigLine] = ()
+    node: PlannedNode, user: str | None, secrets: Secrets, extra: Sequence[ConfigLine] = ()
 ) -> Mapping[str, bytes]:
     """Return a server's configuration file and the files that it refers to, by file name.
 
-    `role` holds the line that makes a non-cluster server a replica.
+    `extra` holds lines that are not in the plan, such as the one that makes a non-cluster server a replica.
     """
     revealed = SecretValues.from_files(secrets.files).reveal_node(node)
-    files = {CONFIG_FILE: render_config(revealed, (*role, *_auth_lines(user, secrets.files)))}
+    files = {CONFIG_FILE: render_config(revealed, (*extra, *_auth_lines(user, secrets.files)))}
     if ACL_FILE in secrets.files:
         files[ACL_FILE] = secrets.files[ACL_FILE]
     files.update(certificate_files(node.name, secrets))

@@ -44,6 +44,11 @@ class FaultTargets:
         """The targets that clients write to."""
         return [name for name in self.names if self.all_views[name].slots]
 
+    @property
+    def survivors(self) -> list[str]:
+        """The responding nodes that are not targets."""
+        return [name for name in self.all_views if name not in self.names]
+
 
 @dataclass(frozen=True, slots=True)
 class FaultKind(ABC):

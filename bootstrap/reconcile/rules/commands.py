@@ -118,7 +118,8 @@ class Failover(Step):
 class TakeOver(Step):
     """Promotes a replica without the consent of its primary or the other nodes.
 
-    This is for a primary that has lost its data, or that is down when too few primaries remain for an election.
+    This is for a primary that has lost its data, that is down when too few primaries remain for an election, or that
+    `--promote` replaces.
     """
 
     prefix = "CLUSTER FAILOVER TAKEOVER"

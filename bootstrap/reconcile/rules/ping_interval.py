@@ -65,7 +65,7 @@ _TEMPORARY_VALUES: Mapping[str, frozenset[str]] = {
     "cluster-node-timeout": frozenset(map(str, (*TIMEOUTS, MIGRATION_NODE_TIMEOUT))),
     "cluster-ping-interval": frozenset({str(FAST_GOSSIP.ping), str(SLOW_GOSSIP.ping)}),
     "repl-diskless-sync-delay": frozenset({"0"}),
-    "repl-diskless-load": frozenset({"on-empty-db"}),
+    "repl-diskless-load": frozenset({"on-empty-db", "swapdb"}),
 }
 
 

@@ -114,6 +114,11 @@ class SentinelView(NodeView):
         """The server that it reports as the primary."""
         return self.leader.name if self.leader else None
 
+    @property
+    def down_after(self) -> float:
+        """The seconds after which it considers an unresponsive primary down."""
+        return _int_field(self.options, "down-after-milliseconds") / 1000
+
 
 def server_views(views: Views) -> dict[str, ServerView]:
     return {name: view for name, view in views.items() if isinstance(view, ServerView)}

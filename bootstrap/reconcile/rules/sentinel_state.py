@@ -37,6 +37,13 @@ def unsynced_replicas(primary: str, shard: ShardState, starting: Collection[str]
     return [*unsynced, *(name for name in starting if name not in shard.responding)]
 
 
+def all_agree_on(primary: str, views: Views) -> bool:
+    """Return whether every responding server and Sentinel has this primary."""
+    of_servers = {view.follows or name for name, view in server_views(views).items()}
+    of_sentinels = {view.named for view in sentinel_views(views).values()}
+    return of_servers | of_sentinels == {primary}
+
+
 def are_sentinels_stable(primary: str, views: Views, running: Collection[str]) -> bool:
     """Return whether a server is acting as the primary, and all `running` Sentinels consider it healthy.
 

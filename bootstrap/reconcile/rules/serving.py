@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from valkey_bootstrap.planning.slots import expand, gaps, slots_text
+from valkey_bootstrap.planning.slots import ALL_SLOTS, expand, gaps, slots_text
 from valkey_bootstrap.reconcile.rules.convergence import uncovered_slots
 from valkey_bootstrap.reconcile.rules.views import (
     UNKNOWN_HOST,
@@ -26,7 +26,8 @@ def cluster_unserved_reason(views: Views, refused: Mapping[str, str], before: Vi
     responding = responding_servers(views)
     nodes = [view for view in responding.values() if view.myself.role == "primary" and view.state == "ok"]
     # A node whose address has changed reports ok for a while, and redirects clients to the others' old addresses.
-    serving = [view.myself for view in nodes if view.links or view.alone]
+    # The owner of all slots redirects no client.
+    serving = [view.myself for view in nodes if view.links or view.alone or view.slots == ALL_SLOTS]
     unserved_slots = expand(gaps([pair for node in serving for pair in node.slots]))
     if unserved_slots and before:
         unserved_slots -= slots_in_transit(responding) - uncovered_slots(responding_servers(before))

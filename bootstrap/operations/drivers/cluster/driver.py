@@ -71,18 +71,30 @@ class ClusterDriver(ModeDriver):
     async def update_credentials(self, ctx: ManagedContext) -> None:
         """Do nothing, since every cluster node supports `CONFIG SET`."""
 
-    def require_successor(self, ctx: ManagedContext, targets: FaultTargets) -> None:
+    def require_successor(self, ctx: ManagedContext, targets: FaultTargets, *, by_election: bool) -> None:
         from valkey_bootstrap.operations.drivers.cluster.faults import require_successor
 
         del ctx
-        require_successor(targets.names, targets.all_views)
+        require_successor(targets.names, targets.all_views, by_election=by_election)
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
         """Do nothing, since every cluster node stores the roles in its `nodes.conf`."""
+
+    async def promote_successors(
+        self, ctx: ManagedContext, targets: FaultTargets, on_progress: ProgressCallback
+    ) -> None:
+        from valkey_bootstrap.operations.drivers.cluster.faults import promote_successors
+
+        await promote_successors(ctx, targets, on_progress)
 
     async def await_failover(
         self, ctx: ManagedContext, kind: FaultKind, targets: FaultTargets, on_progress: ProgressCallback
     ) -> Mapping[str, str]:
         from valkey_bootstrap.operations.drivers.cluster.faults import await_failover
 
-        return await await_failover(kind, targets, on_progress, ctx.timeout)
+        return await await_failover(ctx, kind, targets, on_progress)
+
+    async def fail_back(self, ctx: ManagedContext, layout: Layout, on_progress: ProgressCallback) -> Views:
+        from valkey_bootstrap.operations.drivers.cluster.failback import fail_back
+
+        return await fail_back(ctx, layout, on_progress)

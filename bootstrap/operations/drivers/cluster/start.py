@@ -16,6 +16,11 @@ from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.cluster.bootstrap import missing_epochs_and_slots
 from valkey_bootstrap.operations.drivers.cluster.config_epochs import bump_config_epochs
+from valkey_bootstrap.operations.drivers.cluster.fast_rejoin import (
+    end_fast_rejoin,
+    fast_rejoin_lines,
+    select_fast_rejoin,
+)
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_nodes_conf
 from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_cluster_state, initial_files
 from valkey_bootstrap.operations.nodes.binary_compat import check_binary, require_readable_format
@@ -69,7 +74,8 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
         else:
             order = await _prepare_rejoin(ctx, stopped)
         start = partial(_launch_servers, ctx, phase, disposable=disposable)
-        failed = await start_skipping_corrupt(ctx, order.first, start)
+        failed = await start_skipping_corrupt(ctx, order.first, partial(start, fast_rejoin=order.fast_rejoin))
+        await end_fast_rejoin(ctx, set(order.fast_rejoin) - failed.keys())
         corrupt = order.corrupt | {name: error.nodes[name] for name, error in failed.items()}
         if corrupt:
             await require_readable_format(plan, corrupt, record, runtime)
@@ -102,6 +108,7 @@ class _StartOrder(NamedTuple):
 
     first: list[str]
     corrupt: dict[str, str]  # node -> what is wrong with its files
+    fast_rejoin: Collection[str] = ()  # see `fast_rejoin.py`
 
 
 async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _StartOrder:
@@ -127,7 +134,9 @@ async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _Start
     if not uses_aof or any(claim.epoch and not data[name].has_data for name, claim in claims.items()):
         outdated = await _choose_primaries(ctx, returning, claims, data)
     corrupt = {name: files.corruption for name, files in data.items() if files.corruption}
-    return _StartOrder([name for name in returning if name not in outdated], corrupt)
+    first = [name for name in returning if name not in outdated]
+    fast_rejoin = await select_fast_rejoin(ctx, {name: claim for name, claim in claims.items() if name in first})
+    return _StartOrder(first, corrupt, fast_rejoin)
 
 
 async def _choose_primaries(
@@ -254,11 +263,19 @@ async def promote_last_copies(clients: Clients, lost: Sequence[PlannedNode], rep
         await anyio.sleep(poll_seconds(len(clients.names)))
 
 
-async def _launch_servers(ctx: ManagedContext, phase: PhaseReporter, names: Sequence[str], *, disposable: bool) -> None:
+async def _launch_servers(
+    ctx: ManagedContext,
+    phase: PhaseReporter,
+    names: Sequence[str],
+    *,
+    disposable: bool,
+    fast_rejoin: Collection[str] = (),
+) -> None:
     """Start servers in the given order. If their data is `disposable`, primaries start like new ones."""
 
     async def spawn(node: PlannedNode) -> None:
-        files = dict(server_files(node, ctx.plan.spec.user, await ctx.load_secrets()))
+        override = fast_rejoin_lines(ctx.plan) if node.name in fast_rejoin else []
+        files = dict(server_files(node, ctx.plan.spec.user, await ctx.load_secrets(), override))
         if disposable:
             files |= initial_files(node)
         initial = initial_files(node) if ctx.fresh else {}

@@ -2,7 +2,7 @@
 
 Every module maintains two invariants:
 
-1. This tool changes a role only while no Sentinel is running, and records the new primary first. It therefore never
-   races with an election, and the record on disk is correct even if the command is killed.
+1. This tool records a new primary before it changes a role, so the record on disk is correct even if the command is
+   killed. Running Sentinels are then told of it. If they disagree, they are restarted from the record.
 2. Every server except the recorded primary starts as a replica, so it never accepts a write or wipes another server.
 """

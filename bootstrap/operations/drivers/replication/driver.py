@@ -9,7 +9,7 @@ from valkey_bootstrap.operations.context import ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.base import FormResult, ModeDriver
 from valkey_bootstrap.operations.drivers.replication.convergence import await_joined
 from valkey_bootstrap.operations.drivers.replication.failover import converge_replication, fail_over
-from valkey_bootstrap.operations.drivers.replication.faults import await_failover, require_successor
+from valkey_bootstrap.operations.drivers.replication.faults import await_failover, promote_successor, require_successor
 from valkey_bootstrap.operations.drivers.replication.form import form_replication, verify_replication
 from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries, record_current_primary
 from valkey_bootstrap.operations.drivers.replication.sentinels import restart_sentinels
@@ -72,15 +72,23 @@ class ReplicationDriver(ModeDriver):
     async def update_credentials(self, ctx: ManagedContext) -> None:
         await restart_sentinels(ctx.for_step())
 
-    def require_successor(self, ctx: ManagedContext, targets: FaultTargets) -> None:
-        require_successor(targets, len(ctx.deployment.sentinels))
+    def require_successor(self, ctx: ManagedContext, targets: FaultTargets, *, by_election: bool) -> None:
+        require_successor(targets, len(ctx.deployment.sentinels), by_election=by_election)
 
     async def persist_roles(self, ctx: ManagedContext) -> None:
         monitored = not ctx.running.isdisjoint(ctx.deployment.sentinels)
         await record_current_primary(ctx.deployment, await frozen_nodes(ctx.deployment), monitored=monitored)
+
+    async def promote_successors(
+        self, ctx: ManagedContext, targets: FaultTargets, on_progress: ProgressCallback
+    ) -> None:
+        await promote_successor(ctx, targets, on_progress)
 
     async def await_failover(
         self, ctx: ManagedContext, kind: FaultKind, targets: FaultTargets, on_progress: ProgressCallback
     ) -> Mapping[str, str]:
         del kind
         return await await_failover(ctx, targets, on_progress)
+
+    async def fail_back(self, ctx: ManagedContext, layout: Layout, on_progress: ProgressCallback) -> Views:
+        return await converge_replication(ctx, layout, on_progress)

@@ -17,18 +17,30 @@ from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.convergence import await_links, await_offset, await_ready
 from valkey_bootstrap.operations.drivers.replication.launch_with_roles import existing_servers
 from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries, store_primary
-from valkey_bootstrap.operations.drivers.replication.roles import REPLICAOF_NOWHERE, assign_roles, demote
-from valkey_bootstrap.operations.drivers.replication.sentinels import kill_sentinels, start_sentinels
+from valkey_bootstrap.operations.drivers.replication.roles import (
+    REPLICAOF_NOWHERE,
+    assign_roles,
+    demote,
+    describe_unlinked_replicas,
+)
+from valkey_bootstrap.operations.drivers.replication.sentinels import (
+    announce_primary,
+    kill_sentinels,
+    set_steady_periods,
+    start_sentinels,
+)
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
-from valkey_bootstrap.operations.observe.polling import ProgressCallback
+from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped, not_healthy_error
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node
+from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.replication_health import current_primary
 from valkey_bootstrap.reconcile.rules.replication_views import sentinel_views, server_views
+from valkey_bootstrap.reconcile.rules.sentinel_state import all_agree_on
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import STOPPED, PollFailure, Views, responding_nodes
 
@@ -36,6 +48,9 @@ _NO_ANSWER = PollFailure("does not answer", "no-answer")
 
 PAUSE_SECONDS = 10.0
 """The maximum time for which a primary pauses writes during a switchover, even if this process is killed."""
+
+_PARTIAL_SYNC_SECONDS = 0.2
+"""How long replicas get to link to a new primary before the Sentinels are told. They recheck only once a second."""
 
 
 async def fail_over(ctx: ManagedContext, ref: str | int) -> Status:
@@ -53,7 +68,7 @@ async def fail_over(ctx: ManagedContext, ref: str | int) -> Status:
             loss = "writes that it had not received are lost"
             restart_hint = f"to bring the other servers back, run {ctx.deployment.command('start')}"
             ctx.reporter.warn(f"no primary answers: {successor} takes over, and {loss}; {restart_hint}")
-            await force_failover(ctx, successor, responding, on_progress)
+            await force_failover(ctx, successor, views, on_progress)
         else:
             await switch_over(ctx, successor, await await_ready(ctx, responding, on_progress), on_progress)
         views = await await_ready(ctx, responding, on_progress)
@@ -84,6 +99,8 @@ def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: st
 async def converge_replication(ctx: ManagedContext, layout: Layout | None, on_progress: ProgressCallback) -> Views:
     """Wait for convergence, and switch over if the layout names a different primary. None keeps the current one."""
     ctx = await ctx.refreshed()
+    # A killed command may have left shorter periods, which abort failovers.
+    await set_steady_periods(ctx, ctx.running.intersection(ctx.deployment.sentinels))
     views = await await_ready(ctx, ctx.deployment.names, on_progress)
     if layout is None or layout.shards[0].primary == current_primary(views):
         return views
@@ -96,69 +113,105 @@ async def switch_over(ctx: ManagedContext, successor: str, views: Views, on_prog
     primary = current_primary(views)
     assert primary is not None, "the nodes are ready"
     await ctx.load_secrets()
-    servers = list(server_views(views))
-    sentinels = list(sentinel_views(views))
 
     async def change_roles() -> None:
-        # The Sentinels would mistake the pause for a failure.
-        await kill_sentinels(ctx, sentinels)
-        stored = await load_primaries(ctx.deployment)
-        record = stored.next_record(primary)
-        try:
-            async with _writes_paused(ctx, primary):
-                await _await_last_write(ctx, primary, servers, on_progress)
-                record = stored.next_record(successor)
+        async with _restarting_killed_sentinels(ctx, sentinel_views(views), on_progress):
+            record = (await load_primaries(ctx.deployment)).next_record(successor)
+            try:
+                await _pause_until_replicated(ctx, primary, views, on_progress)
                 await store_primary(record, ctx.deployment, existing_servers(ctx))
                 # Demote first: if this command is killed, there is no primary rather than two.
                 await demote(ctx, primary, REPLICAOF_NOWHERE)
-                await assign_roles(ctx, record, await ctx.all_clients.only(servers).poll_with_retries())
-            await await_links(ctx, successor, servers, on_progress)
-        finally:
-            ctx.deadline.restart()
-            await start_sentinels(ctx, sentinels, record, on_progress)
+            finally:
+                # If this fails, the pause expires on its own.
+                with suppress(Unreachable):
+                    await ctx.all_clients.run(primary, ("CLIENT", "UNPAUSE"))
+            # On a slow machine, the pause may have expired early. A demoted primary still sends its last writes.
+            await await_offset(ctx, primary, [successor], on_progress)
+            await _promote(ctx, record, views, on_progress)
 
     await run_uninterrupted(change_roles, ctx.reporter, until=f"{successor} has taken over")
+
+
+async def _pause_until_replicated(
+    ctx: ManagedContext, primary: str, views: Views, on_progress: ProgressCallback
+) -> None:
+    """Pause writes on the primary, and wait until its replicas have all of them.
+
+    The pause also blocks the Sentinels' pings. So it is shorter than their `down-after-milliseconds`, and if the
+    replicas need more time, the Sentinels are killed.
+    """
+    replicas = server_views(views).keys() - {primary}
+    sentinels = sentinel_views(views)
+
+    async def try_pause(seconds: float) -> bool:
+        await ctx.all_clients.run_checked({primary: [("CLIENT", "PAUSE", f"{seconds * 1000:.0f}", "WRITE")]})
+        with anyio.move_on_after(seconds / 2) as scope:
+            await await_offset(ctx, primary, replicas, on_progress)
+        return not scope.cancelled_caught
+
+    if sentinels:
+        down_after = min(view.down_after for view in sentinels.values())
+        if await try_pause(min(down_after / 2, PAUSE_SECONDS)):
+            return
+        await _kill_for_restart(ctx, sentinels, "the replicas are slow to catch up")
+    if not await try_pause(PAUSE_SECONDS):
+        raise NotConverged(
+            f"the replicas did not get the last writes of {primary} within {PAUSE_SECONDS / 2:g} s, "
+            "so it stays the primary",
+            hint="run the same command again",
+        )
+
+
+async def force_failover(ctx: ManagedContext, successor: str, views: Views, on_progress: ProgressCallback) -> None:
+    """Promote a replica whose primary is lost. Only the nodes that responded in `views` are reconfigured."""
+    await ctx.load_secrets()
+
+    async def change_roles() -> None:
+        async with _restarting_killed_sentinels(ctx, sentinel_views(views), on_progress):
+            record = await _record_primary(ctx, successor, server_views(views))
+            await _promote(ctx, record, views, on_progress)
+
+    await run_uninterrupted(change_roles, ctx.reporter, until=f"{successor} has taken over")
+
+
+async def _record_primary(ctx: ManagedContext, primary: str, servers: Collection[str]) -> PrimaryRecord:
+    record = (await load_primaries(ctx.deployment)).next_record(primary)
+    await store_primary(record, ctx.deployment, servers)
+    return record
+
+
+async def _promote(ctx: ManagedContext, record: PrimaryRecord, views: Views, on_progress: ProgressCallback) -> None:
+    """Give the servers their new roles, and tell the Sentinels. Kill the Sentinels if they do not agree."""
+    servers = ctx.all_clients.only(server_views(views))
+    sentinels = {name: view for name, view in sentinel_views(views).items() if name in ctx.running}
+    await assign_roles(ctx, record, await servers.poll_with_retries())
+    if sentinels:
+        await poll_until(servers, partial(describe_unlinked_replicas, record.primary), _PARTIAL_SYNC_SECONDS)
+        await announce_primary(ctx, sentinels, record)
+        nodes = ctx.all_clients.only({*servers.names, *sentinels})
+        if not all_agree_on(record.primary, await nodes.poll_with_retries()):
+            await _kill_for_restart(ctx, sentinels, f"they did not accept {record.primary} as the primary")
+            # An election may have used the same epoch, and changed roles.
+            record = await _record_primary(ctx, record.primary, servers.names)
+            await assign_roles(ctx, record, await servers.poll_with_retries())
+    await await_links(ctx, record.primary, servers.names, on_progress)
+
+
+async def _kill_for_restart(ctx: ManagedContext, sentinels: Collection[str], reason: str) -> None:
+    await kill_sentinels(ctx, sentinels)
+    ctx.reporter.warn(f"restarting the Sentinels, since {reason}: clients may get no +switch-master event")
 
 
 @asynccontextmanager
-async def _writes_paused(ctx: ManagedContext, primary: str) -> AsyncIterator[None]:
-    await ctx.all_clients.run_checked({primary: [("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")]})
+async def _restarting_killed_sentinels(
+    ctx: ManagedContext, sentinels: Collection[str], on_progress: ProgressCallback
+) -> AsyncIterator[None]:
+    """After the block, even if it fails, start the Sentinels that it has killed."""
     try:
         yield
     finally:
-        # If this fails, the pause expires on its own.
-        with suppress(Unreachable):
-            await ctx.all_clients.run(primary, ("CLIENT", "UNPAUSE"))
-
-
-async def _await_last_write(
-    ctx: ManagedContext, primary: str, servers: Collection[str], on_progress: ProgressCallback
-) -> None:
-    """Wait until the replicas have every write of the paused primary. Time out well before the pause expires."""
-    seconds = PAUSE_SECONDS / 2
-    with anyio.move_on_after(seconds):
-        await await_offset(ctx, primary, set(servers) - {primary}, on_progress)
-        return
-    raise NotConverged(
-        f"the replicas did not get the last writes of {primary} within {seconds:g} s, so it stays the primary",
-        hint="run the same command again",
-    )
-
-
-async def force_failover(
-    ctx: ManagedContext, successor: str, responding: Collection[str], on_progress: ProgressCallback
-) -> None:
-    """Promote a replica whose primary is lost. Only the `responding` nodes are reconfigured."""
-    await ctx.load_secrets()
-    servers = [name for name in ctx.deployment.addresses if name in responding]
-    sentinels = [name for name in ctx.deployment.sentinels if name in responding]
-
-    async def change_roles() -> None:
-        await kill_sentinels(ctx, sentinels)
-        record = (await load_primaries(ctx.deployment)).next_record(successor)
-        await store_primary(record, ctx.deployment, servers)
-        await assign_roles(ctx, record, await ctx.all_clients.only(servers).poll_with_retries())
-        await await_links(ctx, successor, servers, on_progress)
-        await start_sentinels(ctx, sentinels, record, on_progress)
-
-    await run_uninterrupted(change_roles, ctx.reporter, until=f"{successor} has taken over")
+        ctx.deadline.restart()
+        killed = set(sentinels) - ctx.running
+        if killed:
+            await start_sentinels(ctx, killed, (await load_primaries(ctx.deployment)).current, on_progress)

@@ -1,4 +1,4 @@
-"""Checks that a replica can replace a primary that gets an injected fault, and waits for the failover."""
+"""Checks that a replica can replace a primary that gets an injected fault, promotes it, and waits for the failover."""
 
 from __future__ import annotations
 
@@ -18,38 +18,55 @@ from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import Views
 
 
-def require_successor(targets: FaultTargets, planned_sentinels: int) -> None:
+def require_successor(targets: FaultTargets, planned_sentinels: int, *, by_election: bool = True) -> None:
     """Raise `Conflict` unless the primary among the fault's targets has a replica that can be promoted."""
     hint = "to have no primary for a while, add --no-wait"
     survivors = {name: view for name, view in targets.all_views.items() if name not in targets.names}
-    replicas = [view for view in server_views(survivors).values() if view.link == "up"]
-    if planned_sentinels:
-        replicas = [view for view in replicas if view.priority]
-    if not replicas:
+    if not _candidates(targets, monitored=bool(planned_sentinels)):
         raise Conflict(f"{targets.primaries[0]} has no replica that could take over", code="no-successor", hint=hint)
-    if not planned_sentinels:
+    if not (planned_sentinels and by_election):
         return
     voters = sentinel_views(survivors)
     needed = max(majority(planned_sentinels), *(view.quorum for view in voters.values()), 1)
     if len(voters) < needed:
         votes = f"that needs the votes of {plural(needed, 'Sentinel')}, and {len(voters)} would be left"
+        hint = f"to skip the election, add --promote; or {hint}"
         raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
+
+
+def _candidates(targets: FaultTargets, *, monitored: bool) -> list[str]:
+    """Return the replicas that may be promoted. `replica-priority 0` excludes one only if there are Sentinels."""
+    return [
+        name
+        for name, view in server_views(targets.all_views).items()
+        if name not in targets.names and view.link == "up" and (view.priority or not monitored)
+    ]
+
+
+async def promote_successor(ctx: ManagedContext, targets: FaultTargets, on_progress: ProgressCallback) -> None:
+    """Promote the most current replica of the lost primary, unless there is a new primary already."""
+    ctx = await ctx.refreshed()
+    await ctx.load_plan()
+    views = await ctx.all_clients.only(targets.survivors).poll_with_retries()
+    servers = server_views(views)
+    replicas = [name for name in _candidates(targets, monitored=bool(ctx.deployment.sentinels)) if name in servers]
+    if replicas and all(servers[name].follows for name in replicas):
+        await force_failover(ctx, freshest_replica(replicas, servers), views, on_progress)
 
 
 async def await_failover(ctx: ManagedContext, targets: FaultTargets, on_progress: ProgressCallback) -> dict[str, str]:
     """Wait until the Sentinels have replaced a lost primary. Without Sentinels, promote the best replica."""
     if not targets.primaries:
         return {}
-    survivors = [name for name in targets.all_views if name not in targets.names]
     ctx = await ctx.refreshed()
     cluster = ctx.deployment
     await ctx.load_plan()
     if not cluster.sentinels:
-        replicas = server_views(await ctx.all_clients.only(survivors).poll_with_retries())
-        if replicas:
-            await force_failover(ctx, freshest_replica(replicas, replicas), replicas, on_progress)
+        await promote_successor(ctx, targets, on_progress)
     try:
-        views = await ctx.wait_until(survivors, partial(_describe_pending_failover, targets.primaries[0]), on_progress)
+        views = await ctx.wait_until(
+            targets.survivors, partial(_describe_pending_failover, targets.primaries[0]), on_progress
+        )
     except NotConverged as error:
         error.cli_hint = f"undo it: {cluster.command('heal')}; or allow more time with --timeout"
         raise

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.base import FormResult
 from valkey_bootstrap.operations.drivers.replication.convergence import await_ready
-from valkey_bootstrap.operations.drivers.replication.sentinels import STEADY_PERIODS
+from valkey_bootstrap.operations.drivers.replication.sentinels import set_steady_periods
 from valkey_bootstrap.operations.nodes.write_check import check_writes
 from valkey_bootstrap.reconcile.progress import CONVERGENCE_PHASE, PhaseSequence
 from valkey_bootstrap.reconcile.readiness import check_modules, verify_writes
@@ -22,7 +21,7 @@ async def form_replication(ctx: ManagedContext) -> FormResult:
     """
     names = ctx.deployment.names
     # A Sentinel that Docker has restarted has the default periods.
-    await run_per_node(ctx.deployment.sentinels, lambda name: ctx.all_clients.run(name, STEADY_PERIODS))
+    await set_steady_periods(ctx, ctx.deployment.sentinels)
     with PhaseSequence(ctx.reporter) as phases:
         views = await await_ready(ctx, names, lambda missing: phases.show(CONVERGENCE_PHASE).progress(0, missing))
     override = fast_sync_override(ctx.plan)

@@ -49,7 +49,8 @@ async def load_primaries(cluster: ManagedDeployment) -> StoredPrimaries:
         *(_parse_primary_file(content, cluster) for content in primary_files.values()),
     ]
     recorded = _latest(records)
-    current = _latest([recorded, *(parse_monitored_primary(content, names) for content in sentinel_configs.values())])
+    # The Sentinels win a tie: they reuse the epoch of a command that was killed before it told them.
+    current = _latest([*(parse_monitored_primary(content, names) for content in sentinel_configs.values()), recorded])
     return StoredPrimaries(
         current, recorded, max(current.epoch, *map(parse_current_epoch, sentinel_configs.values()), 0)
     )

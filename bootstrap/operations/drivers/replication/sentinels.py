@@ -1,8 +1,8 @@
-"""Starts, kills and restarts Sentinels, and checks that they can work with the servers."""
+"""Starts, reconfigures, kills and restarts Sentinels, and checks that they can work with the servers."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import partial
 
 from valkey_bootstrap.concurrency import run_concurrently, run_per_node, run_shielded
@@ -12,16 +12,17 @@ from valkey_bootstrap.operations.drivers.replication.launch_with_roles import ch
 from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries
 from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
 from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
-from valkey_bootstrap.operations.observe.polling import ProgressCallback
+from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
 from valkey_bootstrap.planning.addressing import LOOPBACK
-from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
+from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, hello_message
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.replication_views import sentinel_views
+from valkey_bootstrap.reconcile.rules.replication_views import SentinelView, sentinel_views
+from valkey_bootstrap.reconcile.rules.sentinel_state import are_sentinels_stable
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import Views
-from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS, forbidden_commands
+from valkey_bootstrap.reconcile.sentinel_commands import HELLO_CHANNEL, MANAGED_SENTINEL_COMMANDS, forbidden_commands
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES
 
@@ -44,6 +45,12 @@ STEADY_PERIODS: Command = (
 STARTUP_PERIODS: Command = ("SENTINEL", "DEBUG", "ping-period", "20", "min-link-reconnect-period", "1000")
 """Sets the periods of a Sentinel that has just started. The ping period is also the delay between reconnects."""
 
+_SWITCH_PERIODS: Command = ("SENTINEL", "DEBUG", "ping-period", "20", "info-period", "20")
+"""Makes a Sentinel connect to a new primary and query it at once, instead of up to a second later."""
+
+_SWITCH_SECONDS = 0.5
+"""The maximum duration of `_SWITCH_PERIODS`."""
+
 
 async def start_sentinels(
     ctx: ManagedContext, names: Collection[str], record: PrimaryRecord, on_progress: ProgressCallback
@@ -59,8 +66,12 @@ async def start_sentinels(
     try:
         await ctx.wait_until(names, partial(_describe_unconnected, names), on_progress)
     finally:
-        # Errors are ignored: the caller's next poll detects an unresponsive Sentinel.
-        await run_shielded(partial(run_per_node, names, lambda name: ctx.all_clients.run(name, STEADY_PERIODS)))
+        await set_steady_periods(ctx, names)
+
+
+async def set_steady_periods(ctx: ManagedContext, names: Collection[str]) -> None:
+    """Send `STEADY_PERIODS`. Errors are ignored: the caller's next poll detects an unresponsive Sentinel."""
+    await run_shielded(partial(run_per_node, names, lambda name: ctx.all_clients.run(name, STEADY_PERIODS)))
 
 
 def _describe_unconnected(names: Collection[str], views: Views) -> str:
@@ -72,6 +83,33 @@ def _describe_unconnected(names: Collection[str], views: Views) -> str:
             if peer.name in names and (peer.faults or peer.pinged):
                 return f"{name} does not reach {peer.name} at {peer.address}"
     return ""
+
+
+async def announce_primary(ctx: ManagedContext, sentinels: Mapping[str, SentinelView], record: PrimaryRecord) -> None:
+    """Tell running Sentinels of a new primary, as the winner of an election does. They publish `+switch-master`.
+
+    Each gets a hello message in the name of a peer, with a higher config epoch (`sentinelProcessHelloMessage`). That
+    also aborts a failover in progress. Errors are ignored: the caller checks the result.
+    """
+    primary_name = ctx.deployment.discovery.primary_name
+    planned = {node.name: node for node in ctx.plan.sentinels}
+
+    async def announce(name: str) -> None:
+        sender = next((peer for peer in sentinels[name].others if peer in planned), name)
+        commands = [_SWITCH_PERIODS, ("PUBLISH", HELLO_CHANNEL, hello_message(ctx.plan, planned[sender], record))]
+        if sender == name:
+            # A Sentinel without peers would now count itself twice.
+            commands.append(("SENTINEL", "RESET", primary_name))
+        await ctx.all_clients.run(name, *commands)
+
+    def describe_unconfirmed(views: Views) -> str:
+        return "" if are_sentinels_stable(record.primary, views, sentinels) else f"no report from {record.primary}"
+
+    try:
+        await run_per_node(sentinels, announce)
+        await poll_until(ctx.all_clients.only({record.primary, *sentinels}), describe_unconfirmed, _SWITCH_SECONDS)
+    finally:
+        await set_steady_periods(ctx, sentinels)
 
 
 async def kill_sentinels(ctx: ManagedContext, names: Collection[str]) -> None:

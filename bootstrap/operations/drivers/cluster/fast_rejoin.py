@@ -1,0 +1,60 @@
+"""Saves a former primary a second when it rejoins as a replica; see `delays_disk_load`.
+
+It requests its full sync milliseconds after it starts, which is too early for `CONFIG SET`. So it starts with the
+config override in its file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.observe.polling import poll_until
+from valkey_bootstrap.operations.security.protection import server_files
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_config import CONFIG_FILE, ConfigLine
+from valkey_bootstrap.planning.server_versions import delays_disk_load
+from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, is_owned_elsewhere
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.reconcile.tuning import managed_override, rejoin_settings, restore_settings
+
+_MAX_KEYS = 10_000
+"""A larger shard syncs as configured: a second matters less there, and `swapdb` holds the data twice."""
+
+_SYNC_SECONDS = 0.5
+"""The maximum duration of the override. It only matters until the sync has started."""
+
+
+async def select_fast_rejoin(ctx: ManagedContext, claims: Mapping[str, SlotClaim]) -> list[str]:
+    """Return the stopped primaries among `claims` that have a running successor with few keys."""
+    primaries = {name: claim for name, claim in claims.items() if claim.epoch}
+    if not (primaries and delays_disk_load(ctx.plan.server)) or "repl-diskless-load" in ctx.plan.spec.settings:
+        return []
+    nodes = responding_servers(await ctx.clients.only(ctx.running - ctx.state.lost_nodes).poll())
+    small = {name: view for name, view in nodes.items() if sum(view.keys.values()) <= _MAX_KEYS}
+    return [name for name, claim in primaries.items() if claim.slots and is_owned_elsewhere(claim, small)]
+
+
+def fast_rejoin_lines(plan: Plan) -> list[ConfigLine]:
+    """Return the lines of the override for a configuration file."""
+    return list(managed_override(plan, rejoin_settings).temporary.items())
+
+
+async def end_fast_rejoin(ctx: ManagedContext, names: Collection[str]) -> None:
+    """Restore the configuration files and the settings of these started servers."""
+    if not names:
+        return
+    secrets = await ctx.load_secrets()
+    for node in ctx.plan.nodes:
+        if node.name in names:
+            config = server_files(node, ctx.plan.spec.user, secrets)[CONFIG_FILE]
+            await ctx.deployment.runtime.put(ctx.plan.name, node.name, {CONFIG_FILE: config})
+    clients = ctx.clients.only(names)
+    await poll_until(clients, _describe_unsynced, _SYNC_SECONDS)
+    await restore_settings(managed_override(ctx.plan, rejoin_settings), clients, ctx.reporter)
+
+
+def _describe_unsynced(views: Views) -> str:
+    synced = [name for name, view in responding_servers(views).items() if view.link == "up"]
+    return listing([name for name in views if name not in synced])
