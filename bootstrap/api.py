@@ -35,7 +35,7 @@ from valkey_bootstrap.planning.spec import (
 )
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, override_spec
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, require_managed, resolve_node
-from valkey_bootstrap.reconcile.nodes import Credentials, auth_kwargs
+from valkey_bootstrap.reconcile.nodes import DISCOVERY_KWARGS, Credentials, auth_kwargs
 from valkey_bootstrap.reconcile.urls import format_url, is_url, refuse_database, url_to_address, with_url_credentials
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import with_listed_nodes
@@ -140,6 +140,9 @@ class Handle:
     def _seed_node(self) -> Node:
         raise NotImplementedError
 
+    def _first_usable_node(self) -> Node:
+        return self.nodes[0]
+
     def node(self, ref: str | int) -> Node:
         """Return the node with this name, index or ``host:port``.
 
@@ -167,9 +170,14 @@ class Handle:
         They contain the address of the first node, and the cluster's credentials and TLS settings, if any. They also
         include `address_remap` if this machine cannot reach the addresses that the nodes announce.
 
-        In ``standalone`` mode they are for `redis.Redis`, and point to the first server, even after a failover. In
+        In ``standalone`` mode they are for `redis.Redis`, and point to the first server, even after `failover`. In
         ``sentinel`` mode they are for `redis.Sentinel`.
+
+        While an injected fault keeps the first node down, they point to the node of `url`, and this call blocks too.
         """
+        return self._client_kwargs(audience, self._first_usable_node())
+
+    def _client_kwargs(self, audience: Audience, seed: Node) -> dict[str, Any]:
         from valkey_bootstrap.exports.client_access import address_map
 
         deployment = self._deployment
@@ -179,11 +187,12 @@ class Handle:
             sentinels = [(endpoint.host, endpoint.port) for endpoint in endpoints]
             return {
                 "sentinels": sentinels,
-                "sentinel_kwargs": auth_kwargs(deployment.sentinel_credentials),
+                "sentinel_kwargs": {**DISCOVERY_KWARGS, **auth_kwargs(deployment.sentinel_credentials)},
                 **auth,
             }
 
-        kwargs: dict[str, Any] = {"host": endpoints[0].host, "port": endpoints[0].port, **auth}
+        address = seed.addresses.of(audience) or endpoints[0]
+        kwargs: dict[str, Any] = {"host": address.host, "port": address.port, **auth}
         if audience == "host" and deployment.discovery.has_slots:
             remap = address_map(self.nodes)
             pairs = {
@@ -199,7 +208,7 @@ class Handle:
         from valkey_bootstrap.exports.client_access import make_client_access
         from valkey_bootstrap.exports.clients import snippet
 
-        return snippet(client, make_client_access(self._deployment, audience))
+        return snippet(client, make_client_access(self._deployment, audience, primary=self._first_usable_node().name))
 
     def __repr__(self) -> str:
         return f"<Cluster {self.name!r}, {len(self.nodes)} nodes from {self.nodes[0].addresses.host}>"
@@ -303,11 +312,22 @@ class Cluster(Handle):
         async def find() -> Node:
             return await find_seed_node(await self._current_deployment())
 
-        has_faults = isinstance(self._deployment, ManagedDeployment) and self._deployment.record.state.faults
-        any_node_works = self.mode == "cluster" and not (self._was_disrupted or has_faults)
+        any_node_works = self.mode == "cluster" and not self._may_have_lost_nodes()
         if any_node_works or len(self._deployment.addresses) == 1:
             return first_running_node(self._deployment)
         return run(find)
+
+    def _first_usable_node(self) -> Node:
+        if self._deployment.sentinels or not self._may_have_lost_nodes():
+            return self.nodes[0]
+        from valkey_bootstrap.loop_threads import run
+        from valkey_bootstrap.operations.connect.seed import find_first_usable_node
+
+        return run(lambda: find_first_usable_node(self._deployment))
+
+    def _may_have_lost_nodes(self) -> bool:
+        has_faults = isinstance(self._deployment, ManagedDeployment) and self._deployment.record.state.faults
+        return self._was_disrupted or bool(has_faults)
 
     def _before_disruption(self) -> None:
         self._was_disrupted = True
@@ -336,7 +356,7 @@ class Cluster(Handle):
             PortTaken: `attach` found another process using the port of a stopped node, and the port is still in use.
         """
         self._check_port_conflicts()
-        arguments = self.connection_kwargs(audience) | options
+        arguments = self._client_kwargs(audience, self.nodes[0]) | options
         mode_info = self._deployment.discovery
         if mode_info.has_slots:
             from valkey_bootstrap.reconcile.client import cluster_client

@@ -177,6 +177,9 @@ class Cluster(Handle):
     def _seed_node(self) -> Node:
         return self._async_cluster._seed_node()  # noqa: SLF001 - the wrapped handle
 
+    def _first_usable_node(self) -> Node:
+        return self._async_cluster._first_usable_node()  # noqa: SLF001 - the wrapped handle
+
     def client(self, audience: Audience = "host", **options: Any) -> RedisCluster:
         """Return a new `redis.cluster.RedisCluster`, constructed with `options`. The caller must close it.
 
@@ -184,7 +187,7 @@ class Cluster(Handle):
         whenever it connects.
         """
         self._async_cluster._check_port_conflicts()  # noqa: SLF001 - the wrapped handle
-        arguments = self.connection_kwargs(audience) | options
+        arguments = self._client_kwargs(audience, self.nodes[0]) | options
         mode_info = self._deployment.discovery
         if mode_info.has_slots:
             from valkey_bootstrap.reconcile.client import blocking_cluster_client

@@ -20,6 +20,9 @@ Remap = Mapping[Address, Address]
 MAX_SEED_NODES = 3
 """How many seed nodes a snippet lists. The client discovers the rest from any of them, and one may be down."""
 
+TOPOLOGY_REFRESH_SECONDS = 5
+"""How often cluster clients reload the slots. A frozen primary causes no error that would make them do so."""
+
 
 class Addressed(Protocol):
     """A node, planned or running."""

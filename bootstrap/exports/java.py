@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from valkey_bootstrap.exports.client_access import ClientAccess
+from valkey_bootstrap.exports.client_access import TOPOLOGY_REFRESH_SECONDS, ClientAccess
 from valkey_bootstrap.exports.text import (
     CA_VARIABLE,
     PASSWORD_VARIABLE,
@@ -133,9 +133,16 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
         yield f"var client = {client}.create(resources, {target});"
     else:
         yield f"var client = {client}.create({target});"
+    option_calls = ""
+    if access.discovery.has_slots:
+        yield "var refresh = ClusterTopologyRefreshOptions.builder()"
+        yield f"    .enablePeriodicRefresh(Duration.ofSeconds({TOPOLOGY_REFRESH_SECONDS})).build();"
+        option_calls += ".topologyRefreshOptions(refresh)"
     if access.own_authority:
         yield f"var encryption = SslOptions.builder().trustManager(new File({_ca_file_expr(access)})).build();"
-        yield f"client.setOptions({options}.builder().sslOptions(encryption).build());"
+        option_calls += ".sslOptions(encryption)"
+    if option_calls:
+        yield f"client.setOptions({options}.builder(){option_calls}.build());"
     yield "try (var connection = client.connect()) {"
     yield '    connection.sync().set("key", "value");'
     yield '    System.out.println(connection.sync().get("key"));'
@@ -169,8 +176,8 @@ def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
     if access.own_authority:
         yield "io.lettuce.core.SslOptions"
     if is_cluster:
-        if access.own_authority:
-            yield "io.lettuce.core.cluster.ClusterClientOptions"
+        yield "io.lettuce.core.cluster.ClusterClientOptions"
+        yield "io.lettuce.core.cluster.ClusterTopologyRefreshOptions"
         yield "io.lettuce.core.cluster.RedisClusterClient"
     if access.remap:
         yield "io.lettuce.core.internal.HostAndPort"
@@ -182,6 +189,7 @@ def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
     if _reads_password_file(access):
         yield from _FILE_IMPORTS
     if is_cluster:
+        yield "java.time.Duration"
         yield "java.util.List"
     if access.remap:
         yield "java.util.Map"

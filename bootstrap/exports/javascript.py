@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from valkey_bootstrap.exports.client_access import ClientAccess
+from valkey_bootstrap.exports.client_access import TOPOLOGY_REFRESH_SECONDS, ClientAccess
 from valkey_bootstrap.exports.text import (
     CA_VARIABLE,
     PASSWORD_VARIABLE,
@@ -41,6 +41,8 @@ def _node_redis_cluster(access: ClientAccess) -> _ClientSetup:
     nodes = [f"{{ socket: {_host_and_port(address)} }}," for address in access.addresses]
     options = [
         *_array("rootNodes", nodes),
+        # By default, the client tries a dead primary for five seconds before it looks for the successor.
+        "topologyRefreshOnReconnectionAttemptStrategy: 100,",
         # Root node options apply only to slot discovery. These apply to all connections.
         *_object("defaults", [*_auth_options(access), *_node_redis_socket(access)]),
         *_object("nodeAddressMap", _address_map(access)),
@@ -54,7 +56,8 @@ def _node_redis_standalone(access: ClientAccess) -> _ClientSetup:
 
 
 def _node_redis_sentinel(access: ClientAccess) -> _ClientSetup:
-    sentinel_options = _node_redis_socket(access)
+    # The timeout skips a frozen Sentinel. It also applies to idle connections, which the pings keep open.
+    sentinel_options = [*_node_redis_socket(access, "socketTimeout: 2000"), "pingInterval: 500,"]
     if access.discovery.sentinel_auth:
         sentinel_options.append(f"password: {_password_expr(access)},")
     options = [
@@ -67,9 +70,9 @@ def _node_redis_sentinel(access: ClientAccess) -> _ClientSetup:
     return _ClientSetup("createSentinel", _client_declaration("createSentinel", options))
 
 
-def _node_redis_socket(access: ClientAccess, *address: str) -> list[str]:
-    """Return the `socket` option with the address and TLS properties, or nothing if it would be empty."""
-    members = list(address)
+def _node_redis_socket(access: ClientAccess, *properties: str) -> list[str]:
+    """Return the `socket` option with these properties and those of TLS, or nothing if it would be empty."""
+    members = list(properties)
     if access.credentials.tls:
         members.append("tls: true")
     if access.own_authority:
@@ -95,11 +98,12 @@ def render_ioredis(module: str, access: ClientAccess) -> list[str]:
 def _ioredis_cluster(access: ClientAccess) -> _ClientSetup:
     lines = [f"const nodes = [{', '.join(map(_host_and_port, access.addresses))}];"]
     connection = [*_auth_options(access), *_ioredis_tls(access)]
-    options = [*_object("redisOptions", connection), *_object("natMap", _address_map(access))]
-    if options:
-        lines += ["const client = new Cluster(nodes, {", *indented(options, "  "), "});"]
-    else:
-        lines.append("const client = new Cluster(nodes);")
+    options = [
+        f"slotsRefreshInterval: {TOPOLOGY_REFRESH_SECONDS * 1000},",
+        *_object("redisOptions", connection),
+        *_object("natMap", _address_map(access)),
+    ]
+    lines += ["const client = new Cluster(nodes, {", *indented(options, "  "), "});"]
     return _ClientSetup("Cluster", lines)
 
 

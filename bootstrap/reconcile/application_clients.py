@@ -18,9 +18,7 @@ import redis.sentinel
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.modes import ModeInfo
-
-DISCOVERY_SECONDS = 1.0
-"""Timeout for a node to report the primary, after which the next node is queried."""
+from valkey_bootstrap.reconcile.nodes import DISCOVERY_KWARGS
 
 _HostAndPort = tuple[str, int]
 
@@ -104,7 +102,6 @@ def _finder_options(seeds: Sequence[Address], options: Mapping[str, Any]) -> dic
     """Return the arguments for redis-py's `Sentinel`. Without Sentinels, discovery uses the servers' credentials."""
     arguments = {key: value for key, value in options.items() if key not in ("host", "port")}
     auth = {key: value for key, value in arguments.items() if key.startswith(("ssl", "username", "password"))}
-    timeouts = {"socket_timeout": DISCOVERY_SECONDS, "socket_connect_timeout": DISCOVERY_SECONDS, "retry": None}
-    arguments["sentinel_kwargs"] = {**timeouts, **arguments.get("sentinel_kwargs", auth)}
+    arguments["sentinel_kwargs"] = {**DISCOVERY_KWARGS, **arguments.get("sentinel_kwargs", auth)}
     arguments.setdefault("sentinels", [(seed.host, seed.port) for seed in seeds])
     return arguments

@@ -209,6 +209,10 @@ class Credentials:
         return context
 
 
+DISCOVERY_KWARGS: Mapping[str, float | None] = {"socket_timeout": 1.0, "socket_connect_timeout": 1.0, "retry": None}
+"""Makes redis-py ask the next node for the primary after a second. By default, a frozen Sentinel costs a minute."""
+
+
 def auth_kwargs(credentials: Credentials) -> dict[str, Any]:
     """Return the authentication and TLS keyword arguments for redis-py and valkey-py."""
     kwargs: dict[str, Any] = {}

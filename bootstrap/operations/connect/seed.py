@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.operations.lookup.cluster_query import missing_node_error
+from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.slots import ALL_SLOTS
 from valkey_bootstrap.reconcile.deployment import (
@@ -23,13 +27,25 @@ async def find_seed_node(deployment: Deployment) -> Node:
     """
     if len(deployment.addresses) == 1:
         return deployment.nodes[0]
+    lost = (await read_state(deployment)).lost_nodes
     async with deployment.all_clients() as clients:
-        views = await clients.only(deployment.running_nodes).poll()
+        views = await clients.only(deployment.running_nodes - lost).poll()
     if deployment.discovery.has_slots:
         servers = responding_servers(views)
         candidates = [node for node in deployment.nodes if node.name in servers and servers[node.name].slots]
         return candidates[0] if candidates else first_running_node(deployment)
     return resolve_node(await _find_primary(require_managed(deployment), views), deployment.nodes)
+
+
+async def find_first_usable_node(deployment: Deployment) -> Node:
+    """Return the first node or, while an injected fault keeps it down, the result of `find_seed_node`."""
+    first = deployment.nodes[0]
+    # A deleted cluster has no faults.
+    with suppress(NodeFailed, RuntimeUnavailable):
+        current = await deployment.refreshed()
+        if first.name in (await read_state(current)).lost_nodes:
+            return await find_seed_node(current)
+    return first
 
 
 async def find_sentinel(deployment: Deployment) -> Node:
