@@ -22,7 +22,7 @@ def test_customers_can_buy_after_a_primary_has_died(client: Client, valkey_run_c
     assert client.get("/tea").json() == {"left": 10}
     before = port_in_use("stock:tea")
 
-    with valkey_run_cluster.killed(key="stock:tea") as fault:
+    with valkey_run_cluster.killed(key="stock:tea", promote=True) as fault:
         assert client.post("/tea/buy").json() == {"left": 9}
 
         # The client has gone from the dead primary to the replica that took over.

@@ -40,7 +40,7 @@ test("customers can buy after a primary has died", async (t) => {
   };
   const atFirst = primariesInUse();
 
-  const fault = await cluster("kill", "--key", "stock:tea");
+  const fault = await cluster("kill", "--key", "stock:tea", "--promote");
   const [[dead, successor]] = Object.entries(fault.successors);
   assert.ok(atFirst.includes(addressOf(dead)));
 

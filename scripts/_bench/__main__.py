@@ -20,6 +20,7 @@ from scripts._bench.churn import run_churn
 from scripts._bench.cold import KINDS, Kind, run_cold, unavailable_reason
 from scripts._bench.data import run_data
 from scripts._bench.encrypted import run_encrypted
+from scripts._bench.failover import run_failover
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.fixture import run_fixture
 from scripts._bench.formation import CASES, TOOLS, Case, RunConfig, Tool
@@ -233,6 +234,15 @@ def fixture(runs: int, server: str | None) -> None:
 def reset(kinds: tuple[Kind, ...], runs: int, **where: str | None) -> None:
     """Measure resets of a healthy cluster and after a primary was killed, compared with automatic failover."""
     for line in run_resets(list(_available_specs(kinds, **where)), runs, log_progress):
+        click.echo(line)
+
+
+@bench.command()
+@runs_option
+@server_option
+def failover(runs: int, server: str | None) -> None:
+    """Measure a failover test with `promote=True`, compared with the servers' own failure detection."""
+    for line in run_failover(runs, find_server(server).path):
         click.echo(line)
 
 

@@ -149,9 +149,7 @@ async def test_a_block_heals_also_after_an_error_and_so_does_a_reset(processes):
 def test_the_ten_situations_of_the_manual(reader, chosen, number):
     require_root()
     ready_engine()
-    (code,) = re.findall(
-        r"^```python\n(.*?)^```", (PROJECT / "docs" / "faults.md").read_text(), re.DOTALL | re.MULTILINE
-    )
+    code, _ = examples_of_the_manual()
     code = re.sub(r'(?<="cluster-node-timeout": ")\d+', str(FAILOVER_TIMEOUT), code)
     (reader.directory / "test_ten.py").write_text(code)
     engine = {"DOCKER_HOST": os.environ.get("DOCKER_HOST", "")}
@@ -167,6 +165,18 @@ def test_the_ten_situations_of_the_manual(reader, chosen, number):
         more=engine,
     )
     assert f"{number} passed" in done.stdout, done.stdout + done.stderr
+
+
+def examples_of_the_manual():
+    return re.findall(r"^```python\n(.*?)^```", (PROJECT / "docs" / "faults.md").read_text(), re.DOTALL | re.MULTILINE)
+
+
+def test_the_recipes_of_the_manual(reader):
+    _, code = examples_of_the_manual()
+    (reader.directory / "test_recipes.py").write_text(code)
+    flags = ("--valkey-runtime=process", "-o", "asyncio_default_fixture_loop_scope=function")
+    done = run_suite(reader, reader.directory, *flags)
+    assert "3 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_a_shared_cluster_is_not_broken(reader):

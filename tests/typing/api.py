@@ -224,7 +224,7 @@ async def data(same: blocking.Cluster) -> None:
 
 
 async def faults(cluster: valkey_bootstrap.Cluster, same: blocking.Cluster) -> None:
-    async with cluster.killed(key="order:1") as fault:
+    async with cluster.killed(key="order:1", promote=True) as fault:
         assert_type(fault, valkey_bootstrap.Fault)
     with (
         same.frozen(0, wait=False),
