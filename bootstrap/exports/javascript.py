@@ -14,6 +14,14 @@ from valkey_bootstrap.exports.text import (
 )
 from valkey_bootstrap.planning.addressing import Address
 
+_IOREDIS_RECONNECT = (
+    'client.on("error", (error) => {',
+    "  console.error(error.message);",
+    "  // The client gives up if it detects a failover while it is already reconnecting.",
+    '  if (error.message === "Connection is closed.") setImmediate(() => client.connect().catch(() => {}));',
+    "});",
+)
+
 
 class _ClientSetup(NamedTuple):
     """The name that a snippet imports from its library, and the statements that create `client` with it."""
@@ -32,7 +40,7 @@ def render_node_redis(access: ClientAccess) -> list[str]:
         "",
         *client.lines,
         "// Without a listener, a lost connection ends the program.",
-        'client.on("error", (error) => console.error(error.message));',
+        'client.on("error", (error) => console.error(error.message ?? error));',
         *_main_function(setup=["await client.connect();"], teardown="client.isOpen && client.destroy()"),
     ]
 
@@ -129,7 +137,7 @@ def _ioredis_sentinel(access: ClientAccess) -> _ClientSetup:
     if access.credentials.tls:
         options += [*_ioredis_tls(access), *_ioredis_tls(access, "sentinelTLS"), "enableTLSForSentinelMode: true,"]
     options += _object("natMap", _address_map(access))
-    return _ClientSetup("Redis", _client_declaration("new Redis", options))
+    return _ClientSetup("Redis", [*_client_declaration("new Redis", options), *_IOREDIS_RECONNECT])
 
 
 def _ioredis_tls(access: ClientAccess, option: str = "tls") -> list[str]:

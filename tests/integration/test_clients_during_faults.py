@@ -89,3 +89,15 @@ def test_connection_kwargs_avoid_a_lost_first_node(processes, client_class):
     assert cluster.connection_kwargs() == before
     cluster.delete()
     assert cluster.connection_kwargs() == before
+
+
+@pytest.mark.sampled("ioredis")
+@pytest.mark.parametrize("library", ["ioredis", "iovalkey"])
+def test_a_failover_during_a_reconnect_does_not_close_the_client(processes, library, tmp_path):
+    group = blocking.create(**processes.spec(mode="sentinel", replicas=1))
+    output = tmp_path / "output"
+    with reading(group, library, output):
+        group.freeze("valkey-sentinel0")  # The client is still waiting for it when `+switch-master` arrives.
+        group.kill(promote=True)
+        ask(group.node(1).address.port, "SET", "key", "changed")
+        until(output.read_text, accept=lambda text: "changed" in text)
