@@ -33,7 +33,7 @@ async def test_any_sequence_of_steps(model, seed):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", MODES, indirect=True)
-@pytest.mark.parametrize("step", ["failover", "heal", "start", "stop", "restart", "reset"])
+@pytest.mark.parametrize("step", ["failover", "kill and promote", "heal", "start", "stop", "restart", "reset"])
 @pytest.mark.sampled("failover-standalone")
 async def test_a_command_is_killed_after_each_of_its_effects(model, step):
     effects = 0

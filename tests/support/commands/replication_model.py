@@ -40,6 +40,7 @@ STEPS = {
     "reset": lambda model: model.reset(),
     "failover": lambda model: model.fail_over(),
     "kill the primary": lambda model: model.cluster.kill(key="any", wait=False),
+    "kill and promote": lambda model: model.cluster.kill(promote=True, timeout=SECONDS),
     "kill the last node": lambda model: model.cluster.kill(model.cluster.nodes[-1].name, wait=False),
     "freeze the primary": lambda model: model.cluster.freeze(key="any", wait=False),
     "fill-memory": lambda model: model.cluster.fill_memory(),

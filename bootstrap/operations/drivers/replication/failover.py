@@ -49,6 +49,9 @@ _NO_ANSWER = PollFailure("does not answer", "no-answer")
 PAUSE_SECONDS = 10.0
 """The maximum time for which a primary pauses writes during a switchover, even if this process is killed."""
 
+_CATCH_UP_SECONDS = 5.0
+"""The timeout for the replicas to get the last writes of a paused primary."""
+
 _PARTIAL_SYNC_SECONDS = 0.2
 """How long replicas get to link to a new primary before the Sentinels are told. They recheck only once a second."""
 
@@ -126,8 +129,8 @@ async def switch_over(ctx: ManagedContext, successor: str, views: Views, on_prog
                 # If this fails, the pause expires on its own.
                 with suppress(Unreachable):
                     await ctx.all_clients.run(primary, ("CLIENT", "UNPAUSE"))
-            # On a slow machine, the pause may have expired early. A demoted primary still sends its last writes.
-            await await_offset(ctx, primary, [successor], on_progress)
+            # A short pause may have expired before the demotion. A demoted primary still sends its last writes.
+            await await_offset(ctx.for_step(), primary, [successor], on_progress)
             await _promote(ctx, record, views, on_progress)
 
     await run_uninterrupted(change_roles, ctx.reporter, until=f"{successor} has taken over")
@@ -144,20 +147,21 @@ async def _pause_until_replicated(
     replicas = server_views(views).keys() - {primary}
     sentinels = sentinel_views(views)
 
-    async def try_pause(seconds: float) -> bool:
+    async def try_pause(seconds: float, timeout: float) -> bool:
         await ctx.all_clients.run_checked({primary: [("CLIENT", "PAUSE", f"{seconds * 1000:.0f}", "WRITE")]})
-        with anyio.move_on_after(seconds / 2) as scope:
+        with anyio.move_on_after(timeout) as scope:
             await await_offset(ctx, primary, replicas, on_progress)
         return not scope.cancelled_caught
 
     if sentinels:
         down_after = min(view.down_after for view in sentinels.values())
-        if await try_pause(min(down_after / 2, PAUSE_SECONDS)):
+        seconds = min(down_after / 2, _CATCH_UP_SECONDS)
+        if await try_pause(seconds, timeout=seconds):
             return
         await _kill_for_restart(ctx, sentinels, "the replicas are slow to catch up")
-    if not await try_pause(PAUSE_SECONDS):
+    if not await try_pause(PAUSE_SECONDS, timeout=_CATCH_UP_SECONDS):
         raise NotConverged(
-            f"the replicas did not get the last writes of {primary} within {PAUSE_SECONDS / 2:g} s, "
+            f"the replicas did not get the last writes of {primary} within {_CATCH_UP_SECONDS:g} s, "
             "so it stays the primary",
             hint="run the same command again",
         )
