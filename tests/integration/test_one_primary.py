@@ -54,3 +54,8 @@ def test_serve_waits_for_heal(processes, tmp_path):
             until(healthy.exists)
         finally:
             serve.send_signal(signal.SIGTERM)
+
+
+def test_a_name_that_looks_like_a_node_gets_the_right_command(processes):
+    processes.ok("create", "cache1", "--mode", "standalone")
+    assert "kill -c cache1" in processes.error(2, "no-such-node", "kill", "cache1")

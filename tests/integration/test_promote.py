@@ -104,7 +104,7 @@ def test_a_lone_survivor_serves(processes):
     assert processes.json("kill", "--promote")["successors"] == {"valkey0": "valkey1"}
     assert processes.json("status")["serving"]
     processes.ok("wait", "--serving")
-    processes.error(4, "no-successor", "kill", "--promote")
+    assert "replace --promote" in processes.error(4, "no-successor", "kill", "--promote")
     with pytest.raises(UsageError, match="cannot promote"):
         cluster.fill_memory(promote=True)
 

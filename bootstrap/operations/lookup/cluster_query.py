@@ -17,8 +17,11 @@ from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.urls import is_url
 from valkey_bootstrap.redaction import REDACTED, mask_command_line
 
-ALL_NODES_COMMANDS = {"call", "logs", "restart", "start", "stop"}
-"""The commands that apply to all nodes of a cluster if the command line names none."""
+OPTIONAL_NODE_COMMANDS = {
+    "call", "logs", "restart", "start", "stop",
+    "cut", "failover", "fill-memory", "freeze", "kill", "partition",
+}  # fmt: skip
+"""The commands that apply to all nodes of a cluster, or to its only primary, if the command line names none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +152,7 @@ def choose_cluster(
 
 
 def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: bool) -> UsageError:
-    if argv and argv[0] not in ALL_NODES_COMMANDS and not has_other_nodes:
+    if argv and argv[0] not in OPTIONAL_NODE_COMMANDS and not has_other_nodes:
         hint = f"name a node: `valkey-bootstrap status {name}` lists them"
     else:
         suggestion = f"-c {name}"

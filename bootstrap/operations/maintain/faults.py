@@ -106,7 +106,7 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
         awaits_failover = request.promote or (request.wait and kind.loses_nodes and not is_single_server)
         kind.check_targets(targets, ctx.state.is_memory_full)
         if awaits_failover and lost_primaries:
-            driver.require_successor(ctx, targets, by_election=not request.promote)
+            _require_successor(ctx, targets, promote=request.promote)
         if kind.loses_nodes:
             await _warn_of_settings(targets, [] if request.promote else lost_primaries, clients, reporter)
             await driver.persist_roles(ctx)
@@ -173,6 +173,15 @@ async def _find_targets(cluster: ManagedDeployment, request: FaultRequest, clien
 
 
 # Before the fault.
+
+
+def _require_successor(ctx: ManagedContext, targets: FaultTargets, *, promote: bool) -> None:
+    try:
+        driver_for(ctx.deployment).require_successor(ctx, targets, by_election=not promote)
+    except Conflict as error:
+        if promote:
+            error.cli_hint = "a failover needs a working replica; for an outage, replace --promote with --no-wait"
+        raise
 
 
 async def _warn_of_settings(
