@@ -112,7 +112,7 @@ async def _preview_deletion(ctx: ManagedContext) -> list[PreviewStep]:
         if name not in nodes:
             steps.append(PreviewStep(name, "bring it back, and delete its keys"))
         elif nodes[name].slots:
-            steps.append(PreviewStep(name, f"delete {plural(sum(nodes[name].keys.values()), 'key')}"))
+            steps.append(PreviewStep(name, f"delete {plural(nodes[name].key_count, 'key')}"))
     return steps
 
 

@@ -212,6 +212,6 @@ def _node_load(view: NodeView, info: Mapping[str, str], rate: float, nodes: Mapp
         commands_per_second=rate,
         memory=int(info.get("used_memory", 0)),
         limit=int(info.get("maxmemory", 0)),
-        keys=sum(view.keys.values()),
+        keys=view.key_count,
         lag=lag,
     )

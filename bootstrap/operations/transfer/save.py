@@ -29,6 +29,7 @@ from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.rules.commands import write_pause_command
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers
 from valkey_bootstrap.reconcile.tuning import apply_override, external_override, read_journals
 
@@ -124,7 +125,7 @@ async def take_snapshots(
     tasks: list[Callable[[], Coroutine[Any, Any, None]]] = [partial(take_snapshot, name) for name in clients.names]
     try:
         if pause_writes:
-            pause = ("CLIENT", "PAUSE", f"{PAUSE_SECONDS * 1000:.0f}", "WRITE")
+            pause = write_pause_command(PAUSE_SECONDS)
             await clients.run_checked({name: [pause] for name in clients.names})
             tasks.append(end_pause)
         await run_concurrently(tasks)
@@ -199,7 +200,7 @@ async def save(
                     paused = await take_snapshots(primaries, store, phase, timeout=timeout, pause_writes=same_moment)
             await refuse_moved_slots(cluster, clients, owners)
             sizes = {paths[name].name: file.tell() for name, file in files.items()}
-            keys = sum(sum(view.keys.values()) for view in owners.values())
+            keys = sum(view.key_count for view in owners.values())
             saved = Saved(cluster.name, str(directory), sizes, keys, paused)
             try:
                 unreadable = await in_thread(

@@ -201,3 +201,8 @@ class AdvanceOffset(Step):
 CLEAR_ANY_SERVER: tuple[Command, ...] = (("CLIENT", "UNPAUSE"), ("SCRIPT", "FLUSH", "SYNC"))
 CLEAR_PRIMARY: tuple[Command, ...] = (*CLEAR_ANY_SERVER, ("FUNCTION", "FLUSH", "SYNC"))
 """These commands clear the state that clients have left on a server, except for keys."""
+
+
+def write_pause_command(seconds: float) -> Command:
+    """Return the command that makes a server hold back writes for this long, or until `CLIENT UNPAUSE`."""
+    return ("CLIENT", "PAUSE", f"{seconds * 1000:.0f}", "WRITE")

@@ -174,7 +174,7 @@ def freshest_replica(replicas: Collection[str], nodes: Mapping[str, NodeView]) -
     A replica that restarted while its primary was down has only the data that it loaded at startup. It may have more
     keys than one that stayed in sync, because it missed deletions.
     """
-    return max(replicas, key=lambda name: (nodes[name].synced, nodes[name].offset, sum(nodes[name].keys.values())))
+    return max(replicas, key=lambda name: (nodes[name].synced, nodes[name].offset, nodes[name].key_count))
 
 
 def member_views(leaving: Sequence[PlannedNode], views: Views) -> Views:

@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.scaling import primary_after_failover
 from valkey_bootstrap.planning.server_versions import limits_manual_failovers
 from valkey_bootstrap.reconcile.loop import run_steps
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.commands import TakeOver
+from valkey_bootstrap.reconcile.rules.commands import TakeOver, write_pause_command
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
@@ -51,7 +51,7 @@ async def _switch_over(ctx: ManagedContext, primary: str, replica: str) -> None:
         return "" if view and view.role == "replica" else f"{primary} is still a primary"
 
     pair = ctx.clients.only({primary, replica})
-    [reply] = await pair.run(primary, ("CLIENT", "PAUSE", f"{_PAUSE_SECONDS * 1000:.0f}", "WRITE"))
+    [reply] = await pair.run(primary, write_pause_command(_PAUSE_SECONDS))
     if isinstance(reply, ServerError):
         return
     if not (await poll_until(pair, describe_lag, _STEP_SECONDS)).missing:

@@ -32,7 +32,7 @@ async def select_fast_rejoin(ctx: ManagedContext, claims: Mapping[str, SlotClaim
     if not (primaries and delays_disk_load(ctx.plan.server)) or "repl-diskless-load" in ctx.plan.spec.settings:
         return []
     nodes = responding_servers(await ctx.clients.only(ctx.running - ctx.state.lost_nodes).poll())
-    small = {name: view for name, view in nodes.items() if sum(view.keys.values()) <= _MAX_KEYS}
+    small = {name: view for name, view in nodes.items() if view.key_count <= _MAX_KEYS}
     return [name for name, claim in primaries.items() if claim.slots and is_owned_elsewhere(claim, small)]
 
 

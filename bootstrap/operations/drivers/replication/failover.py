@@ -38,6 +38,7 @@ from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import Unreachable
+from valkey_bootstrap.reconcile.rules.commands import write_pause_command
 from valkey_bootstrap.reconcile.rules.replication_health import current_primary
 from valkey_bootstrap.reconcile.rules.replication_views import sentinel_views, server_views
 from valkey_bootstrap.reconcile.rules.sentinel_state import all_agree_on
@@ -148,7 +149,7 @@ async def _pause_until_replicated(
     sentinels = sentinel_views(views)
 
     async def try_pause(seconds: float, timeout: float) -> bool:
-        await ctx.all_clients.run_checked({primary: [("CLIENT", "PAUSE", f"{seconds * 1000:.0f}", "WRITE")]})
+        await ctx.all_clients.run_checked({primary: [write_pause_command(seconds)]})
         with anyio.move_on_after(timeout) as scope:
             await await_offset(ctx, primary, replicas, on_progress)
         return not scope.cancelled_caught
