@@ -155,30 +155,26 @@ class Handle:
         """Return the addresses of all nodes, for clients on this machine (``host``) or on the servers' network.
 
         In ``sentinel`` mode, only the Sentinels' addresses are returned, since clients connect to them first.
-
-        Raises:
-            UsageError: the nodes are not reachable for this audience.
         """
-        addresses = [node.addresses.of(audience) for node in entry_nodes(self.nodes)]
-        if None in addresses:
-            raise UsageError(f'clients in containers cannot reach "{self.name}"', code="no-such-audience")
-        return tuple(address for address in addresses if address is not None)
+        from valkey_bootstrap.exports.client_access import client_address
+
+        return tuple(client_address(node, audience) for node in entry_nodes(self.nodes))
 
     def connection_kwargs(self, audience: Audience = "host") -> dict[str, Any]:
         """Return the keyword arguments for the cluster clients of redis-py and valkey-py.
 
         They contain the address of the first node, and the cluster's credentials and TLS settings, if any. They also
-        include `address_remap` if this machine cannot reach the addresses that the nodes announce.
+        include `address_remap` if the audience cannot reach the addresses that the nodes announce.
 
         In ``standalone`` mode they are for `redis.Redis`, and point to the first server, even after `failover`. In
-        ``sentinel`` mode they are for `redis.Sentinel`.
+        ``sentinel`` mode they are for `redis.Sentinel`, which cannot map addresses; `client` can.
 
         While an injected fault keeps the first node down, they point to the node of `url`, and this call blocks too.
         """
         return self._client_kwargs(audience, self._first_usable_node())
 
     def _client_kwargs(self, audience: Audience, seed: Node) -> dict[str, Any]:
-        from valkey_bootstrap.exports.client_access import address_map
+        from valkey_bootstrap.exports.client_access import client_address
 
         deployment = self._deployment
         endpoints = self.endpoints(audience)
@@ -191,17 +187,30 @@ class Handle:
                 **auth,
             }
 
-        address = seed.addresses.of(audience) or endpoints[0]
+        address = client_address(seed, audience)
         kwargs: dict[str, Any] = {"host": address.host, "port": address.port, **auth}
-        if audience == "host" and deployment.discovery.has_slots:
-            remap = address_map(self.nodes)
-            pairs = {
-                (announced.host, announced.port): (reachable.host, reachable.port)
-                for announced, reachable in remap.items()
-            }
-            if pairs:
-                kwargs["address_remap"] = lambda address: pairs.get(address, address)
+        if deployment.discovery.has_slots:
+            kwargs |= self._remap_kwargs(audience)
         return kwargs
+
+    def _remap_kwargs(self, audience: Audience) -> dict[str, Any]:
+        """Return the argument `address_remap`, if the audience cannot reach the announced addresses."""
+        from valkey_bootstrap.exports.client_access import address_map
+
+        pairs = {
+            (announced.host, announced.port): (reachable.host, reachable.port)
+            for announced, reachable in address_map(self.nodes, audience).items()
+        }
+        if not pairs:
+            return {}
+        return {"address_remap": lambda address: pairs.get(address, address)}
+
+    def _client_arguments(self, audience: Audience) -> dict[str, Any]:
+        """Return the arguments of `client`. Unlike `redis.Sentinel`, it can map the addresses that Sentinels return."""
+        arguments = self._client_kwargs(audience, self.nodes[0])
+        if self._deployment.sentinels:
+            arguments |= self._remap_kwargs(audience)
+        return arguments
 
     def snippet(self, client: Client, audience: Audience = "host") -> str:
         """Return example code that connects to this cluster with a client library; see `valkey_bootstrap.snippet`."""
@@ -356,7 +365,7 @@ class Cluster(Handle):
             PortTaken: `attach` found another process using the port of a stopped node, and the port is still in use.
         """
         self._check_port_conflicts()
-        arguments = self._client_kwargs(audience, self.nodes[0]) | options
+        arguments = self._client_arguments(audience) | options
         mode_info = self._deployment.discovery
         if mode_info.has_slots:
             from valkey_bootstrap.reconcile.client import cluster_client

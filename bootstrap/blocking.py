@@ -187,7 +187,7 @@ class Cluster(Handle):
         whenever it connects.
         """
         self._async_cluster._check_port_conflicts()  # noqa: SLF001 - the wrapped handle
-        arguments = self._client_kwargs(audience, self.nodes[0]) | options
+        arguments = self._client_arguments(audience) | options
         mode_info = self._deployment.discovery
         if mode_info.has_slots:
             from valkey_bootstrap.reconcile.client import blocking_cluster_client

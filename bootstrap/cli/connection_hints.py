@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.cli.style import format_table
+from valkey_bootstrap.exports.client_access import client_address
 from valkey_bootstrap.operations.observe.status import NodeStatus, Status
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.modes import entry_nodes
@@ -85,7 +86,8 @@ def connection_hint_lines(status: Status, plan: Plan, *, program: str, lookup_fl
     primary = status.primary or status.nodes[0]
     addresses = primary.addresses
     credentials = status.credentials
-    if shutil.which(plan.server.cli):
+    # Unlike the built-in client, valkey-cli has to follow redirections to the announced addresses.
+    if shutil.which(plan.server.cli) and (addresses.routed or not status.discovery.has_slots):
         clients = _valkey_cli_commands(status, plan, addresses.host)
     else:
         clients = _builtin_cli_commands(status, f"{program} cli -c {shlex.quote(status.name)}{lookup_flags}")
@@ -94,9 +96,15 @@ def connection_hint_lines(status: Status, plan: Plan, *, program: str, lookup_fl
         "python": _python_client(status, addresses),
         "shell": clients.shell,
     }
+    # Where clients need an address map that no single line can express, `export` prints a whole snippet.
+    export = f"{program} export {status.name}{lookup_flags}"
+    if status.discovery.mode == "sentinel" and not addresses.routed:
+        commands["python"] = export
     for node in plan.nodes:
         if node.name == primary.name:
             commands |= _container_commands(plan, node, credentials)
+    if addresses.network is None:
+        commands.setdefault("network", f"{export} --audience network")
     if status.discovery.primary_name:
         commands["sentinel"] = f"{clients.sentinel} SENTINEL GET-MASTER-ADDR-BY-NAME {status.discovery.primary_name}"
     if clients.replica:
@@ -150,9 +158,9 @@ def _container_commands(plan: Plan, node: PlannedNode, credentials: Credentials)
     if plan.network is None or plan.announcement is None:
         return {}
     commands = {"exec": _docker_exec(plan, node, credentials)}
-    address = node.addresses.network
-    if address is None:
+    if node.addresses.network is None and node.in_cluster_mode:
         return commands
+    address = client_address(node, "network")
     options = []
     if plan.announcement.strategy != "gateway":
         options.append(f"--network {plan.network.name}")

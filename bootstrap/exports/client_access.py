@@ -44,6 +44,7 @@ class Reachable(Protocol):
     def credentials(self) -> Credentials: ...
 
 
+@runtime_checkable
 class _NamedNode(Addressed, Protocol):
     """A node of a deployment whose mode is known."""
 
@@ -122,19 +123,12 @@ def make_client_access(
     server.
     """
     mode_info, seeds = _mode_and_seeds(source, primary)
-    candidates = [node.addresses.of(audience) for node in seeds]
-    if None in candidates:
-        raise UsageError(
-            f'clients in containers cannot reach "{source.name}"',
-            code="no-such-audience",
-            hint="run the client on this machine (--audience host), or create the cluster with --audience both",
-        )
-    addresses = [address for address in candidates if address is not None]
+    addresses = [client_address(node, audience) for node in seeds]
     if mode_info.mode == "standalone":
         # A standalone server never redirects clients.
         remap = {}
     elif remap is None:
-        remap = address_map(source.nodes) if audience == "host" else {}
+        remap = address_map(source.nodes, audience)
     elif remap and mode_info.has_slots:
         addresses = list(remap.values())
     return ClientAccess(
@@ -174,7 +168,27 @@ def _credentials_of(source: Plan | Reachable | Deployment) -> Credentials:
     return source.credentials
 
 
-def address_map(nodes: Sequence[Addressed]) -> Remap:
-    """Return the address map for clients on this machine: only for announced addresses that they cannot reach."""
-    pairs = [(node.addresses.announced, node.addresses.host) for node in nodes if not node.addresses.routed]
-    return {announced: host for announced, host in pairs if announced is not None}
+def client_address(node: Addressed, audience: Audience) -> Address:
+    """Return the address at which an audience reaches a node, even if the node announces another one."""
+    address = node.addresses.of(audience)
+    if address is not None:
+        return address
+    if isinstance(node, _NamedNode):
+        # This container announces 127.0.0.1, but its name resolves on its network.
+        return Address(node.name, node.addresses.meet.port)
+    raise UsageError(
+        f"clients in containers have no address for {node.addresses.host}",
+        code="no-such-audience",
+        hint="run the client on this machine (--audience host), or create the cluster with --audience both",
+    )
+
+
+def address_map(nodes: Sequence[Addressed], audience: Audience = "host") -> Remap:
+    """Return the address map for an audience: only for announced addresses that it cannot reach."""
+    remap = {}
+    for node in nodes:
+        addresses = node.addresses
+        is_reachable = addresses.routed if audience == "host" else addresses.network is not None
+        if addresses.announced is not None and not is_reachable:
+            remap[addresses.announced] = client_address(node, audience)
+    return remap

@@ -16,6 +16,7 @@ strategy            announced to clients         published ports               c
 ==================  ===========================  ============================  =======================================
 
 The host is this machine. With ``--expose ADDRESS`` the last strategy uses that address instead of 127.0.0.1.
+Other clients than those in the table need an address map; see `exports.client_access`.
 
 `planning.announce_strategy` chooses the strategy, and `apply_strategy` applies it to one node.
 """
@@ -23,7 +24,7 @@ The host is this machine. With ``--expose ADDRESS`` the last strategy uses that 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Literal
 
@@ -80,7 +81,7 @@ class NodeAddresses:
 
     Args:
         host: the address for clients on this machine.
-        network: the address for clients on the servers' own network, None if the cluster does not serve them. Without
+        network: the address for clients on the servers' own network, None if they need an address map. Without
             containers it is the same as `host`.
         control: the address that this package itself connects to.
         meet: the address that the other nodes connect to. Its host is an IP literal, because ``CLUSTER MEET`` takes
@@ -177,6 +178,9 @@ class Announcement:
         inside: the address that `name` resolves to inside containers, which may be `HOST_GATEWAY`.
         routed: False for a ``fixed-address`` that this machine cannot reach. Clients on this machine then cannot follow
             redirections, and this package connects to ports on 127.0.0.1.
+        shared_namespace: whether all nodes share the network namespace of an infra container. Sentinels connect to the
+            addresses that they advertise, so with ``client-address`` they must reach every node at 127.0.0.1.
+        attached: whether the cluster belongs to a dev container, which is attached to its network to reach the nodes.
     """
 
     strategy: Strategy
@@ -186,6 +190,8 @@ class Announcement:
     gateway: str = ""
     inside: str = ""
     routed: bool = True
+    shared_namespace: bool = field(default=False, repr=False)
+    attached: bool = field(default=False, repr=False)
 
     @property
     def mapping(self) -> tuple[tuple[str, str], ...]:
@@ -221,8 +227,11 @@ def lost_address_hint(address: str) -> str:
     return f"if the machine had {address} before, and no other one has it now, add it again (on Linux with `{command}`)"
 
 
-def served_audiences(announcement: Announcement) -> frozenset[str]:
-    """Return the audiences that can use a cluster with this announcement: ``host``, ``network`` or both."""
+def served_audiences(announcement: Announcement, mode: str = "cluster") -> frozenset[str]:
+    """Return the audiences that need no address map with this announcement: ``host``, ``network`` or both."""
+    if mode == "standalone":
+        # These servers never send a client to another address.
+        return frozenset({"host", "network"})
     match announcement.strategy:
         case "client-address" if not announcement.address:
             # Containers can reach ports on the --expose address, but not those on 127.0.0.1.
@@ -237,7 +246,7 @@ def ports_used(announcement: Announcement | None, *, publish: bool) -> PortUse:
     """Return which host ports a cluster uses. `announcement` is None for local processes."""
     if announcement is None or announcement.strategy in ("gateway", "host-name"):
         return "all"
-    if announcement.strategy == "fixed-address" and not publish:
+    if announcement.attached or (announcement.strategy == "fixed-address" and not publish):
         return "none"
     return "data"
 
@@ -260,7 +269,7 @@ def apply_strategy(
     internal = Address(container, port)
     match announcement.strategy:
         case "fixed-address":
-            return _apply_fixed_address(announcement, node, internal, publish=publish)
+            return _apply_fixed_address(announcement, node, internal, publish=publish and not announcement.attached)
         case "gateway":
             return _apply_gateway(Address(gateway, port), publish=publish, tls=tls)
         case "host-name":

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
-from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 from valkey_bootstrap.planning.addressing import (
     HOST_GATEWAY,
     LOOPBACK,
+    Address,
     Announcement,
     Strategy,
     ports_used,
@@ -27,6 +29,7 @@ _LOCATIONS = {
     "desktop": "Docker runs in a virtual machine",
     "rootless": "Docker is rootless",
     "nested": "Docker runs outside the container of this command",
+    "dev-container": "this command runs in a container that cannot reach published ports",
     "remote": "Docker runs on another machine",
     "dind": "Docker runs in a container of its own",
 }
@@ -39,7 +42,7 @@ def choose_announcement(spec: ClusterSpec, site: Site) -> Announcement:
     announcement = _select_announcement(spec, site, engine)
     if _is_exposed(announcement, engine):
         require_password(spec, f"the network of {announcement.address}")
-    unserved = _required_audiences(spec) - served_audiences(announcement)
+    unserved = _required_audiences(spec) - served_audiences(announcement, spec.mode)
     if unserved:
         excluded = " and ".join(sorted(_AUDIENCES[audience] for audience in unserved))
         reason = f"{announcement.why}, so"
@@ -50,6 +53,8 @@ def choose_announcement(spec: ClusterSpec, site: Site) -> Announcement:
             code="audience-impossible",
             hint=_audience_hint(spec, engine),
         )
+    if spec.sentinel_count and announcement.strategy == "client-address" and not announcement.address:
+        return replace(announcement, shared_namespace=True)
     return announcement
 
 
@@ -87,10 +92,15 @@ def _audience_hint(spec: ClusterSpec, engine: Engine) -> str:
         return "leave out --announce"
     if engine.place in ("local", "nested", "dind"):
         return "leave out --audience"
-    return f"add `{LOOPBACK} myhost.local` to /etc/hosts, and use --announce-host myhost.local"
+    hint = "leave out --audience, and give containers the address map of `valkey-bootstrap export --audience network`"
+    if engine.place == "desktop":
+        hint += f"; or add `{LOOPBACK} myhost.local` to /etc/hosts, and use --announce-host myhost.local"
+    return hint
 
 
 def _select_announcement(spec: ClusterSpec, site: Site, engine: Engine) -> Announcement:
+    if engine.place == "dev-container":
+        return _dev_container_announcement(spec)
     if spec.expose is not None:
         return _exposed_announcement(spec.expose, site, engine)
     if spec.announce_host is not None:
@@ -98,6 +108,19 @@ def _select_announcement(spec: ClusterSpec, site: Site, engine: Engine) -> Annou
     if spec.announce != "auto":
         return _requested_announcement(spec.announce, spec, engine)
     return _auto_announcement(spec, site, engine)
+
+
+def _dev_container_announcement(spec: ClusterSpec) -> Announcement:
+    reason = _LOCATIONS["dev-container"]
+    if spec.expose is not None:
+        flag = "--expose"
+    elif spec.announce_host is not None:
+        flag = "--announce-host"
+    elif spec.announce not in ("auto", "fixed-address"):
+        flag = f"--announce {spec.announce}"
+    else:
+        return Announcement("fixed-address", reason, attached=True)
+    raise RuntimeUnavailable(f"{flag} is not possible: {reason}", code="inside-desktop", hint=f"leave out {flag}")
 
 
 def _exposed_announcement(address: str, site: Site, engine: Engine) -> Announcement:
@@ -147,12 +170,23 @@ def _auto_announcement(spec: ClusterSpec, site: Site, engine: Engine) -> Announc
         return _host_name_announcement(engine.machine, site, engine, reason)
     if spec.audience == "network":
         return Announcement("fixed-address", "chosen with --audience network", routed=False)
+    if _can_announce_machine_name(site, engine):
+        return _host_name_announcement(engine.machine, site, engine, reason)
+    return Announcement("client-address", reason)
+
+
+def _can_announce_machine_name(site: Site, engine: Engine) -> bool:
+    """Return whether both this machine and containers reach the published ports under the name of this machine."""
+    # Only virtual machines forward host-gateway to this machine's loopback interface, and that of Rancher does not.
+    if engine.place != "desktop" or engine.product == "rancher-desktop":
+        return False
+    # With `tcp://localhost:2375`, the name is `localhost`, at which each container only reaches itself.
+    if Address(engine.machine, 0).loopback:
+        return False
     # The name must resolve to 127.0.0.1. A LAN address would expose the ports, which only happens on explicit request.
     # WSL uses 127.0.1.1, but Windows applications resolve the name to a different address.
     resolved = site.names.get(engine.machine)
-    if engine.place == "desktop" and resolved is not None and resolved.address == LOOPBACK:
-        return _host_name_announcement(engine.machine, site, engine, reason)
-    return Announcement("client-address", reason)
+    return resolved is not None and resolved.address == LOOPBACK
 
 
 def _linux_announcement(spec: ClusterSpec, engine: Engine) -> Announcement:
@@ -254,19 +288,22 @@ def announcement_notes(announcement: Announcement, spec: ClusterSpec, engine: En
 
 def _describe_reachability(announcement: Announcement, spec: ClusterSpec) -> str:
     """Describe which clients can use the cluster, as a phrase to append to "reachable"."""
+    here = "from this container" if announcement.attached else "from this machine"
+    network = f"from containers on {network_name(spec.name)}"
+    served = served_audiences(announcement, spec.mode)
+    if len(served) == 1:
+        direct, mapped = (here, network) if "host" in served else (network, here)
+        return f"{direct}, and with an address map {mapped}"
     match announcement.strategy:
-        case "fixed-address":
-            network = f"from containers on {network_name(spec.name)}"
-            return f"from this machine and {network}" if announcement.routed else f"{network} only"
+        case "fixed-address" | "client-address" if not announcement.address:
+            return f"{here} and {network}"
         case "gateway":
             return "from this machine and from all containers on it"
         case "host-name" if announcement.inside == HOST_GATEWAY:
             return f"from this machine and from containers started with `--add-host {announcement.name}:host-gateway`"
         case "host-name" if announcement.mapping:
             return f"by all clients that can connect to {announcement.address} and resolve {announcement.name} to it"
-        case "client-address" if not announcement.address:
-            return "from this machine only"
-        case "host-name" | "client-address":
+        case _:
             return f"by all clients that can connect to {announcement.address}"
 
 
@@ -294,7 +331,9 @@ def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine:
         warnings.append(_open_ports_warning(announcement, spec, engine))
     elif announcement.strategy not in ("gateway", "host-name") and _is_open_to_lan(announcement, spec, engine):
         remedy = f"upgrade Docker {engine.version} to {_FIRST_FILTERING_ENGINE} or newer"
-        if announcement.strategy == "fixed-address":
+        if engine.product == "podman":
+            remedy = "block them with a firewall, or use rootless Podman"
+        elif announcement.strategy == "fixed-address":
             remedy += ", or use --no-publish"
         warnings.append(f"other machines on your network may reach the cluster's ports: {remedy}")
     return tuple(warnings)

@@ -26,6 +26,9 @@ from valkey_bootstrap.planning.slots import format_ranges
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.subnets import Network
 
+INFRA_INDEX = 0
+"""An infra container has the fixed address of the node with this index."""
+
 
 def domain_for_index(spec: ClusterSpec, site: Site, index: int) -> FailureDomain:
     """Return the failure domain for a node index. Hosts and simulated zones are assigned round-robin."""
@@ -41,6 +44,7 @@ def plan_resources(
     if network is None:
         directory = PlannedResource("folder", spec.name, "configuration, data and logs of the servers")
         return (directory, *(PlannedResource("server", node.name, _server_detail(node)) for node in nodes))
+    infra_names = {node.container.infra.name for node in nodes if node.container and node.container.infra}
     return (
         PlannedResource("network", network.name, f"{network.subnet}, gateway {network.gateway}"),
         *(
@@ -48,6 +52,7 @@ def plan_resources(
             for node in nodes
             if node.container and node.container.volume
         ),
+        *(PlannedResource("container", name, "network namespace and ports of all nodes") for name in infra_names),
         *(PlannedResource("container", node.name, _server_detail(node)) for node in nodes),
     )
 
@@ -102,7 +107,7 @@ def container_reachability(
     # that way stay unchanged, even if the cluster is later planned again on the host.
     local = site.engine is not None and site.engine.place != "nested" and node.addresses.host.loopback
     publish = spec.publish and local
-    ip = network.address(node.index)
+    ip = network.address(INFRA_INDEX if announcement.shared_namespace else node.index)
     return apply_strategy(announcement, node.name, node.port, ip, network.gateway, publish=publish, tls=spec.tls)
 
 

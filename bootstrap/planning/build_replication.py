@@ -5,13 +5,14 @@ A planned server's settings do not include its primary. That is determined at ea
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from valkey_bootstrap.errors import Problem, SpecError, UsageError
-from valkey_bootstrap.planning.addressing import LOOPBACK, Announcement, ports_used, served_audiences
+from valkey_bootstrap.errors import Problem, SpecError
+from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.announce_strategy import announcement_notes, announcement_warnings, choose_announcement
 from valkey_bootstrap.planning.build_common import (
+    INFRA_INDEX,
     check_initial_settings,
     container_reachability,
     domain_for_index,
@@ -23,7 +24,7 @@ from valkey_bootstrap.planning.build_common import (
 )
 from valkey_bootstrap.planning.members import new_node
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, GLOBAL_SENTINEL_SETTINGS, PER_PRIMARY_SETTINGS
-from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
+from valkey_bootstrap.planning.plan import InfraContainer, Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, choose_data_block
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.server_config import (
@@ -36,7 +37,7 @@ from valkey_bootstrap.planning.server_config import (
 from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports, sentinel_name
-from valkey_bootstrap.planning.subnets import choose_network
+from valkey_bootstrap.planning.subnets import Network, choose_network
 from valkey_bootstrap.planning.text import plural
 
 _SHARED_SETTING_PREFIX = "tls-"
@@ -57,6 +58,8 @@ def build_replication_plan(spec: ClusterSpec, site: Site, retained: RetainedChoi
     messages.warnings += open_sentinel_warnings(spec, retained.announcement)
 
     nodes = tuple(_configure_node(node, spec, site, retained) for node in _plan_nodes(spec, site, retained))
+    if retained.announcement and retained.network and retained.announcement.shared_namespace:
+        nodes = tuple(_with_infra_container(nodes, spec.name, retained.network))
     return Plan(
         spec=spec,
         server=site.server,
@@ -97,7 +100,6 @@ def _make_initial_choices(spec: ClusterSpec, site: Site, messages: _PlanMessages
         require_password_for_bind(spec)
     else:
         announcement = choose_announcement(spec, site)
-        _check_announcement(spec, announcement)
         network = choose_network(spec.name, spec.nodes + spec.sentinel_count, site.engine.taken_subnets)
         messages.warnings += announcement_warnings(announcement, spec, site.engine)
     if ports_used(announcement, publish=spec.publish) == "none":
@@ -123,15 +125,16 @@ def _with_reserved_ports(site: Site, ports: Iterable[int], holder: str) -> Site:
     return replace(site, reserved_ports={**dict.fromkeys(ports, holder), **site.reserved_ports})
 
 
-def _check_announcement(spec: ClusterSpec, announcement: Announcement) -> None:
-    """Reject loopback announcements: Sentinels in containers must be able to reach the addresses they advertise."""
-    if spec.sentinel_count and served_audiences(announcement) == {"host"}:
-        raise UsageError(
-            f"Sentinels in containers would hand out addresses that this machine cannot reach: {announcement.why}",
-            code="announce-impossible",
-            hint=f"use --runtime process; or add `{LOOPBACK} myhost.local` to /etc/hosts, and use --announce-host "
-            "myhost.local",
-        )
+def _with_infra_container(nodes: Sequence[PlannedNode], name: str, network: Network) -> Iterator[PlannedNode]:
+    """Yield the nodes, with their containers in one network namespace."""
+    infra = InfraContainer(
+        name=f"{name}-infra",
+        published=tuple(node.addresses.host for node in nodes),
+        aliases=tuple(node.name for node in nodes),
+    )
+    for node in nodes:
+        assert node.container is not None, "a network is planned only for containers"
+        yield replace(node, container=replace(node.container, address=network.address(INFRA_INDEX), infra=infra))
 
 
 def _new_servers(spec: ClusterSpec, site: Site, first_port: int) -> list[PlannedNode]:

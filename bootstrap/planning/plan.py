@@ -27,6 +27,21 @@ Role = Literal["primary", "replica", "sentinel"]
 
 
 @dataclass(frozen=True, slots=True)
+class InfraContainer:
+    """An idle container that holds a network namespace for all nodes, as in a pod, and publishes their ports.
+
+    No node could do that: the namespace would lose its network whenever that node is stopped or killed.
+
+    Args:
+        aliases: the names of the nodes, under which other containers on the network reach it.
+    """
+
+    name: str
+    published: tuple[Address, ...]
+    aliases: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Container:
     """The container of a node, as the engine will create it.
 
@@ -37,6 +52,7 @@ class Container:
         hosts: host names that the container resolves, with their addresses.
         volume: the name of the data volume. If it is "", the data is deleted with the container.
         memory: the limit in bytes, 0 for none.
+        infra: the container whose network namespace it shares, if any. That one has the address and the ports.
     """
 
     image: str
@@ -47,6 +63,7 @@ class Container:
     hosts: tuple[tuple[str, str], ...] = ()
     volume: str = ""
     memory: int = 0
+    infra: InfraContainer | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

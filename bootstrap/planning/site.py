@@ -20,7 +20,8 @@ ASSUMED_NEIGHBOURS = 1024
 _MAX_VERSION_DIGITS = 9
 _TAG = r"(?P<flavor>valkey|redis)[^/:@]*:v?(?P<version>\d+(\.\d+){0,2})"
 
-EngineLocation = Literal["local", "desktop", "rootless", "nested", "remote", "dind"]
+EngineProduct = Literal["docker", "podman", "rancher-desktop"]
+EngineLocation = Literal["local", "desktop", "rootless", "nested", "dev-container", "remote", "dind"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +103,8 @@ class Engine:
             - ``desktop``: in a virtual machine on this machine.
             - ``rootless``: without root, so that this machine cannot reach the containers' own addresses.
             - ``nested``: on the machine that runs this process in a container.
+            - ``dev-container``: like ``nested``, but it publishes ports where containers cannot reach them. That is
+              true of Docker Desktop and of rootless engines.
             - ``remote``: on another machine.
             - ``dind``: in another container than this process, reached over TCP (Docker in Docker).
         version: the engine's version, such as ``28.2.2``.
@@ -109,6 +112,7 @@ class Engine:
         taken_subnets: subnets in use, by the engine's networks or by this machine's interfaces and routes.
         neighbours: how many more entries the kernel's neighbour table can take, 0 if unknown. The limit is
             `gc_thresh3` of arp(7), for all network namespaces together.
+        product: the product, if it needs other choices or advice than Docker does.
     """
 
     place: EngineLocation
@@ -116,6 +120,7 @@ class Engine:
     machine: str = ""
     taken_subnets: tuple[str, ...] = ()
     neighbours: int = 0
+    product: EngineProduct = field(default="docker", repr=False)
 
     @property
     def major(self) -> int:

@@ -7,7 +7,7 @@ The discovery connections are closed immediately, so that closing the client lea
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -23,10 +23,21 @@ from valkey_bootstrap.reconcile.nodes import DISCOVERY_KWARGS
 _HostAndPort = tuple[str, int]
 
 
-class _SentinelFinder(redis.sentinel.Sentinel):
+class _AddressMapping:
+    """Adds the cluster clients' argument `address_remap` to redis-py's Sentinel classes."""
+
+    def __init__(self, address_remap: Callable[[_HostAndPort], _HostAndPort] | None = None, **options: Any) -> None:
+        super().__init__(**options)
+        self._address_remap = address_remap
+
+    def map_address(self, address: _HostAndPort) -> _HostAndPort:
+        return self._address_remap(address) if self._address_remap else address
+
+
+class _SentinelFinder(_AddressMapping, redis.sentinel.Sentinel):
     def discover_master(self, service_name: str) -> Any:
         try:
-            return self.find_primary(service_name)
+            return self.map_address(self.find_primary(service_name))
         finally:
             for node in self.sentinels:
                 node.connection_pool.disconnect()
@@ -44,10 +55,10 @@ class _RoleFinder(_SentinelFinder):
         raise redis.sentinel.MasterNotFoundError(f"no server of {service_name!r} is a primary")
 
 
-class _AsyncSentinelFinder(redis.asyncio.sentinel.Sentinel):
+class _AsyncSentinelFinder(_AddressMapping, redis.asyncio.sentinel.Sentinel):
     async def discover_master(self, service_name: str) -> Any:
         try:
-            return await self.find_primary(service_name)
+            return self.map_address(await self.find_primary(service_name))
         finally:
             for node in self.sentinels:
                 await node.connection_pool.disconnect()

@@ -219,8 +219,9 @@ class Runtime(Protocol):
         """Return, for each node, whether its server is running and therefore holds its port.
 
         Unlike `Record.running`, this includes servers that cannot be controlled from here: a process that was started
-        manually or in another PID namespace, or a renamed container. The value is None if the state of a local process
-        is unknown, for example because its directory was deleted.
+        manually or in another PID namespace, or a renamed container. It also includes a stopped node whose infra
+        container still holds its port. The value is None if the state of a local process is unknown, for example
+        because its directory was deleted.
         """
 
     async def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
@@ -239,6 +240,9 @@ class Runtime(Protocol):
             Conflict: a directory, network, container or volume with a planned name exists and does not belong to the
                 cluster.
         """
+
+    async def join_network(self, record: Record) -> None:
+        """Attach the dev container of this process to the cluster's network, if it reaches the nodes only that way."""
 
     async def amend(self, plan: Plan) -> None:
         """Replace the record of an existing cluster, so that it lists the nodes of the plan.

@@ -296,6 +296,9 @@ class ProcessRuntime:
         if action in ("stop", "kill"):
             await wait_for_exit(node, has_exited, send_signal, timeout=timeout)
 
+    async def join_network(self, record: Record) -> None:
+        """Do nothing, because these servers have no network of their own."""
+
     async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
         del nodes, undo
         raise no_network_error(record.name)

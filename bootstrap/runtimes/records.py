@@ -35,6 +35,14 @@ FORMAT_WITH_STATE = 2
 FORMAT_WITH_MODE = 3
 """The format of a record of non-cluster servers, which older versions would mistake for a cluster."""
 
+FORMAT_WITH_NETWORKING = 4
+"""The format of a record with one of the `_NETWORKING_FIELDS`. Older versions could not start or delete its cluster."""
+
+_FORMATS = (PLAIN_FORMAT, FORMAT_WITH_STATE, FORMAT_WITH_MODE, FORMAT_WITH_NETWORKING)
+
+_NETWORKING_FIELDS = ("shared_namespace", "attached")
+"""The fields of an `Announcement` that are recorded only if they are set, because older versions reject them."""
+
 # The schemas of a record; see `check_types`.
 _NODE_SCHEMA = {"name": str, "index": int, "primary": str | None, "slots": [[int]]}
 _RECORD_SCHEMA = {"name": str, "spec": dict, "base_port": int, "nodes": [_NODE_SCHEMA], "owner": dict}
@@ -118,7 +126,7 @@ def spec_differences(
         wanted = requested[name]
         match name:
             case "audience" if record.announcement is not None:
-                served = served_audiences(record.announcement)
+                served = served_audiences(record.announcement, recorded["mode"])
                 return len(served) > 1 or wanted in served
             case "memory" if actual and wanted:
                 return memory_bytes(actual) == memory_bytes(wanted)  # for example 1g and 1024m
@@ -237,7 +245,7 @@ def record_to_json(record: Record) -> str:
         "base_port": record.base_port,
         "spec": record.spec,
         "owner": record.owner,
-        "announcement": _optional_asdict(record.announcement),
+        "announcement": _announcement_document(record.announcement) if record.announcement else None,
         "network": _optional_asdict(record.network),
         "underway": _optional_asdict(record.underway),
         "nodes": [node_document(node) for node in record.nodes],
@@ -251,11 +259,17 @@ def record_to_json(record: Record) -> str:
     return json.dumps(document, indent=2) + "\n"
 
 
-def _optional_asdict(part: Announcement | Network | UnfinishedChange | None) -> dict[str, Any] | None:
+def _announcement_document(announcement: Announcement) -> dict[str, Any]:
+    return {name: value for name, value in asdict(announcement).items() if value or name not in _NETWORKING_FIELDS}
+
+
+def _optional_asdict(part: Network | UnfinishedChange | None) -> dict[str, Any] | None:
     return asdict(part) if part else None
 
 
 def _format_version(record: Record) -> int:
+    if record.announcement and (record.announcement.shared_namespace or record.announcement.attached):
+        return FORMAT_WITH_NETWORKING
     if not record.discovery.has_slots:
         return FORMAT_WITH_MODE
     if record.upgrading or record.state.misleads_older_versions:
@@ -294,8 +308,8 @@ def load_record(text: str, *, runtime: str, directory: str) -> Record:
     try:
         document = json.loads(text)
         version = document["format_version"]
-        if version not in (PLAIN_FORMAT, FORMAT_WITH_STATE, FORMAT_WITH_MODE):
-            raise ValueError(f"a newer valkey-bootstrap wrote it, in format {version} instead of {FORMAT_WITH_MODE}")
+        if version not in _FORMATS:
+            raise ValueError(f"a newer valkey-bootstrap wrote it, in format {version} instead of {max(_FORMATS)}")
         check_types(document, _RECORD_SCHEMA)
         return _parse_record(migrate_record(document), runtime, directory)
     except (KeyError, TypeError, AttributeError) as error:

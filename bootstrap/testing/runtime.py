@@ -179,6 +179,9 @@ class FakeRuntime:
             self._clusters[plan.name] = _StoredCluster(record, {})
         return SymbolValues({"folder": f"/fake/{plan.name}"})
 
+    async def join_network(self, record: Record) -> None:
+        """Do nothing, because these servers have no network of their own."""
+
     async def amend(self, plan: Plan) -> None:
         await anyio.lowlevel.checkpoint()
         if plan.name not in self._clusters:

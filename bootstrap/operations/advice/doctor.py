@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from valkey_bootstrap.doctor.diagnose import diagnose
@@ -17,6 +18,7 @@ from valkey_bootstrap.operations.advice.cluster_plan import ClusterPlanner
 from valkey_bootstrap.operations.advice.collect_evidence import collect_evidence
 from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.operations.advice.replication_plan import ReplicationPlanner
+from valkey_bootstrap.operations.observe.announced_host import StaleHostName, check_announced_host
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped, observed_state
 from valkey_bootstrap.operations.security.auth_check import (
     find_open_nodes,
@@ -33,6 +35,8 @@ from valkey_bootstrap.planning.sentinel_exposure import describe_open_sentinels,
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.runtimes.stored_state import InjectedFault
+
+_STALE_HOST_SYMPTOMS = ("announce-host-unresolvable", "announced-unreachable")
 
 _ALL_INTERFACES = (ALL_INTERFACES, "::", "")
 """The host values of a port that is published on all interfaces of this machine."""
@@ -102,6 +106,7 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
     credentials = deployment.logins
     authenticated = {name: view for name, view in evidence.views.items() if credentials[name].password}
     open_nodes = await find_open_nodes(deployment, authenticated)
+    stale_host = await check_announced_host(deployment)
 
     # 2. Diagnose it. Injected faults replace the other findings, which may only be their symptoms.
     findings = _report_injected_faults(deployment, state.stored.faults) or _with_pending_state(
@@ -110,6 +115,8 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
     if isinstance(deployment, ManagedDeployment) and deployment.record.blank and not evidence.cluster_mode:
         findings = _collapse_interrupted_creation(findings)
     findings += (*_report_open_nodes(deployment, evidence, open_nodes), *_check_open_sentinels(deployment))
+    if stale_host:
+        findings = _with_stale_host(findings, stale_host)
 
     # 3. Plan the repairs.
     steps = plan_repairs(findings, evidence, PreflightCheck(deployment, state.pending))
@@ -117,7 +124,7 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
     views = await mark_stopped(deployment, evidence.views)
     status = make_status(deployment, state, views, evidence.refusals, evidence.previous_views)
     if evidence.supports_commands:
-        status = replace(status, unprotected=open_warning(deployment, open_nodes))
+        status = replace(status, unprotected=open_warning(deployment, open_nodes), unresolved=str(stale_host or ""))
     remap = build_address_remap(deployment.nodes, evidence) if evidence.cluster_mode else {}
     return Diagnosis(status, _with_steps(findings, steps), evidence, remap, steps, evidence.notes)
 
@@ -161,6 +168,16 @@ def _check_open_sentinels(deployment: Deployment) -> tuple[Finding, ...]:
         return ()
     advice = f"give them the servers' password, which their clients then need: {sentinel_auth_command(deployment.name)}"
     return (Finding("", "open-sentinels", warning, level="warning", needs=(ManualAction(advice, Turn.GROW),)),)
+
+
+def _with_stale_host(findings: Sequence[Finding], stale_host: StaleHostName) -> tuple[Finding, ...]:
+    """Name the cause and the repair in the findings about failed probes. Without such findings, add a warning."""
+    actions = (ManualAction(stale_host.repair),)
+    if not any(finding.cause in _STALE_HOST_SYMPTOMS for finding in findings):
+        warning = Finding("", "announce-host-unresolvable", stale_host.message, level="warning", needs=actions)
+        return (*findings, warning)
+    explain = partial(replace, text=stale_host.message, repair="", needs=actions)
+    return tuple(explain(finding) if finding.cause in _STALE_HOST_SYMPTOMS else finding for finding in findings)
 
 
 def _with_steps(findings: Sequence[Finding], steps: Sequence[RepairStep]) -> tuple[Finding, ...]:

@@ -23,6 +23,7 @@ from valkey_bootstrap.operations.lifecycle.delete import delete_locked, delete_t
 from valkey_bootstrap.operations.lifecycle.rollback import RollbackPolicy, rollback
 from valkey_bootstrap.operations.nodes.certificate_reload import reload_certificates
 from valkey_bootstrap.operations.nodes.port_conflicts import naming_orphans
+from valkey_bootstrap.operations.observe.announced_host import check_announced_host
 from valkey_bootstrap.operations.observe.liveness import monitor_liveness
 from valkey_bootstrap.operations.plan_inputs import plan_for_site, prepare_resources
 from valkey_bootstrap.operations.security.auth_check import warn_if_open
@@ -385,6 +386,9 @@ class _ClusterCreator:
         """Report that the cluster is ready, unless seed data is still missing. Return the result."""
         await ctx.finish_data_loss_check()
         unprotected = await warn_if_open(ctx.deployment, views, self.reporter)
+        stale_host = await check_announced_host(ctx.deployment)
+        if stale_host:
+            self.reporter.warn(str(stale_host))
         state = await ctx.final_state()
         ready = not state.has(Condition.LOADING)
         seconds = self.reporter.elapsed
@@ -402,6 +406,7 @@ class _ClusterCreator:
             sources=self.options.sources,
             state=state,
             unprotected=unprotected,
+            unresolved=str(stale_host or ""),
         )
 
 

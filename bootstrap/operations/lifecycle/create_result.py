@@ -31,7 +31,7 @@ class CreateResult:
             with only the servers that it could start.
         sources: the cluster's seed data.
         state: the cluster's pending state.
-        unprotected: see `Status`.
+        unprotected, unresolved: see `Status`.
     """
 
     deployment: Deployment
@@ -45,11 +45,13 @@ class CreateResult:
     sources: Sources | None = None
     state: ClusterState = field(default_factory=ClusterState, repr=False, compare=False)
     unprotected: str = field(default="", repr=False)
+    unresolved: str = field(default="", repr=False)
 
     @property
     def status(self) -> Status:
         """The status of the cluster when it was ready."""
-        return replace(make_status(self.deployment, self.state, self.views), unprotected=self.unprotected)
+        status = make_status(self.deployment, self.state, self.views)
+        return replace(status, unprotected=self.unprotected, unresolved=self.unresolved)
 
 
 def report_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:

@@ -11,6 +11,7 @@ import anyio
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NotConverged, RuntimeUnavailable
+from valkey_bootstrap.operations.observe.announced_host import check_announced_host
 from valkey_bootstrap.operations.security.auth_check import find_open_nodes, open_warning
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
@@ -121,6 +122,8 @@ class Status(LegacyCredentialFields):
     ``unprotected`` warns that a password-protected cluster accepts unauthenticated clients, or that its Sentinels do so
     on ports that are open to other machines. Otherwise it is "".
 
+    ``unresolved`` warns that the announced host name no longer resolves to the nodes. Otherwise it is "".
+
     ``discovery`` holds the deployment mode, and the name under which Sentinels monitor the primary.
     """
 
@@ -136,6 +139,7 @@ class Status(LegacyCredentialFields):
     faults: tuple[str, ...] = ()
     unprotected: str = ""
     discovery: ModeInfo = field(default_factory=ModeInfo, repr=False)
+    unresolved: str = field(default="", repr=False)
 
     @property
     def primary(self) -> NodeStatus | None:
@@ -164,8 +168,8 @@ class Status(LegacyCredentialFields):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The messages for `gaps` and `unprotected`."""
-        return tuple(filter(None, (*map(str, self.gaps), self.unprotected)))
+        """The messages for `gaps`, `unprotected` and `unresolved`."""
+        return tuple(filter(None, (*map(str, self.gaps), self.unprotected, self.unresolved)))
 
     @property
     def stopped(self) -> tuple[str, ...]:
@@ -215,7 +219,8 @@ async def read_status(deployment: Deployment) -> Status:
         state = await observed_state(deployment, clients, views)
     status = make_status(deployment, state, await mark_stopped(deployment, views), health.refusals, before)
     open_nodes = await find_open_nodes(deployment, views)
-    return replace(status, unprotected=open_warning(deployment, open_nodes))
+    stale_host = await check_announced_host(deployment)
+    return replace(status, unprotected=open_warning(deployment, open_nodes), unresolved=str(stale_host or ""))
 
 
 async def mark_stopped(deployment: Deployment, views: Views) -> Views:

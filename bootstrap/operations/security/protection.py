@@ -499,6 +499,7 @@ async def open_deployment(record: Record, runtime: Runtime, access: Access) -> M
     whether they use TLS. If the cluster has no password, the caller's password is ignored unless it comes with a user
     name: a password from the environment usually belongs to another cluster.
     """
+    await runtime.join_network(record)
     credentials = access.credentials
     stored = await runtime.stored_secrets(record.name)
     user = record.spec.get("user")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -16,7 +16,6 @@ from docker import APIClient
 from docker.errors import NotFound
 from docker.types import LogConfig, Mount
 
-from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Container, PlannedNode
 from valkey_bootstrap.planning.server_config import (
     ACL_FILE,
@@ -29,7 +28,10 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.runtimes.base import ControlAction
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.archives import SERVER_UID, pack_files, unpack_file, unpack_file_head
-from valkey_bootstrap.runtimes.engine.inventory import UP_STATES, find_container, find_network
+from valkey_bootstrap.runtimes.engine.facts import namespace_owner
+from valkey_bootstrap.runtimes.engine.infra import ensure_infra, start_infra
+from valkey_bootstrap.runtimes.engine.inventory import UP_STATES, find_container, find_infra, find_network
+from valkey_bootstrap.runtimes.engine.networks import own_namespace_options, reconnect, shared_namespace_options
 from valkey_bootstrap.runtimes.engine.sdk_errors import control_error, engine_errors, not_running_error, start_error
 from valkey_bootstrap.runtimes.file_locks import cluster_deleted_error
 from valkey_bootstrap.runtimes.nodes_conf import repair_shard_ids, strip_availability_zones
@@ -62,7 +64,7 @@ def start_node(
     if network is None or node.container is None:
         raise cluster_deleted_error(name)
     with engine_errors(f"start {node.name}", map_error=partial(start_error, node)):
-        container = find_container(api, name, node.name)
+        container = _find_usable_container(api, name, node)
         if container is not None and container["State"] in UP_STATES:
             return
         if container is None:
@@ -71,13 +73,14 @@ def start_node(
             container_id = _create_container(api, network, node, node.container, server)
         else:
             container_id = container["Id"]
-            if not _is_attached(container, network):
-                # The network was pruned while the container was stopped, and has been recreated.
-                api.connect_container_to_network(container_id, network["Id"], ipv4_address=node.container.address)
+            if node.container.infra is None:
+                reconnect(api, container, network, node.container.address)
             files = {**_repaired_files(api, container_id), **files}
         if ACL_FILE in files and _read_file(api, container_id, ACL_FILE):
             files = {file: content for file, content in files.items() if file != ACL_FILE}
         _copy_files(api, container_id, files, has_volume=bool(node.container.volume))
+        if node.container.infra is not None:
+            start_infra(api, network, node.container)
         api.start(container_id)
 
 
@@ -87,8 +90,20 @@ def ensure_container(api: APIClient, name: str, node: PlannedNode, server: Serve
     if network is None or node.container is None:
         raise cluster_deleted_error(name)
     with engine_errors(f"create {node.name}", map_error=partial(start_error, node)):
-        if find_container(api, name, node.name) is None:
+        if _find_usable_container(api, name, node) is None:
             _create_container(api, network, node, node.container, server)
+
+
+def _find_usable_container(api: APIClient, name: str, node: PlannedNode) -> dict[str, Any] | None:
+    """Return a node's container. If it can never start because its infra container is gone, remove it instead."""
+    container = find_container(api, name, node.name)
+    if container is None or container["State"] in UP_STATES or node.container is None or node.container.infra is None:
+        return container
+    infra = find_infra(api, name)
+    if infra is not None and namespace_owner(api.inspect_container(container["Id"])) == infra["Id"]:
+        return container
+    api.remove_container(container["Id"])
+    return None
 
 
 def control_node(api: APIClient, name: str, node: str, action: ControlAction) -> Callable[[], bool]:
@@ -205,11 +220,16 @@ def _create_container(
         # Podman ignores the labels of a mount.
         api.create_volume(planned.volume, labels=node_labels)
         mounts = [Mount(VOLUME_DIR, planned.volume, no_copy=True)]
+    image = planned.image
+    if server is not None and server.build and server.path == image:
+        node_labels = {**node_labels, labels.PROGRAM: dump_binary_info(server)}
+        image = _image_reference(api, server)
+    if planned.infra is None:
+        network_options = own_namespace_options(api, node.name, planned)
+    else:
+        network_options = shared_namespace_options(ensure_infra(api, network, planned, image))
     host_config = api.create_host_config(
-        # Use the name: with the network's id, the container could never start again after the network is pruned.
-        network_mode=network["Name"],
-        port_bindings=_port_bindings(planned.published),
-        extra_hosts=dict(planned.hosts) or None,
+        **network_options.host_config,
         mounts=mounts,
         mem_limit=planned.memory or None,
         memswap_limit=planned.memory or None,
@@ -225,23 +245,16 @@ def _create_container(
         read_only=bool(planned.volume),
         log_config=LogConfig(type=LogConfig.types.JSON, config={"max-size": MAX_LOG_SIZE, "max-file": "2"}),
     )
-    endpoint_config = api.create_endpoint_config(ipv4_address=planned.address)
-    image = planned.image
-    if server is not None and server.build and server.path == image:
-        node_labels = {**node_labels, labels.PROGRAM: dump_binary_info(server)}
-        image = _image_reference(api, server)
     container = api.create_container(
         image=image,
         name=node.name,
-        hostname=node.name,
         user=f"{SERVER_UID}:{SERVER_UID}",
         # Bypass the image's entry point, which starts as root to change file ownership before it drops privileges.
         entrypoint=[planned.program],
         command=server_arguments(node, DATA_DIR),
-        ports=[(address.port, "tcp") for address in planned.published],
         host_config=host_config,
-        networking_config={"EndpointsConfig": {network["Name"]: endpoint_config}},
         labels=node_labels,
+        **network_options.container,
     )
     return str(container["Id"])
 
@@ -263,16 +276,3 @@ def _has_volume(api: APIClient, volume: str) -> bool:
     except NotFound:
         return False
     return True
-
-
-def _port_bindings(published: Sequence[Address]) -> dict[int | str, list[tuple[str, int]]]:
-    bindings: dict[int | str, list[tuple[str, int]]] = {}
-    for address in published:
-        bindings.setdefault(f"{address.port}/tcp", []).append((address.host, address.port))
-    return bindings
-
-
-def _is_attached(container: Mapping[str, Any], network: Mapping[str, Any]) -> bool:
-    networks = container["NetworkSettings"]["Networks"].values()
-    # Podman reports the name of a network as its id.
-    return any(attachment.get("NetworkID") in (network["Id"], network["Name"]) for attachment in networks)

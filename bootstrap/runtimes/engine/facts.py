@@ -7,11 +7,12 @@ import re
 import socket
 import sys
 from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
-from valkey_bootstrap.planning.site import EngineLocation
+from valkey_bootstrap.planning.site import EngineLocation, EngineProduct
 from valkey_bootstrap.runtimes import local_ports
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.connection import engine_endpoint, engine_hostname
@@ -21,6 +22,9 @@ _SHORT_ID_DIGITS = 12
 _CONTAINER_HOSTNAME = re.compile("[0-9a-f]{12}")
 """The default host name of a container: the first 12 digits of its id."""
 
+
+_LIMA_HOSTNAME = re.compile("colima|(colima|lima)-.+")
+"""The host name of a virtual machine of Colima or Lima, which also run on Linux."""
 
 _CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")
 """Files that Docker and Podman create in every container."""
@@ -34,6 +38,19 @@ PUBLISHES_LOCALLY: frozenset[EngineLocation] = frozenset({"local", "rootless", "
 
 def is_docker_desktop(info: Mapping[str, Any]) -> bool:
     return "Docker Desktop" in str(info.get("OperatingSystem"))
+
+
+def engine_product(info: Mapping[str, Any]) -> EngineProduct:
+    if "BuildahVersion" in info:
+        return "podman"
+    if info.get("Name") == "lima-rancher-desktop" or "Rancher Desktop" in str(info.get("OperatingSystem")):
+        return "rancher-desktop"
+    return "docker"
+
+
+def _is_rootless(info: Mapping[str, Any]) -> bool:
+    # Podman 4.3 has a field of its own, but not Docker's security option.
+    return info.get("Rootless") is True or any("rootless" in option for option in info.get("SecurityOptions") or ())
 
 
 def classify_location(
@@ -51,7 +68,7 @@ def classify_location(
     nested = bool(container) and any(container_id.startswith(container) for container_id in containers)
     # Check for Docker Desktop first: even with a TCP address, it publishes ports on this machine.
     if is_docker_desktop(info):
-        return "nested" if nested else "desktop"
+        return "dev-container" if nested else "desktop"
     name = str(info.get("Name"))
     if not host.startswith(("unix://", "npipe://", "/")) and name != machine:
         both_in_containers = container and _CONTAINER_HOSTNAME.fullmatch(name)
@@ -59,11 +76,11 @@ def classify_location(
             return "dind" if both_in_containers else "remote"
         # The engine's container and this one share a network. So this process reaches the networks that the engine
         # creates, as it would on any Linux machine.
-    if system != "linux":
-        return "desktop"
     if nested:
-        return "nested"
-    if any("rootless" in option for option in info.get("SecurityOptions") or ()):
+        return "dev-container" if _is_rootless(info) else "nested"
+    if system != "linux" or (_LIMA_HOSTNAME.fullmatch(name) and name != machine):
+        return "desktop"
+    if _is_rootless(info):
         return "rootless"
     return "local"
 
@@ -77,12 +94,17 @@ def detect_location(info: Mapping[str, Any], containers: Sequence[Mapping[str, A
     """
     isolated_ids = [entry["Id"] for entry in containers if (entry.get("HostConfig") or {}).get("NetworkMode") != "host"]
     machine = socket.gethostname()
-    container = ""
-    if any(Path(entry).exists() for entry in _CONTAINER_MARKERS):
-        container = own_container_id(_MOUNTS.read_text(), machine)
+    container = detect_own_container()
     return classify_location(
         engine_endpoint(), info, isolated_ids, machine=machine, system=sys.platform, container=container
     )
+
+
+def detect_own_container() -> str:
+    """Return the id or id prefix of the container whose network this process uses, or "" outside of containers."""
+    if sys.platform == "linux" and any(Path(entry).exists() for entry in _CONTAINER_MARKERS):
+        return own_container_id(_MOUNTS.read_text(), socket.gethostname())
+    return ""
 
 
 def own_container_id(mounts: str, machine: str) -> str:
@@ -120,9 +142,22 @@ def network_subnets(networks: Sequence[Mapping[str, Any]]) -> set[str]:
     return {str(ipaddress.ip_network(entry["Subnet"], strict=False)) for entry in configs if entry.get("Subnet")}
 
 
+def namespace_owner(container: Mapping[str, Any]) -> str:
+    """Return the id of the container whose network namespace this one shares, or "". It needs `inspect` data."""
+    kind, _, owner = str(container["HostConfig"].get("NetworkMode")).partition(":")
+    return owner if kind == "container" else ""
+
+
+def is_in_namespace_of(container: Mapping[str, Any], owner: Mapping[str, Any]) -> bool:
+    """Return whether a container is still in its owner's network namespace, which is replaced at each start."""
+    started_at = datetime.fromisoformat(container["State"]["StartedAt"])
+    return bool(owner["State"]["Running"]) and datetime.fromisoformat(owner["State"]["StartedAt"]) <= started_at
+
+
 def server_from_inspect(inspected: Mapping[str, Any], log: str) -> Server:
     """Build a server's state from its container's `inspect` data and its log."""
     settings = inspected["NetworkSettings"]
+    networks = settings.get("Networks") or {}
     bindings = {
         int(port.partition("/")[0]): host_bindings for port, host_bindings in (settings.get("Ports") or {}).items()
     }
@@ -130,7 +165,7 @@ def server_from_inspect(inspected: Mapping[str, Any], log: str) -> Server:
         state=_server_state(inspected),
         detail=_server_detail(inspected),
         container=inspected["Name"].lstrip("/"),
-        addresses=tuple(network["IPAddress"] for network in settings["Networks"].values() if network.get("IPAddress")),
+        addresses=tuple(network["IPAddress"] for network in networks.values() if network.get("IPAddress")),
         published={
             port: tuple(Address(binding["HostIp"], int(binding["HostPort"])) for binding in host_bindings or ())
             for port, host_bindings in bindings.items()

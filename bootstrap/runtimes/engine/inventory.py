@@ -16,9 +16,9 @@ from typing import Any
 from docker import APIClient
 from docker.errors import APIError, NotFound
 
-from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
+from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.site import Engine, EngineLocation, Host, ServerInfo, Site
+from valkey_bootstrap.planning.site import Engine, EngineLocation, EngineProduct, Host, ServerInfo, Site
 from valkey_bootstrap.runtimes import addresses, local_ports
 from valkey_bootstrap.runtimes.base import LOG_LINES, Record
 from valkey_bootstrap.runtimes.engine import labels
@@ -26,8 +26,10 @@ from valkey_bootstrap.runtimes.engine.connection import engine_endpoint, engine_
 from valkey_bootstrap.runtimes.engine.facts import (
     PUBLISHES_LOCALLY,
     detect_location,
-    is_docker_desktop,
+    engine_product,
+    is_in_namespace_of,
     is_reachable_at,
+    namespace_owner,
     network_subnets,
     server_from_inspect,
     taken_ports,
@@ -54,8 +56,8 @@ def engine_id(api: APIClient) -> str:
     with engine_errors("report its id"):
         info = api.info()
     raw_id = str(info.get("ID") or "unknown")
-    if "BuildahVersion" in info:
-        # This is Podman, which generates a new id for every response.
+    if engine_product(info) == "podman":
+        # Podman generates a new id for every response.
         raw_id = sha256(f"{info['Name']} {info['DockerRootDir']}".encode()).hexdigest()
     return "engine-" + re.sub(r"\W", "", raw_id)[:12].lower()
 
@@ -81,13 +83,6 @@ def survey_engine(
         containers = api.containers(all=True)
         networks = api.networks()
     location = detect_location(info, containers)
-    if location == "nested" and is_docker_desktop(info):
-        # Docker Desktop publishes ports only on the host, outside the virtual machine in which all containers run.
-        raise RuntimeUnavailable(
-            "inside a container of Docker Desktop, this command cannot connect to the servers that it would start",
-            code="inside-desktop",
-            hint="run it on the machine itself, or use --runtime process",
-        )
     machine = engine_hostname(engine_endpoint())
     server, assumptions = images.detect_server(image, recorded.build if recorded else "")
     modules = recorded.modules if recorded else images.list_modules(server)
@@ -100,17 +95,19 @@ def survey_engine(
         ephemeral_ports=local_ports.ephemeral_ports(),
         seed=secrets.randbelow(2**32),
         assumptions=assumptions,
-        engine=_describe_engine(location, version, machine, network_subnets(networks)),
+        engine=_describe_engine(location, version, machine, network_subnets(networks), engine_product(info)),
         names=addresses.resolve_hosts({*names, machine}),
     )
 
 
-def _describe_engine(location: EngineLocation, version: str, machine: str, used_subnets: set[str]) -> Engine:
+def _describe_engine(
+    location: EngineLocation, version: str, machine: str, used_subnets: set[str], product: EngineProduct
+) -> Engine:
     free_neighbours = 0
     if location == "local":
         used_subnets = used_subnets.union(addresses.routed_subnets())
         free_neighbours = addresses.free_neighbour_entries()
-    return Engine(location, version, machine, tuple(sorted(used_subnets)), free_neighbours)
+    return Engine(location, version, machine, tuple(sorted(used_subnets)), free_neighbours, product)
 
 
 def list_records(api: APIClient, name: str | None = None) -> tuple[Record, ...]:
@@ -195,17 +192,32 @@ def _has_node_name(container: Mapping[str, Any]) -> bool:
     return f"/{container['Labels'].get(labels.NODE)}" in container["Names"]
 
 
-def connected_nodes(api: APIClient, cluster: str) -> set[str]:
-    """Return the nodes whose containers are running and on a network. Without one, published ports are lost.
+def is_infra(container: Mapping[str, Any]) -> bool:
+    return f"/{container['Labels'].get(labels.INFRA)}" in container["Names"]
+
+
+def find_infra(api: APIClient, cluster: str) -> dict[str, Any] | None:
+    """Return the infra container's entry in the engine's container list, or None. SDK errors are raised unchanged."""
+    labelled = api.containers(all=True, filters={"label": [f"{labels.CLUSTER}={cluster}", labels.INFRA]})
+    return next(filter(is_infra, labelled), None)
+
+
+def nodes_holding_ports(api: APIClient, cluster: str, nodes: Collection[str]) -> set[str]:
+    """Return the nodes whose ports are held by their own containers, or by their infra container.
 
     A container with a node's labels but a different name is treated as renamed, unless another has the node's name.
     """
     with engine_errors(f"list the containers of {cluster}"):
         labelled = api.containers(all=True, filters={"label": f"{labels.CLUSTER}={cluster}"})
+    for infra in filter(is_infra, labelled):
+        return set(nodes) if _holds_ports(infra) else set()
     by_node = {entry["Labels"].get(labels.NODE, ""): entry for entry in sorted(labelled, key=_has_node_name)}
-    return {
-        node for node, entry in by_node.items() if entry["State"] in UP_STATES and entry["NetworkSettings"]["Networks"]
-    }
+    return {node for node, entry in by_node.items() if _holds_ports(entry)}
+
+
+def _holds_ports(container: Mapping[str, Any]) -> bool:
+    # Without a network, published ports are lost.
+    return container["State"] in UP_STATES and bool(container["NetworkSettings"]["Networks"])
 
 
 def list_taken_ports(api: APIClient, location: EngineLocation) -> dict[int, str]:
@@ -277,8 +289,19 @@ def _inspect_server(api: APIClient, container: str) -> tuple[Server, int] | None
         inspected = api.inspect_container(container)
     except NotFound:
         return None
+    if namespace_owner(inspected):
+        inspected["NetworkSettings"] = _shared_network_settings(api, inspected)
     log = read_log(api, container, tail=LOG_LINES) or b""
     return server_from_inspect(inspected, log.decode(errors="replace")), int(inspected["State"]["Pid"])
+
+
+def _shared_network_settings(api: APIClient, container: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the addresses and ports that a container has through another one. It loses them if that one stops."""
+    with suppress(NotFound):
+        owner = api.inspect_container(namespace_owner(container))
+        if is_in_namespace_of(container, owner):
+            return dict(owner["NetworkSettings"])
+    return {}
 
 
 def read_log(api: APIClient, container: str, **options: Any) -> bytes | None:

@@ -123,6 +123,7 @@ def _check_names_free(api: APIClient, plan: Plan) -> None:
     """Raise `Conflict` if a resource with a planned name exists and does not belong to the cluster."""
     assert plan.network is not None
     containers = {node.name for node in plan.nodes}
+    containers |= {node.container.infra.name for node in plan.nodes if node.container and node.container.infra}
     volumes = {node.container.volume for node in plan.nodes if node.container and node.container.volume}
     with engine_errors("list networks, containers and volumes"):
         resources = [
@@ -144,6 +145,8 @@ def _create_network(api: APIClient, network: Network, plan: Plan, created_at: st
         api.create_network(
             network.name,
             driver="bridge",
+            # Any other network could become the default route of an attached container, and break its connections.
+            internal=plan.announcement is not None and plan.announcement.attached,
             ipam=IPAMConfig(
                 pool_configs=[IPAMPool(subnet=network.subnet, iprange=network.clients, gateway=network.gateway)]
             ),

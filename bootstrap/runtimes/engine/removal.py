@@ -14,7 +14,8 @@ from docker.errors import APIError, NotFound
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.runtimes.engine import labels
-from valkey_bootstrap.runtimes.engine.inventory import list_containers
+from valkey_bootstrap.runtimes.engine.inventory import find_infra, list_containers
+from valkey_bootstrap.runtimes.engine.networks import detach_dev_containers
 from valkey_bootstrap.runtimes.engine.sdk_errors import API_SECONDS, engine_errors, engine_message, is_disk_full
 from valkey_bootstrap.runtimes.engine.sidecar import PROBE_LABEL
 
@@ -22,11 +23,15 @@ ENDPOINT_SECONDS = 5.0
 """Seconds that an engine may take to release the address of an exited container."""
 
 
+ResourceKind = Literal["container", "infra container", "volume", "network"]
+"""The kinds of resources in the order of their removal: a resource that is in use cannot be removed."""
+
+
 @dataclass(frozen=True, slots=True)
 class OwnedResource:
     """A container, volume or network that this tool created, and the node that it belongs to ("" for none)."""
 
-    kind: Literal["container", "volume", "network"]
+    kind: ResourceKind
     id: str
     name: str
     node: str = ""
@@ -42,6 +47,9 @@ def list_owned_resources(api: APIClient, name: str, nodes: Collection[str] | Non
             OwnedResource("container", item["Id"], item["Names"][0].lstrip("/"), item["Labels"].get(labels.NODE, ""))
             for item in (*list_containers(api, filters), *api.containers(all=True, filters=probe_filters))
         ]
+        infra = find_infra(api, name)
+        if infra is not None:
+            containers.append(OwnedResource("infra container", infra["Id"], infra["Labels"][labels.INFRA]))
         volumes = [
             OwnedResource("volume", item["Name"], item["Name"], (item.get("Labels") or {}).get(labels.NODE, ""))
             for item in api.volumes(filters=filters).get("Volumes") or ()
@@ -56,11 +64,12 @@ def remove_resource(api: APIClient, resource: OwnedResource) -> str:
     """Remove a resource by id. Return "" on success, or else the reason for the failure."""
     try:
         with engine_errors("remove it"), suppress(NotFound):
-            if resource.kind == "container":
+            if resource.kind in ("container", "infra container"):
                 _remove_container(api, resource.id)
             elif resource.kind == "volume":
                 api.remove_volume(resource.id, force=True)
             else:
+                detach_dev_containers(api, resource.name)
                 return _remove_network(api, resource.id)
     except BootstrapError as error:
         return error.message

@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate, ParamSpec, TypeVar, get_args
 
 import anyio
 from docker import APIClient
@@ -42,9 +42,9 @@ from valkey_bootstrap.runtimes.engine.containers import (
     start_node,
 )
 from valkey_bootstrap.runtimes.engine.images import Images
+from valkey_bootstrap.runtimes.engine.infra import stop_unused_infra
 from valkey_bootstrap.runtimes.engine.inventory import (
     RUNTIME_KIND,
-    connected_nodes,
     engine_id,
     engine_version,
     find_servers_at,
@@ -53,13 +53,15 @@ from valkey_bootstrap.runtimes.engine.inventory import (
     list_servers,
     list_taken_ports,
     locate_engine,
+    nodes_holding_ports,
     survey_engine,
 )
 from valkey_bootstrap.runtimes.engine.logs import read_log_after, read_node_log
 from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin, can_enter_netns
 from valkey_bootstrap.runtimes.engine.network_faults import cannot_partition_error, set_blocked, set_connected
+from valkey_bootstrap.runtimes.engine.networks import attach_dev_container, require_route
 from valkey_bootstrap.runtimes.engine.preparation import prepare_network, replace_record, replace_state
-from valkey_bootstrap.runtimes.engine.removal import OwnedResource, list_owned_resources, remove_resource
+from valkey_bootstrap.runtimes.engine.removal import OwnedResource, ResourceKind, list_owned_resources, remove_resource
 from valkey_bootstrap.runtimes.engine.sdk_errors import API_SECONDS, engine_errors
 from valkey_bootstrap.runtimes.engine.sidecar import SidecarOrigin
 from valkey_bootstrap.runtimes.exit_wait import wait_for_exit
@@ -167,6 +169,8 @@ class EngineRuntime:
         if record and not self._replaces_server:
             recorded = record.program
         site = await self._call(survey_engine, self._images, image, names, recorded)
+        if record and site.engine:
+            require_route(record, site.engine.place)
         self._server = site.server
         self._location = site.engine.place if site.engine else None
         return site
@@ -178,8 +182,8 @@ class EngineRuntime:
         return await self._call(list_records, name)
 
     async def are_running(self, name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
-        connected = await self._call(connected_nodes, name)
-        return {node: node in connected for node in nodes}
+        holding = await self._call(nodes_holding_ports, name, nodes)
+        return {node: node in holding for node in nodes}
 
     async def port_holders(self, ports: Collection[int]) -> Mapping[int, str]:
         taken = await self._call(list_taken_ports, await self._locate())
@@ -205,6 +209,11 @@ class EngineRuntime:
             # An earlier cluster of the same name may have left secrets behind.
             await in_thread(remove_secret_files, await self._secrets_dir(plan.name))
         return await self._call(prepare_network, self._images, plan, self._owner)
+
+    async def join_network(self, record: Record) -> None:
+        if record.announcement is not None and record.announcement.attached:
+            require_route(record, await self._locate())
+            await self._call(attach_dev_container, record.name)
 
     async def amend(self, plan: Plan) -> None:
         await self._call(replace_record, self._images, plan)
@@ -244,6 +253,7 @@ class EngineRuntime:
         has_exited = await in_thread(send_signal)
         if action in ("stop", "kill"):
             await wait_for_exit(node, has_exited, send_signal, timeout=timeout)
+            await self._call(stop_unused_infra, name)
 
     async def cut(self, record: Record, nodes: Collection[str], *, undo: bool = False) -> None:
         assert record.network is not None, "containers have a network"
@@ -296,8 +306,7 @@ class EngineRuntime:
             if reason:
                 leftovers.append(f"{resource.kind} {resource.name} ({reason})")
 
-        # Containers are removed first, because a volume or a network that is in use cannot be removed.
-        for kind in ("container", "volume", "network"):
+        for kind in get_args(ResourceKind):
             await run_concurrently(partial(try_remove, resource) for resource in resources if resource.kind == kind)
         if nodes is None and not leftovers:
             await in_thread(remove_secret_files, await self._secrets_dir(name))
