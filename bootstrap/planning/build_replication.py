@@ -37,7 +37,7 @@ from valkey_bootstrap.planning.server_config import (
 from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports, sentinel_name
-from valkey_bootstrap.planning.subnets import Network, choose_network
+from valkey_bootstrap.planning.subnets import Network, choose_network, infra_name
 from valkey_bootstrap.planning.text import plural
 
 _SHARED_SETTING_PREFIX = "tls-"
@@ -128,7 +128,7 @@ def _with_reserved_ports(site: Site, ports: Iterable[int], holder: str) -> Site:
 def _with_infra_container(nodes: Sequence[PlannedNode], name: str, network: Network) -> Iterator[PlannedNode]:
     """Yield the nodes, with their containers in one network namespace."""
     infra = InfraContainer(
-        name=f"{name}-infra",
+        name=infra_name(name),
         published=tuple(node.addresses.host for node in nodes),
         aliases=tuple(node.name for node in nodes),
     )

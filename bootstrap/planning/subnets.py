@@ -60,6 +60,10 @@ def network_name(cluster: str) -> str:
     return f"{cluster}-net"
 
 
+def infra_name(cluster: str) -> str:
+    return f"{cluster}-infra"
+
+
 def make_network(cluster: str, subnet: IPv4Network) -> Network:
     _, clients = subnet.subnets(prefixlen_diff=1)
     return Network(network_name(cluster), str(subnet), str(subnet[1]), str(clients))

@@ -101,11 +101,13 @@ def error_code(function, *args):
 
 
 @pytest.mark.docker
-async def test_no_addresses_for_the_network(containers):
+async def test_containers_get_an_address_map(containers):
     async with valkey_bootstrap.cluster(**two_primaries(containers, nodes=1, announce="client-address")) as cluster:
         assert cluster.endpoints()[0].host == "127.0.0.1"
-        for use in (cluster.endpoints, cluster.connection_kwargs):
-            assert error_code(use, "network") == "no-such-audience"
+        (inside,) = cluster.endpoints("network")
+        assert inside.host == containers.node(0)
+        address_remap = cluster.connection_kwargs("network")["address_remap"]
+        assert address_remap(("127.0.0.1", inside.port)) == (inside.host, inside.port)
 
 
 @pytest.mark.sampled("process")

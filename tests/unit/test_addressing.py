@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 from valkey_bootstrap.planning.addressing import (
     HOST_GATEWAY,
     LOOPBACK,
@@ -596,7 +596,7 @@ def test_a_strategy_serves_the_audience_that_is_asked_for(
             "rootless",
             {"audience": "both"},
             "not possible: Docker is rootless, so containers on the cluster's network cannot connect",
-            "--announce-host",
+            "export --audience network",
         ),
         (
             "desktop",
@@ -633,3 +633,29 @@ def test_addresses_of_containers_that_only_they_can_use() -> None:
     where = apply_strategy(chosen, "valkey1", 6380, "172.28.0.3", "172.28.0.1").addresses
     assert where.control == Address("127.0.0.1", 6380), "the only way from here"
     assert where.announced == where.meet == Address("172.28.0.3", 6380)
+
+
+@pytest.mark.parametrize(
+    ("machine", "product"), [("localhost", "docker"), ("127.0.0.1", "docker"), ("me.lan", "rancher-desktop")]
+)
+def test_no_name_is_announced_that_containers_could_not_use(machine, product):
+    engine = Engine("desktop", "28.0.0", machine, product=product)
+    site = replace(Site.assumed(), engine=engine, names={machine: MAPPED})
+    assert choose_announcement(ClusterSpec(), site).strategy == "client-address"
+
+
+def test_a_plain_server_serves_both_audiences_without_an_address_map():
+    assert choose("desktop", mode="standalone", audience="both").strategy == "client-address"
+
+
+@pytest.mark.parametrize("asked", [{"announce": "gateway"}, {"announce_host": "me.lan"}, {"expose": "192.168.1.5"}])
+def test_a_dev_container_cannot_use_published_ports(asked):
+    assert choose("dev-container", audience="both").attached
+    with pytest.raises(RuntimeUnavailable, match="is not possible") as refused:
+        choose("dev-container", **asked)
+    assert refused.value.code == "inside-desktop"
+
+
+def test_users_of_podman_are_not_told_to_upgrade_docker():
+    (warning,) = announcement_warnings(choose("local"), ClusterSpec(), Engine("local", "4.3.1", product="podman"))
+    assert warning.endswith("block them with a firewall, or use rootless Podman")

@@ -5,20 +5,17 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import anyio
 import pytest
-from docker import APIClient
 
-from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import Engine, EngineLocation, ServerInfo, server_from_tag
 from valkey_bootstrap.planning.subnets import choose_network
 from valkey_bootstrap.runtimes import addresses
-from valkey_bootstrap.runtimes.engine import facts, inventory
+from valkey_bootstrap.runtimes.engine import facts
 from valkey_bootstrap.runtimes.engine.archives import pack_files, unpack_file
 from valkey_bootstrap.runtimes.engine.facts import (
     classify_location,
@@ -27,8 +24,7 @@ from valkey_bootstrap.runtimes.engine.facts import (
     own_container_id,
     taken_ports,
 )
-from valkey_bootstrap.runtimes.engine.images import Images, _update_layer_progress
-from valkey_bootstrap.runtimes.engine.inventory import survey_engine
+from valkey_bootstrap.runtimes.engine.images import _update_layer_progress
 from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin
 from valkey_bootstrap.runtimes.engine.sidecar import parse_probe_log
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
@@ -38,6 +34,13 @@ SOCKET = "unix:///var/run/docker.sock"
 LINUX = {"OperatingSystem": "Debian GNU/Linux 12 (bookworm)", "Name": "me", "SecurityOptions": ["name=seccomp"]}
 DESKTOP = {"OperatingSystem": "Docker Desktop", "Name": "docker-desktop", "SecurityOptions": ["name=seccomp"]}
 ROOTLESS = {**LINUX, "SecurityOptions": ["name=seccomp,profile=default", "name=rootless", "name=cgroupns"]}
+ROOTLESS_PODMAN = {
+    **LINUX,
+    "SecurityOptions": ["name=seccomp,profile=default"],
+    "Rootless": True,
+    "BuildahVersion": "1.28.2",
+}
+"""Recorded from Podman 4.3.1."""
 MINIMAL_INFO = {"Name": "me", "SecurityOptions": None}
 OURS = "0123456789ab"
 
@@ -54,6 +57,9 @@ OURS = "0123456789ab"
         # Reached over TCP, but on this machine.
         ("tcp://127.0.0.1:2375", LINUX, "linux", False, "local"),
         ("unix:///run/user/1000/docker.sock", ROOTLESS, "linux", False, "rootless"),
+        (SOCKET, ROOTLESS_PODMAN, "linux", False, "rootless"),
+        (SOCKET, {**ROOTLESS_PODMAN, "Rootless": False}, "linux", False, "local"),
+        (SOCKET, {**LINUX, "Name": "colima"}, "linux", False, "desktop"),
         ("unix:///home/me/.docker/desktop/docker.sock", DESKTOP, "linux", False, "desktop"),
         (SOCKET, DESKTOP, "darwin", False, "desktop"),
         ("npipe:////./pipe/docker_engine", DESKTOP, "win32", False, "desktop"),
@@ -71,8 +77,8 @@ OURS = "0123456789ab"
         ("tcp://172.18.0.2:2375", {**LINUX, "Name": "b1946ac92492"}, "linux", False, "remote"),
         # The engine's socket mounted into a container, or an engine of its own in one.
         (SOCKET, {**LINUX, "Name": "outside"}, "linux", True, "nested"),
-        (SOCKET, {**ROOTLESS, "Name": "outside"}, "linux", True, "nested"),
-        (SOCKET, DESKTOP, "linux", True, "nested"),
+        (SOCKET, {**ROOTLESS, "Name": "outside"}, "linux", True, "dev-container"),
+        (SOCKET, DESKTOP, "linux", True, "dev-container"),
     ],
 )
 def test_where_an_engine_runs(
@@ -122,13 +128,12 @@ def test_a_container_on_the_network_of_its_machine_reaches_what_the_machine_does
     assert detect_location(LINUX, [listed]) == place
 
 
-def test_no_cluster_is_planned_inside_a_container_of_docker_desktop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inventory, "detect_location", lambda *_: "nested")
-    api = SimpleNamespace(info=lambda: DESKTOP, version=lambda: {"Version": "28.0.0"}, networks=list)
-    api.containers = lambda **_: []
-    with pytest.raises(RuntimeUnavailable) as caught:
-        survey_engine(cast("APIClient", api), cast("Images", None), "valkey", ())
-    assert caught.value.code == "inside-desktop"
+@pytest.mark.parametrize(
+    ("info", "product"),
+    [(DESKTOP, "docker"), (ROOTLESS_PODMAN, "podman"), ({**LINUX, "Name": "lima-rancher-desktop"}, "rancher-desktop")],
+)
+def test_the_product_of_an_engine(info, product):
+    assert facts.engine_product(info) == product
 
 
 def container(name: str, *ports: dict[str, Any], **labels: str) -> dict[str, Any]:

@@ -102,6 +102,7 @@ async def test_a_server_that_cannot_stop_yet_is_signalled_again_and_never_killed
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(EngineRuntime, "_api", engine)
+    monkeypatch.setattr("valkey_bootstrap.runtimes.engine.infra.find_infra", lambda *_: None)
     monkeypatch.setattr(exit_wait, "RESEND_SECONDS", 0)
     await EngineRuntime().control("t", "t0", "stop")
     assert engine.signals == ["SIGTERM", "SIGTERM"]
@@ -217,7 +218,8 @@ class RetainingEngine:
 
     def containers(self, *, filters: Mapping[str, str], **_: Any) -> list[Mapping[str, Any]]:
         label, value = filters["label"].split("=")
-        return [each for each in self.created if each["Labels"].get(label) == value]
+        named = [each for each in self.created if re.search(filters.get("name", ""), each["Names"][0])]
+        return [each for each in named if each["Labels"].get(label) == value]
 
     def networks(self, **_: Any) -> list[Any]:
         return []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 from typing import Any, get_args
 
 import pytest
@@ -352,9 +353,18 @@ async def test_clients_of_the_api_start_with_any_node_and_map_addresses() -> Non
     assert 'RedisCluster(host="127.0.0.1", port=7000, address_remap=lambda node: ("127.0.0.1", node[1]))' in text
 
 
-def test_an_audience_without_addresses_is_refused() -> None:
-    with pytest.raises(UsageError, match="clients in containers cannot reach") as refused:
-        make_client_access(planned(announce="client-address"), "network")
+def test_containers_map_loopback_addresses_to_node_names():
+    plan = planned(announce="client-address")
+    access = make_client_access(plan, "network")
+    assert access.remap == {Address("127.0.0.1", node.port): Address(node.name, node.port) for node in plan.nodes}
+    assert access.addresses[0] == Address(plan.nodes[0].name, plan.nodes[0].port)
+    assert make_client_access(plan, "host").remap == {}
+
+
+def test_nodes_without_names_have_no_address_for_containers():
+    nodes = [SimpleNamespace(addresses=node.addresses) for node in planned(announce="client-address").nodes]
+    with pytest.raises(UsageError, match="clients in containers have no address") as refused:
+        make_client_access(SimpleNamespace(name="shop", nodes=nodes, credentials=Credentials()), "network")
     assert refused.value.code == "no-such-audience"
 
 

@@ -272,7 +272,7 @@ def test_a_label_that_is_missing_is_rejected(label: str) -> None:
         {"network": {"name": "x"}},
         {"network": "x"},
         {"created_at": ...},
-        {"format_version": 4},
+        {"format_version": 5},
         {"state": 7},
         {"state": {"faults": []}},
         {"base_port": ...},

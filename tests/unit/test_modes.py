@@ -123,12 +123,31 @@ def test_containers_publish_no_bus_port(announce):
         assert {address.port for address in node.container.published} == {node.port}
 
 
-def test_sentinels_are_refused_where_their_addresses_would_not_work():
-    site = replace(Site.assumed(), engine=Engine("rootless", "28.0.0"))
-    assert plan(site=site, mode="standalone", replicas=1).announcement.strategy == "client-address"
-    with pytest.raises(UsageError, match="cannot reach") as raised:
-        plan(site=site, mode="sentinel")
-    assert "--runtime process" in raised.value.cli_hint
+def test_sentinels_share_a_namespace_where_only_published_ports_are_reachable():
+    group = plan(site=replace(Site.assumed(), engine=Engine("rootless", "28.0.0")), mode="sentinel")
+    (infra,) = {node.container.infra for node in group.nodes}
+    assert infra.published == tuple(node.addresses.handed_out for node in group.nodes)
+    assert {address.host for address in infra.published} == {"127.0.0.1"}
+    assert infra.name in [resource.name for resource in group.creations]
+
+
+@pytest.mark.parametrize(
+    ("place", "mode", "version"),
+    [
+        ("desktop", "cluster", 1),
+        ("desktop", "standalone", 3),
+        ("local", "sentinel", 3),
+        ("desktop", "sentinel", 4),
+        ("dev-container", "cluster", 4),
+    ],
+)
+def test_only_new_network_layouts_have_a_new_record_format(place, mode, version):
+    planned = plan(site=replace(Site.assumed(), engine=Engine(place, "28.0.0")), mode=mode)
+    text = dump_record(planned, created_at="", owner={})
+    document = json.loads(text)
+    assert document["format_version"] == version
+    assert {"attached", "shared_namespace"}.isdisjoint(document["announcement"]) == (version < 4)
+    assert load_record(text, runtime="docker", directory="").announcement == planned.announcement
 
 
 def test_a_sentinel_knows_everything_from_its_file():

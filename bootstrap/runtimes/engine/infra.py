@@ -48,7 +48,7 @@ def ensure_infra(api: APIClient, network: Mapping[str, Any], planned: Container,
             entrypoint=[planned.program],
             command=list(_IDLE_ARGUMENTS),
             host_config=host_config,
-            labels={labels.CLUSTER: cluster, labels.INFRA: infra.name},
+            labels={labels.CLUSTER: cluster},
             **options.container,
         )
         return str(created["Id"])

@@ -19,6 +19,7 @@ from docker.errors import APIError, NotFound
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import Engine, EngineLocation, EngineProduct, Host, ServerInfo, Site
+from valkey_bootstrap.planning.subnets import infra_name
 from valkey_bootstrap.runtimes import addresses, local_ports
 from valkey_bootstrap.runtimes.base import LOG_LINES, Record
 from valkey_bootstrap.runtimes.engine import labels
@@ -192,14 +193,9 @@ def _has_node_name(container: Mapping[str, Any]) -> bool:
     return f"/{container['Labels'].get(labels.NODE)}" in container["Names"]
 
 
-def is_infra(container: Mapping[str, Any]) -> bool:
-    return f"/{container['Labels'].get(labels.INFRA)}" in container["Names"]
-
-
 def find_infra(api: APIClient, cluster: str) -> dict[str, Any] | None:
     """Return the infra container's entry in the engine's container list, or None. SDK errors are raised unchanged."""
-    labelled = api.containers(all=True, filters={"label": [f"{labels.CLUSTER}={cluster}", labels.INFRA]})
-    return next(filter(is_infra, labelled), None)
+    return find_container(api, cluster, infra_name(cluster))
 
 
 def nodes_holding_ports(api: APIClient, cluster: str, nodes: Collection[str]) -> set[str]:
@@ -209,8 +205,9 @@ def nodes_holding_ports(api: APIClient, cluster: str, nodes: Collection[str]) ->
     """
     with engine_errors(f"list the containers of {cluster}"):
         labelled = api.containers(all=True, filters={"label": f"{labels.CLUSTER}={cluster}"})
-    for infra in filter(is_infra, labelled):
-        return set(nodes) if _holds_ports(infra) else set()
+    for entry in labelled:
+        if f"/{infra_name(cluster)}" in entry["Names"]:
+            return set(nodes) if _holds_ports(entry) else set()
     by_node = {entry["Labels"].get(labels.NODE, ""): entry for entry in sorted(labelled, key=_has_node_name)}
     return {node for node, entry in by_node.items() if _holds_ports(entry)}
 

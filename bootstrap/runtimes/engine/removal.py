@@ -12,6 +12,7 @@ from docker import APIClient
 from docker.errors import APIError, NotFound
 
 from valkey_bootstrap.errors import BootstrapError
+from valkey_bootstrap.planning.subnets import infra_name
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.inventory import find_infra, list_containers
@@ -49,7 +50,7 @@ def list_owned_resources(api: APIClient, name: str, nodes: Collection[str] | Non
         ]
         infra = find_infra(api, name)
         if infra is not None:
-            containers.append(OwnedResource("infra container", infra["Id"], infra["Labels"][labels.INFRA]))
+            containers.append(OwnedResource("infra container", infra["Id"], infra_name(name)))
         volumes = [
             OwnedResource("volume", item["Name"], item["Name"], (item.get("Labels") or {}).get(labels.NODE, ""))
             for item in api.volumes(filters=filters).get("Volumes") or ()

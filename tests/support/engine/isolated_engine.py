@@ -74,6 +74,7 @@ class IsolatedEngine:
         self.directory, self.pid = directory, pid
         self.host = f"unix://{directory}/sock"
         self.client = docker.DockerClient(self.host, version="1.41", timeout=60)
+        self.flags: list[str] = []
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -100,6 +101,7 @@ class IsolatedEngine:
             *("--cgroup-parent", f"/{self.cgroup}"),
             # With the systemd driver, the parent would have to be a slice.
             *("--exec-opt", "native.cgroupdriver=cgroupfs"),
+            *self.flags,
         ]
         with (self.directory / "log").open("ab") as log:
             # A session of its own: a Ctrl-C is meant for the tests.
@@ -184,12 +186,13 @@ class IsolatedEngine:
 
 
 @contextmanager
-def isolated_engine(engine: docker.DockerClient, *, size: str = "300m") -> Iterator[IsolatedEngine]:
+def isolated_engine(engine: docker.DockerClient, *, size: str = "300m", prepare=None) -> Iterator[IsolatedEngine]:
     """Yield an engine that has the Valkey 9.1 image. Requires root.
 
     Args:
         engine: the host's engine, from which the image is copied.
         size: the size of its data file system, in the syntax of `mount`.
+        prepare: called with the engine before it starts.
     """
     require_root()
     for name in ("dockerd", "unshare", "nsenter"):
@@ -210,6 +213,8 @@ def isolated_engine(engine: docker.DockerClient, *, size: str = "300m") -> Itera
             (child,) = psutil.Process(first.pid).children()
             isolated = IsolatedEngine(directory, child.pid)
             try:
+                if prepare:
+                    prepare(isolated)
                 isolated.start()
                 saved = engine.images.get(image_of("valkey-9.1")).save(named=image_of("valkey-9.1"))
                 isolated.client.images.load(b"".join(saved))

@@ -284,6 +284,9 @@ class _ProbeAnalyzer:
         cause = "announced-container-address" if is_container_ip or (ip and ip.is_private) else "announced-unreachable"
         destination = "its container's address" if is_container_ip else probe.address.host
         message = f"sends clients to {destination}, which {OUTCOME_PHRASES[probe.outcome]} from here"
+        if self.evidence.cluster and not self.evidence.nodes[probe.node].routed:
+            # The cluster was created for clients in containers.
+            return Finding(probe.node, cause, message, _REMAP_ADVICE, ANNOUNCE_IP, (str(probe),), level="warning")
         repair = "announce another address to clients (`cluster-announce-client-ipv4`, Valkey 8.1 or newer)"
         return Finding(probe.node, cause, message, f"{repair}; or {_REMAP_ADVICE}", ANNOUNCE_IP, (str(probe),))
 

@@ -9,6 +9,7 @@ from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.operations.drivers.base import FormResult
 from valkey_bootstrap.operations.drivers.cluster.convergence import readiness_deadline
 from valkey_bootstrap.operations.nodes.write_check import check_writes
+from valkey_bootstrap.operations.observe.announced_host import check_announced_host
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import replica_counts
@@ -77,7 +78,9 @@ async def _write_test_keys(ctx: OperationContext[D], views: Views) -> None:
     # If the announced addresses are only for clients on other machines, the control addresses are used.
     unrouted = plan.announcement is not None and not plan.announcement.routed
     remote_only = unrouted or any(node.addresses.outward for node in plan.nodes)
-    witnesses = {} if remote_only else responding_servers(views)
+    # So they are if the announced name is stale, which gets one warning for all nodes.
+    stale_host = await check_announced_host(ctx.deployment)
+    witnesses = {} if remote_only or stale_host else responding_servers(views)
     await verify_writes(layout, witnesses, ctx.clients, ctx.deployment.access.connect, ctx.reporter)
     if plan.network is not None:
         await verify_container_network(plan, layout, ctx.clients)
