@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import shutil
-import signal
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
@@ -12,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.cli.keyboard import Keyboard
 from valkey_bootstrap.cli.screen_layout import Canvas, health_line, incident_line, screen_lines
 from valkey_bootstrap.cli.style import Style
@@ -55,14 +54,13 @@ class Screen:
         if not self._terminal:
             yield
             return
-        previous_handler = signal.signal(signal.SIGTSTP, self._request_suspend)
-        try:
-            self._enter()
-            yield
-        finally:
-            self._leave()
-            signal.signal(signal.SIGTSTP, previous_handler)
-            self._write("".join(f"{incident_line(incident)}\n" for incident in self._incidents))
+        with platforms.handle_ctrl_z(self._request_suspend):
+            try:
+                self._enter()
+                yield
+            finally:
+                self._leave()
+                self._write("".join(f"{incident_line(incident)}\n" for incident in self._incidents))
 
     async def run_until_quit(self, watch: Callable[[], Coroutine[Any, Any, object]]) -> None:
         """Run `watch`, which reports the samples, until the user presses `q`."""
@@ -98,9 +96,7 @@ class Screen:
         """Suspend the process as Ctrl-Z does, restoring the terminal for the shell until it resumes."""
         self._suspend_requested = False
         self._leave()
-        signal.signal(signal.SIGTSTP, signal.SIG_DFL)
-        os.kill(os.getpid(), signal.SIGTSTP)
-        signal.signal(signal.SIGTSTP, self._request_suspend)
+        platforms.suspend_self()
         self._enter()
 
     def _print_changes(self, sample: Sample) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import Progress
 from valkey_bootstrap.cli.style import Style, adapt_commands, stderr
@@ -67,7 +68,7 @@ def run_async(work: Callable[[], Awaitable[T]], signal_handler: SignalHandler) -
     import anyio
 
     async def main() -> T:
-        with _wake_loop_on_signals(), anyio.CancelScope() as scope:
+        with platforms.wake_loop_on_signals(), anyio.CancelScope() as scope:
             signal_handler.on_first_signal(scope.cancel)
             return await work()
         raise Interrupted(signal_handler.signum)
@@ -82,29 +83,6 @@ def run_async(work: Callable[[], Awaitable[T]], signal_handler: SignalHandler) -
             signal.signal(signum, handler)
 
 
-@contextmanager
-def _wake_loop_on_signals() -> Iterator[None]:
-    """Wake the running event loop on every signal received during the block.
-
-    Python runs a handler when the main thread next executes code. If a signal reaches another thread, or arrives just
-    before the loop goes to sleep, its handler would wait for the loop's next event. Under `run`, there may be none.
-    """
-    import asyncio
-    import socket
-
-    loop = asyncio.get_running_loop()
-    reader, writer = socket.socketpair()
-    with reader, writer:
-        writer.setblocking(False)
-        previous_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
-        loop.add_reader(reader, reader.recv, 1)
-        try:
-            yield
-        finally:
-            loop.remove_reader(reader)
-            signal.set_wakeup_fd(previous_fd)
-
-
 class SignalHandler:
     """Handles signals: the first one cancels the work, the second one exits the process immediately.
 
@@ -114,7 +92,7 @@ class SignalHandler:
 
     def __init__(self, progress: Progress) -> None:
         self.signum = 0
-        self.signals: tuple[signal.Signals, ...] = (signal.SIGINT, signal.SIGTERM)
+        self.signals = platforms.available_signals("SIGINT", "SIGTERM", "SIGBREAK")
         self.abort_hint = ""
         self._progress = progress
         self._first_callback: Callable[[], object] = lambda: None

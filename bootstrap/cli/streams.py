@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TextIO
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.cli.context import Exit
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.text import mid_sentence
@@ -68,16 +69,21 @@ class _FailSafeFile(io.FileIO):
 
 def _text_stream(original: TextIO | None, output: _FailSafeFile) -> TextIO:
     """Return a text stream with the encoding and buffering of the one that it replaces."""
+    if isinstance(original, io.TextIOWrapper) and platforms.prepare_windows_console(original):
+        # Only Python's own stream writes Unicode to the console. Bytes would be decoded with its legacy code page.
+        original.reconfigure(errors="backslashreplace")
+        return original
     return io.TextIOWrapper(
         io.BufferedWriter(output),
         encoding=getattr(original, "encoding", None),
         errors="backslashreplace",
+        newline="\n",
         line_buffering=getattr(original, "line_buffering", False),
     )
 
 
 def _on_stdout_error(error: OSError) -> None:
-    if isinstance(error, BrokenPipeError):
+    if platforms.is_broken_pipe(error):
         # The reader has read enough, as in `| head`.
         raise Exit(0)
     reason = mid_sentence(error.strerror or str(error))

@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Callable
 from pathlib import Path
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.config.config_file import PYPROJECT, ConfigFile
 from valkey_bootstrap.config.input_files import read_text
 from valkey_bootstrap.errors import UsageError
@@ -53,7 +54,7 @@ def _has_table(file: Path) -> bool:
 
 def _is_trusted(file: Path) -> bool:
     """The table can name a binary to run, and anyone can create a file or a link in a directory such as /tmp."""
-    return {file.lstat().st_uid, file.stat().st_uid} <= {os.geteuid(), _ROOT_UID}
+    return {file.lstat().st_uid, file.stat().st_uid} <= {platforms.user_id(), _ROOT_UID}
 
 
 def refuse_insecure(config: ConfigFile, flag: str) -> None:

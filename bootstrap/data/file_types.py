@@ -16,6 +16,7 @@ from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
 from typing import IO
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.data.mapped_file import AOF_HINT, CHUNK_SIZE, source_error
 from valkey_bootstrap.data.rdb_format import parse_rdb_version
 from valkey_bootstrap.data.resp_script import RespScript
@@ -113,7 +114,7 @@ def _detect_reader(name: str, prefix: bytes) -> type[Snapshot | Script]:
 
 
 def _read_prefix(file: IO[bytes]) -> bytes:
-    return os.pread(file.fileno(), _PREFIX_BYTES, 0)
+    return platforms.read_start(file.fileno(), _PREFIX_BYTES)
 
 
 def _read_chunks(file: IO[bytes] | gzip.GzipFile) -> Iterator[bytes]:

@@ -6,6 +6,7 @@ import mmap
 from collections.abc import Iterator
 from typing import IO
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import UsageError
 
 CHUNK_SIZE = 1 << 22
@@ -25,10 +26,13 @@ class MappedFile:
             raise self.source_error("is empty") from error
         self._release_at = CHUNK_SIZE
 
+    def close(self) -> None:
+        self.content.close()
+
     def release_pages(self, position: int) -> None:
         """Drop the mapped pages as reading advances to `position`. Until then they count as this process's memory."""
         if not self._release_at - CHUNK_SIZE <= position < self._release_at:
-            self.content.madvise(mmap.MADV_DONTNEED)
+            platforms.drop_mapped_pages(self.content)
             self._release_at = position + CHUNK_SIZE
 
     def iter_chunks(self, start: int, end: int) -> Iterator[bytes]:

@@ -132,6 +132,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
             raise self._unsupported_error("is compressed as a whole, which this tool cannot unpack", hint)
         self.rdb_version = parse_rdb_version(header)
         if not self.rdb_version:
+            self.close()
             raise self.source_error("is no snapshot of a server")
         self.only_database = only_database
         self.functions: set[bytes] = set()

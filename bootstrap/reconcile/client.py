@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
 import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import anyio
 import hiredis
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.text import mid_sentence
 from valkey_bootstrap.reconcile.nodes import (
@@ -412,11 +412,7 @@ def _server_error(message: str) -> ServerError:
 def _describe_error(error: Exception) -> str:
     """Return the message of a connection error without its errno and address."""
     if isinstance(error, OSError) and error.errno:
-        # asyncio has its own message for a refused connection, so look up the system's message by errno. Resolver
-        # errors have negative numbers, which `os.strerror` does not know.
-        if error.errno > 0:
-            return os.strerror(error.errno).lower()
-        return (error.strerror or str(error)).lower()
+        return platforms.describe_socket_error(error)
     # The error has no message if the server disconnects during the TLS handshake.
     return mid_sentence(escape_control_chars(str(error))) or "connection reset by peer"
 

@@ -7,7 +7,6 @@ one `run_id`: after a restart, the server uses its own configuration again.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import threading
@@ -16,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.runtimes.file_locks import create_state_root, default_state_root, state_error
 
 PATTERN = ".changed-*.json"
@@ -39,17 +39,9 @@ def read_entries() -> list[JournalEntry]:
         # The command may have deleted its file meanwhile, or another version of this package may have written it.
         with suppress(FileNotFoundError, ValueError, KeyError), path.open("rb") as file:
             document = json.load(file)
-            entries.append(JournalEntry(path, document["command"], document["originals"], _is_locked(file.fileno())))
+            active = platforms.is_file_held(path, file.fileno())
+            entries.append(JournalEntry(path, document["command"], document["originals"], active))
     return entries
-
-
-def _is_locked(fd: int) -> bool:
-    try:
-        # Use a shared lock, because several processes may check concurrently.
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    return False
 
 
 def unrestored_settings(entries: Sequence[JournalEntry]) -> dict[str, SettingValues]:
@@ -83,7 +75,7 @@ class Journal:
 
     def add(self, originals: Mapping[str, SettingValues]) -> None:
         """Save the original settings of additional servers. Raises `RuntimeUnavailable` if the write fails."""
-        # Concurrent calls would share the temporary file, and one would wait forever for its lock.
+        # Concurrent calls would share the temporary file.
         with self._write_lock:
             self._originals |= originals
             self._write()
@@ -97,10 +89,9 @@ class Journal:
             write_private(temporary, json.dumps(document).encode())
             # Lock the file before other commands can see it. The file that it replaces stays locked, because another
             # command may still be reading it.
-            fd = os.open(temporary, os.O_RDWR)
-            self._locked_fds.append(fd)
-            fcntl.flock(fd, fcntl.LOCK_EX)
-            os.fsync(fd)
+            self._locked_fds.append(platforms.hold_file(temporary))
+            with temporary.open("r+b") as file:
+                os.fsync(file.fileno())
             temporary.replace(self._path)
         except OSError as error:
             raise state_error(self._path.parent, error) from error

@@ -9,6 +9,8 @@ import shutil
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from valkey_bootstrap import platforms
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -28,6 +30,8 @@ def runtime_for(spec: ClusterSpec, kind: str, *, owner: int | None = None) -> Ru
 
         return DeferredEngine(spec, owner)
     assert kind == "process", kind
+    if not platforms.has_local_processes():
+        raise platforms.no_local_processes_error()
     from valkey_bootstrap.runtimes.process import ProcessRuntime
 
     return ProcessRuntime(spec.state_root, server=spec.server, owner=owner)
@@ -51,20 +55,23 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Runt
     exists but is unusable is an error, because falling back to processes would hide the problem.
 
     Raises:
-        RuntimeUnavailable: the engine is unusable, or there is none and the specification has container-only options.
+        RuntimeUnavailable: the engine is unusable, or there is none and the options or the platform need containers.
     """
     from valkey_bootstrap.errors import RuntimeUnavailable
     from valkey_bootstrap.planning.spec import container_only_flag
 
     if spec.runtime != "auto":
         return RuntimeChoice(runtime_for(spec, spec.runtime, owner=owner))
-    processes = runtime_for(spec, "process", owner=owner)
-    if await processes.inventory(spec.name):
-        return RuntimeChoice(processes, f'servers run as local processes, like the existing servers of "{spec.name}"')
+    if platforms.has_local_processes():
+        processes = runtime_for(spec, "process", owner=owner)
+        if await processes.inventory(spec.name):
+            reason = f'servers run as local processes, like the existing servers of "{spec.name}"'
+            return RuntimeChoice(processes, reason)
     flag = next((name for name in ("server", "bind") if getattr(spec, name) is not None), "")
     if flag and not (await list_clusters("auto", state_root=spec.state_root, name=spec.name)).clusters:
+        processes = runtime_for(spec, "process", owner=owner)
         return RuntimeChoice(processes, f"servers run as local processes, because --{flag} was given")
-    needs_containers = container_only_flag(spec)
+    needs_containers = container_only_flag(spec) or not platforms.has_local_processes()
     try:
         from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
@@ -73,6 +80,7 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Runt
     except RuntimeUnavailable as error:
         if needs_containers or error.code != "no-engine":
             raise
+        processes = runtime_for(spec, "process", owner=owner)
         reason = f"servers run as local processes: {error.message}"
         if owner is None and shutil.which("docker"):
             undo = f"`valkey-bootstrap delete {spec.name}`"
@@ -127,7 +135,7 @@ async def list_clusters(kind: str = "auto", *, state_root: str | None = None, na
     stopped_engine = False
     kinds = [kind]
     if kind == "auto":
-        kinds = ["docker", "process"]
+        kinds = ["docker", "process"] if platforms.has_local_processes() else ["docker"]
     for entry in kinds:
         try:
             runtime = runtime_for(spec, entry)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.data.rdb_format import HEADER_BYTES, parse_rdb_version
 
 if TYPE_CHECKING:
@@ -92,5 +91,5 @@ def _run_probe(
         finally:
             if process.poll() is None:
                 # The binary may be a wrapper script that runs the server as a child process.
-                os.killpg(process.pid, signal.SIGKILL)
+                platforms.kill_process_group(process.pid)
                 process.wait()

@@ -6,7 +6,6 @@ recorded server is found without psutil, which is slow to import.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import platform
@@ -19,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.runtimes.base import ControlAction
 from valkey_bootstrap.runtimes.binaries import server_environment
@@ -52,11 +52,10 @@ def spawn_server(server: str, arguments: Sequence[str], directory: Path) -> int:
 
     log = os.open(directory / LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     # The server inherits this thread's signal mask, and could not be stopped if SIGTERM were blocked.
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
-    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, blocked) if blocked else None
+    unblock = platforms.make_signal_unblocker()
     try:
         with suppress(OSError):  # The file system may not support locks.
-            fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            platforms.flock(log, shared=False)
         # In conda-forge's Python, `os.posix_spawn` cannot start a new session.
         process = subprocess.Popen(
             [server, *arguments],
@@ -93,7 +92,7 @@ def _is_locked(log_fd: int) -> bool | None:
     """Return whether a server has locked an open log, or None if the file system does not support locks."""
     try:
         # With an exclusive lock, two commands that check concurrently would mistake each other for the server.
-        fcntl.flock(log_fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        platforms.flock(log_fd, shared=True)
     except BlockingIOError:
         return True
     except OSError:
@@ -231,10 +230,10 @@ def find_lost_servers(cluster_dir: Path) -> dict[int, str]:
 
 _SIGNALS: Mapping[ControlAction, tuple[signal.Signals, ...]] = {
     # A paused process handles SIGTERM only after it was resumed.
-    "stop": (signal.SIGTERM, signal.SIGCONT),
-    "kill": (signal.SIGKILL,),
-    "pause": (signal.SIGSTOP,),
-    "resume": (signal.SIGCONT,),
+    "stop": platforms.available_signals("SIGTERM", "SIGCONT"),
+    "kill": platforms.available_signals("SIGKILL"),
+    "pause": platforms.available_signals("SIGSTOP"),
+    "resume": platforms.available_signals("SIGCONT"),
 }
 
 
@@ -271,7 +270,7 @@ def _has_exited(process: psutil.Process) -> bool:
 
     with suppress(ChildProcessError):
         # A child process is gone once it has been reaped.
-        return os.waitpid(process.pid, os.WNOHANG)[0] != 0
+        return platforms.reap_child(process.pid)
     try:
         # In some containers PID 1 does not reap processes, so zombies remain indefinitely. A zombie is treated as
         # exited only after its last thread has exited, because until then it may hold its ports.
@@ -302,7 +301,7 @@ def _recorded_pid(directory: Path) -> int | None:
     actual_start = process_start_time(pid)
     if actual_start is None:
         with suppress(ChildProcessError):
-            os.waitpid(pid, os.WNOHANG)  # Reap an exited child, which would otherwise remain a zombie.
+            platforms.reap_child(pid)  # An exited child would otherwise remain a zombie.
         return None
     if (actual_start == recorded_start and not copied) or _has_cwd(pid, directory):
         return pid
@@ -328,7 +327,7 @@ def _is_server(process: psutil.Process, directory: Path) -> bool:
 
     log = directory / LOG_FILE
     try:
-        if os.getsid(process.pid) != process.pid:
+        if not platforms.is_session_leader(process.pid):
             return False
         if _BOOT_ID.exists():
             # The same path may refer to a different file: in another container, or in a recreated directory.
@@ -345,7 +344,7 @@ def reap_orphans() -> None:
     may be waiting for a child at the same time, or it would miss the exit status.
     """
     with suppress(ChildProcessError):
-        while os.getpid() == 1 and os.waitpid(-1, os.WNOHANG)[0]:
+        while os.getpid() == 1 and platforms.reap_child(-1):
             pass
 
 
@@ -394,7 +393,7 @@ def has_owner_exited(owner: Mapping[str, Any]) -> bool:
     pid = int(owner["pid"])
     started = process_start_time(pid)
     if started is None:
-        return not _is_hidden(pid)
+        return not platforms.is_hidden_process(pid)
     return bool(started != owner["started"])
 
 
@@ -408,15 +407,6 @@ def _has_legacy_owner_exited(owner: Mapping[str, Any]) -> bool:
         return bool(abs(psutil.Process(owner["pid"]).create_time() - owner["started"]) > 1)
     except psutil.NoSuchProcess:
         return True
-
-
-def _is_hidden(pid: int) -> bool:
-    """Return whether this PID belongs to another user's process, which some systems hide in /proc."""
-    try:
-        os.kill(pid, 0)
-    except OSError as error:
-        return isinstance(error, PermissionError)
-    return False
 
 
 def is_stale(owner: Mapping[str, Any], since: str) -> bool:

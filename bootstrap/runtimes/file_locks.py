@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.concurrency import in_thread, run_shielded
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 
@@ -56,9 +57,7 @@ def _acquire(root: Path, file: str, name: str) -> tuple[FileLock, bool]:
 def _release(lock: FileLock, root: Path, *, created_root: bool) -> None:
     if not lock.is_locked:
         return  # an earlier call released it, and another command may have the file by now
-    # Remove the file while holding the lock. A command waiting for the lock detects this and opens a new file.
-    Path(lock.lock_file).unlink(missing_ok=True)
-    lock.release()
+    platforms.release_and_remove(lock)
     if created_root or root == default_state_root():
         # `rmdir` fails if the directory is not empty, for example if it contains a cluster.
         with suppress(OSError):
@@ -92,7 +91,7 @@ def state_error(path: Path, error: OSError) -> RuntimeUnavailable:
     if isinstance(error, PermissionError):
         existing = next(candidate for candidate in (failed_path, *failed_path.parents) if os.access(candidate, os.F_OK))
         owner = existing.stat().st_uid
-        user = os.getuid()
+        user = platforms.user_id()
         if owner != user:
             reason = f"{existing} belongs to user {owner}, and this is user {user}"
             hint = (

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import psutil
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.planning.ports import TIME_WAIT_HOLDER
 
 _LOOPBACK = {"127.0.0.1", "0.0.0.0", "::", "::1", "::ffff:127.0.0.1"}  # noqa: S104 - compared, not bound
@@ -104,7 +105,7 @@ def _is_port_free(port: int) -> bool:
 
 def _can_bind(address: str, port: int) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        platforms.ignore_time_wait(probe)
         try:
             probe.bind((address, port))
         except OSError as error:

@@ -10,6 +10,7 @@ from typing import Literal
 
 import anyio
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.redaction import escape_control_chars
 from valkey_bootstrap.runtimes.base import ProbeTransport
 from valkey_bootstrap.runtimes.server_state import ProbeResult
@@ -88,7 +89,7 @@ async def probe_address(
     sock.setblocking(False)
     with sock:
         try:
-            with anyio.fail_after(timeout):
+            with anyio.fail_after(timeout + platforms.refusal_delay()):
                 await loop.sock_connect(sock, address)
         except TimeoutError:
             return ProbeResult("silent")

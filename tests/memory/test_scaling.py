@@ -531,7 +531,7 @@ def test_a_killed_move_between_external_servers(in_memory: MakeMemory, monkeypat
     before = len(command.changed())
     assert "another command is changing 127.0.0.1:7001" in command.fails(4, "rebalance", *cluster)
     assert len(command.changed()) == before
-    monkeypatch.setattr("valkey_bootstrap.reconcile.journal._is_locked", lambda _: False)
+    monkeypatch.setattr("valkey_bootstrap.platforms.is_file_held", lambda *_: False)
     unfinished = command.json("status", cluster[1])["unfinished"]
     assert "`valkey-bootstrap rebalance --threshold=100 -c 127.0.0.1:7001`" in unfinished
     command.ok("rebalance", "--threshold", 100, *cluster)
@@ -550,7 +550,7 @@ def test_the_journal_of_a_killed_command_changes_nothing_once_the_settings_are_r
     cluster = external(command)
     command.fill()
     assert command.killed_after(8, "reshard", "--to", "127.0.0.1:7002", "--count", 200, *cluster)
-    monkeypatch.setattr("valkey_bootstrap.reconcile.journal._is_locked", lambda _: False)
+    monkeypatch.setattr("valkey_bootstrap.platforms.is_file_held", lambda *_: False)
     # This server gets a new `run_id`, so no later journal replaces that of the killed command.
     command.servers["127.0.0.1:7001"].restarts += 1
     command.servers["127.0.0.1:7001"].settings.clear()

@@ -81,7 +81,7 @@ def test_empty_servers_join_and_get_slots_from_rebalance(command: InMemoryCli, b
 @pytest.mark.parametrize("changes", range(1, 100, 16))
 def test_the_same_command_continues_after_a_kill(command: InMemoryCli, monkeypatch, changes: int, grows: bool) -> None:
     # In memory, a killed command keeps its locks.
-    monkeypatch.setattr("valkey_bootstrap.reconcile.journal._is_locked", lambda _: False)
+    monkeypatch.setattr("valkey_bootstrap.platforms.is_file_held", lambda *_: False)
     if grows:
         command.ok(*form(THREE))
     command.killed_after(changes, *form(f"{THREE} a3,b3"))

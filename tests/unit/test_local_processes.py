@@ -212,7 +212,7 @@ async def test_a_new_cluster_keeps_its_directory_while_one_with_a_shorter_name_i
 
 
 def test_a_directory_of_another_user_is_refused_with_both_users(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("os.getuid", lambda: 999)
+    monkeypatch.setattr("os.geteuid", lambda: 999)
     error = state_error(Path("/"), PermissionError(errno.EACCES, "Permission denied", "/missing/file"))
     assert error.message == "cannot store files in /missing/file: / belongs to user 0, and this is user 999"
     assert "make user 999 the owner" in error.hint

@@ -56,7 +56,7 @@ def _install_script(shell: str, script: str) -> Path:
     else:
         file = config_dir / f"{PROGRAM}/completion.{shell}"
     file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(script)
+    file.write_text(script, newline="\n")
     if shell == "bash":
         _source_from_rc_file(file, home / ".bashrc")
     elif shell == "zsh":

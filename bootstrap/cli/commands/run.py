@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.cli import create_output, options, signals
 from valkey_bootstrap.cli.context import CliContext, Exit
 from valkey_bootstrap.cli.project_config import choose_config
@@ -30,10 +31,8 @@ if TYPE_CHECKING:
 
     from valkey_bootstrap.api import Cluster
 
-_IGNORABLE_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+_IGNORABLE_SIGNALS = platforms.available_signals("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGBREAK")
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, *_IGNORABLE_SIGNALS)
-TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
-"""The signals that a terminal sends to its whole foreground process group."""
 
 
 class CommandNotExecutable(UsageError):
@@ -194,6 +193,7 @@ class ChildProcess:
     def __init__(self, argv: Sequence[str]) -> None:
         _check_command(argv)
         self._argv = argv
+        self._command = platforms.prepare_command(argv)
         self._process: Process | None = None
         self._pending_signals: list[int] = []
 
@@ -204,7 +204,8 @@ class ChildProcess:
         """Forward a signal to the child, or queue it until the child starts. Safe to call from a signal handler."""
         if self._process is None:
             self._pending_signals.append(signum)
-        elif self._process.returncode is None and not _is_from_terminal(self._process.pid, signum):
+        elif self._process.returncode is None and not platforms.is_from_terminal(self._process.pid, signum):
+            # A signal from the terminal is not forwarded: it would look like a second Ctrl-C to the child.
             self._send_signal(self._process.pid, signum)
 
     async def run(self, environment: Mapping[str, str]) -> int:
@@ -215,14 +216,17 @@ class ChildProcess:
         import anyio
 
         try:
-            self._process = await anyio.open_process(self._argv, stdin=None, stdout=None, stderr=None, env=environment)
+            self._process = await anyio.open_process(
+                self._command, stdin=None, stdout=None, stderr=None, env=environment
+            )
         except OSError as error:
             raise _exec_error(self._argv[0], error) from error
         while self._pending_signals:
             self._send_signal(self._process.pid, self._pending_signals.pop(0))
         code = await self._process.wait()
-        if code < 0:
-            return signals.signal_exit_code(-code)
+        signum = platforms.terminating_signal(code)
+        if signum is not None:
+            return signals.signal_exit_code(signum)
         return code
 
     @staticmethod
@@ -233,39 +237,20 @@ class ChildProcess:
             os.kill(pid, signum)
 
 
-def _is_from_terminal(pid: int, signum: int) -> bool:
-    """Return whether the terminal sent this signal, in which case the child has received it too.
-
-    Forwarding it would look like a second Ctrl-C to the child.
-    """
-    if signum not in TERMINAL_SIGNALS:
-        return False
-    try:
-        terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY)
-    except OSError:
-        return False
-    try:
-        return os.tcgetpgrp(terminal) == os.getpgrp() == os.getpgid(pid)
-    except OSError:
-        return False
-    finally:
-        os.close(terminal)
-
-
 def _check_command(argv: Sequence[str]) -> None:
     if not argv:
         raise UsageError("there is no command to run", hint="put it at the end: `valkey-bootstrap run -- pytest`")
     program = argv[0]
-    if shutil.which(program):
+    if platforms.find_executable(program):
         return
-    is_path = "/" in program
+    is_path = "/" in program or os.sep in program
     path = program if is_path and Path(program).exists() else shutil.which(program, os.F_OK)
     if path is None:
         suffix = "" if is_path else " on the PATH"
         raise CommandNotFound(f"there is no command `{program}`{suffix}", hint="give its path, or install it")
     if Path(path).is_dir():
         raise CommandNotExecutable(f"`{path}` is a folder", hint="give the path of a program in it")
-    raise CommandNotExecutable(f"`{path}` is not executable", hint=f"make it executable: `chmod +x {path}`")
+    raise CommandNotExecutable(f"`{path}` is not executable", hint=platforms.not_executable_hint(path))
 
 
 def _exec_error(program: str, error: OSError) -> CommandNotExecutable:

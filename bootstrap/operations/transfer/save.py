@@ -6,7 +6,7 @@ import errno
 import json
 import os
 from collections.abc import Callable, Collection, Coroutine, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -245,8 +245,10 @@ def _open_part_files(directory: Path, paths: Mapping[str, Path], stack: ExitStac
         for name, path in paths.items():
             part = path.with_suffix(PARTIAL_SUFFIX)
             private = partial(os.open, mode=0o600)
-            files[name] = stack.enter_context(open(part, "x+b", buffering=0, opener=private))  # noqa: SIM115
+            file = open(part, "x+b", buffering=0, opener=private)  # noqa: SIM115
+            # The stack closes the file first: Windows neither removes nor renames a file that is open or mapped.
             stack.callback(part.unlink, missing_ok=True)
+            files[name] = stack.enter_context(file)
     except OSError as error:
         raise _write_error(f"`{directory}`", error) from error
     return files
@@ -257,12 +259,14 @@ def _finalize_backup(saved: Saved, files: Mapping[Path, IO[bytes]]) -> list[str]
     unreadable = []
     for path, file in files.items():
         try:
-            _verify_snapshot(Snapshot(path.name, file))
+            with closing(Snapshot(path.name, file)) as snapshot:
+                _verify_snapshot(snapshot)
         except UnsupportedData as error:
             unreadable.append(error.message)
         except UsageError as error:
             raise NodeFailed(f"the snapshot {error.message}", hint="run the same command again") from error
         os.fsync(file.fileno())
+        file.close()
     manifest = {**saved.as_dict(), "saved_at": datetime.now(UTC).isoformat(timespec="seconds")}
     del manifest["folder"]
     Path(saved.folder, MANIFEST_FILE).write_text(json.dumps(manifest, indent=2) + "\n")

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import RuntimeUnavailable
 
 if find_spec("docker") is None:
@@ -25,5 +26,5 @@ if find_spec("docker") is None:
     raise RuntimeUnavailable(
         "containers need the Python package `docker`, which is not installed",
         code="no-engine",
-        hint="install it, or use --runtime process",
+        hint=platforms.or_local_processes("install it"),
     )

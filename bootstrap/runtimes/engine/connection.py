@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
 
 CONNECT_SECONDS = 5
 """The timeout for the engine's first response. Even a busy engine needs only a fraction of a second."""
-
-_DEFAULT_HOST = "unix:///var/run/docker.sock"
 
 
 def _docker_environment() -> Mapping[str, str]:
@@ -33,10 +32,10 @@ def _docker_environment() -> Mapping[str, str]:
     config_dir = Path(os.environ.get("DOCKER_CONFIG") or "~/.docker").expanduser()
     name = os.environ.get("DOCKER_CONTEXT") or _current_context(config_dir / "config.json")
     if name == "default":
-        return {**os.environ, "DOCKER_HOST": _DEFAULT_HOST}
+        return {**os.environ, "DOCKER_HOST": platforms.default_engine_endpoint()}
     digest = sha256(name.encode()).hexdigest()
     try:
-        engine = json.loads((config_dir / "contexts/meta" / digest / "meta.json").read_text())["Endpoints"]["docker"]
+        engine = json.loads((config_dir / "contexts/meta" / digest / "meta.json").read_bytes())["Endpoints"]["docker"]
         tls_dir = config_dir / "contexts/tls" / digest / "docker"
         settings = {"DOCKER_HOST": engine["Host"], "DOCKER_TLS_VERIFY": ""}
         if tls_dir.is_dir():
@@ -47,8 +46,9 @@ def _docker_environment() -> Mapping[str, str]:
         raise RuntimeUnavailable(
             f'there is no Docker context "{name}"',
             code="no-context",
-            hint="choose one of those that `docker context ls` lists, with `docker context use` or DOCKER_CONTEXT, "
-            "or use --runtime process",
+            hint=platforms.or_local_processes(
+                "choose one of those that `docker context ls` lists, with `docker context use` or DOCKER_CONTEXT"
+            ),
         ) from error
     return settings
 
@@ -56,7 +56,7 @@ def _docker_environment() -> Mapping[str, str]:
 def _current_context(file: Path) -> str:
     """Return the context that ``docker context use`` has stored."""
     try:
-        return json.loads(file.read_text()).get("currentContext") or "default"
+        return json.loads(file.read_bytes()).get("currentContext") or "default"
     except (OSError, ValueError):
         return "default"
 
@@ -85,7 +85,7 @@ def check_socket(timeout: float) -> None:
     """
     path = socket_path()
     if path:
-        with socket.socket(socket.AF_UNIX) as probe:
+        with platforms.open_unix_socket() as probe:
             probe.settimeout(timeout)
             probe.connect(path)
 
@@ -109,7 +109,7 @@ def no_engine_error() -> RuntimeUnavailable:
     advice = "start Docker"
     if os.environ.get("DOCKER_HOST"):
         advice = "correct DOCKER_HOST, or start Docker there"
-    hint = f"{advice}, or use --runtime process"
+    hint = platforms.or_local_processes(advice)
     return RuntimeUnavailable(f"no Docker Engine answers at {engine_endpoint()}", code="no-engine", hint=hint)
 
 
@@ -117,7 +117,7 @@ def engine_timeout_error(seconds: int) -> RuntimeUnavailable:
     return RuntimeUnavailable(
         f"the Docker Engine at {engine_endpoint()} did not answer within {seconds} s",
         code="engine-silent",
-        hint="see whether `docker info` answers, and restart Docker if it does not, or use --runtime process",
+        hint=platforms.or_local_processes("see whether `docker info` answers, and restart Docker if it does not"),
     )
 
 

@@ -7,13 +7,13 @@ engine, or it has no cluster with that name, which a few raw HTTP requests to it
 from __future__ import annotations
 
 import json
-import socket
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.runtimes.engine.connection import (
     CONNECT_SECONDS,
@@ -85,7 +85,7 @@ def _is_cluster_absent(name: str | None) -> bool:
 def _http_get(path: str, *targets: str) -> list[bytes]:
     """Send GET requests concurrently, and return the bodies. In HTTP/1.0, a body ends when its connection closes."""
     with ExitStack() as stack:
-        connections = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in targets]
+        connections = [stack.enter_context(platforms.open_unix_socket()) for _ in targets]
         for connection, target in zip(connections, targets, strict=True):
             connection.settimeout(CONNECT_SECONDS)
             connection.connect(path)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import socket
 import struct
 from collections.abc import Collection
@@ -10,6 +9,7 @@ from contextlib import suppress
 
 from docker import APIClient
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.runtimes.engine.inventory import inspect_running
 from valkey_bootstrap.runtimes.engine.netns import can_enter_netns, open_netns_socket
@@ -49,7 +49,7 @@ def set_blocked(api: APIClient, cluster: str, node: str, addresses: Collection[s
         for address in addresses:
             route = _pack_reject_route(address)
             with suppress(FileExistsError, ProcessLookupError):  # already added or already deleted
-                fcntl.ioctl(sock, request, route)
+                platforms.socket_ioctl(sock, request, route)
 
 
 def _pack_reject_route(address: str) -> bytes:

@@ -12,6 +12,7 @@ from docker.credentials.errors import StoreError
 from docker.errors import APIError, DockerException, ImageNotFound, NotFound
 from urllib3.exceptions import HTTPError
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, PortTaken, RuntimeUnavailable, UsageError
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Container, PlannedNode
@@ -32,7 +33,6 @@ API_SECONDS = 30
 _MAX_LISTED_NAMES = 4
 _REMOVE_COMMANDS = {"network": "network rm", "container": "rm", "volume": "volume rm"}
 _SDK_PREFIX = "Error while fetching server API version: "
-_GROUP_HINT = "let your user use Docker (`sudo usermod -aG docker $USER`, then log in again), or use --runtime process"
 
 
 @contextmanager
@@ -56,7 +56,7 @@ def engine_errors(
         raise mapped_error or _refused_error(action, error) from error
     # The SDK raises one of these when it cannot reach the engine. Errors from `requests` are OSErrors, and `urllib3`
     # errors occur when a stream is interrupted.
-    except (DockerException, OSError, HTTPError) as error:
+    except (DockerException, OSError, HTTPError, *platforms.named_pipe_errors()) as error:
         raise unavailable_error(error, timeout) from error
 
 
@@ -94,7 +94,9 @@ def unavailable_error(error: BaseException, timeout: int) -> RuntimeUnavailable:
     causes = list(_iter_causes(error))
     if _has_cause(causes, PermissionError):
         return RuntimeUnavailable(
-            f"no permission to use the Docker Engine at {url}", code="engine-permission", hint=_GROUP_HINT
+            f"no permission to use the Docker Engine at {url}",
+            code="engine-permission",
+            hint=platforms.engine_permission_hint(),
         )
     client_error = _client_side_error(url, _failure_reason(error, causes), causes)
     if client_error:
@@ -147,7 +149,7 @@ def _iter_causes(error: BaseException) -> Iterator[BaseException]:
         if id(current) in seen:
             continue
         seen.add(id(current))
-        yield current
+        yield platforms.translate_pipe_error(current)
         inner = (current.__cause__, current.__context__, getattr(current, "reason", None), *current.args)
         pending += [cause for cause in inner if isinstance(cause, BaseException)]
 
@@ -200,8 +202,9 @@ def pull_failed_error(image: str, reason: str) -> BootstrapError:
         return _disk_full_error(f"pull {image}")
     return no_image_error(
         f"{image} could not be pulled: {reason}",
-        "check the name and the connection to the registry; or load the image with `docker load`, "
-        "or use --runtime process",
+        platforms.or_local_processes(
+            "check the name and the connection to the registry; or load the image with `docker load`"
+        ),
     )
 
 
