@@ -83,7 +83,7 @@ def frozen_listeners() -> dict[int, int]:
     for connection in connections:
         if connection.status != psutil.CONN_LISTEN or not connection.laddr or connection.pid is None:
             continue
-        with suppress(psutil.Error):
+        with suppress(psutil.Error, OSError):
             if psutil.Process(connection.pid).status() == psutil.STATUS_STOPPED:
                 pids[connection.laddr.port] = connection.pid
     return pids
@@ -120,5 +120,5 @@ def _describe_process(pid: int | None) -> str:
         return "another user's process"
     try:
         return f"{psutil.Process(pid).name()} (pid {pid})"
-    except psutil.Error:
+    except (psutil.Error, OSError):  # On Windows, psutil passes on the errors that it does not know.
         return f"process {pid}"
