@@ -56,7 +56,9 @@ def engine_errors(
         raise mapped_error or _refused_error(action, error) from error
     # The SDK raises one of these when it cannot reach the engine. Errors from `requests` are OSErrors, and `urllib3`
     # errors occur when a stream is interrupted.
-    except (DockerException, OSError, HTTPError, *platforms.named_pipe_errors()) as error:
+    except (DockerException, OSError, HTTPError) as error:
+        raise unavailable_error(error, timeout) from error
+    except platforms.named_pipe_errors() as error:
         raise unavailable_error(error, timeout) from error
 
 
