@@ -1,8 +1,8 @@
 """A standalone TCP relay. Its argument is the delay in each direction, in seconds.
 
 It reads commands from stdin until EOF. ``open UPSTREAM`` prints a new port, which is relayed to port UPSTREAM on
-127.0.0.1. ``swallow PORT`` drops all data on a relayed port. ``pass PORT`` resumes relaying, and closes the connections
-that have lost data.
+127.0.0.1, or to the Unix socket at that path. ``swallow PORT`` drops all data on a relayed port. ``pass PORT`` resumes
+relaying, and closes the connections that have lost data.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from typing import Self
 
 
 class Relay:
-    """Runs the relay in a subprocess for the duration of the `with` block."""
+    """Runs the relay in a subprocess for the duration of the `with` block. `prefix` may enter a namespace."""
 
-    def __init__(self, delay: float = 0.0) -> None:
+    def __init__(self, delay: float = 0.0, prefix: tuple[str, ...] = ()) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, __file__, str(delay)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            [*prefix, sys.executable, __file__, str(delay)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
 
     def __enter__(self) -> Self:
@@ -29,8 +29,8 @@ class Relay:
         with self._process:
             self._process.kill()
 
-    def open(self, upstream: int) -> int:
-        """Return a new port that is relayed to another one."""
+    def open(self, upstream: int | str) -> int:
+        """Return a new port that is relayed to another one, or to a Unix socket."""
         return self._send_command(f"open {upstream}")
 
     def swallow(self, port: int) -> None:
@@ -53,14 +53,14 @@ class Relay:
 class _RelayedPort:
     """A relayed port, and its connections that have lost data."""
 
-    def __init__(self, upstream: int, delay: float) -> None:
+    def __init__(self, upstream: str, delay: float) -> None:
         self.upstream, self.delay = upstream, delay
         self.swallowing = False
         self.lossy: set[asyncio.StreamWriter] = set()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
-            upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", self.upstream)
+            upstream_reader, upstream_writer = await self._connect()
             writers = (writer, upstream_writer)
             try:
                 async with asyncio.TaskGroup() as group:
@@ -72,6 +72,11 @@ class _RelayedPort:
                 self.lossy.difference_update(writers)
                 upstream_writer.close()
         writer.close()
+
+    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        if self.upstream.isdigit():
+            return await asyncio.open_connection("127.0.0.1", int(self.upstream))
+        return await asyncio.open_unix_connection(self.upstream)
 
     async def _pump(
         self,
@@ -117,17 +122,18 @@ async def main(delay: float) -> None:
     lines = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     while line := (await lines.readline()).decode():
-        command, _, number = line.partition(" ")
-        port = int(number)
+        command, _, argument = line.strip().partition(" ")
         match command:
             case "open":
-                relayed = _RelayedPort(port, delay)
+                relayed = _RelayedPort(argument, delay)
                 servers.append(await asyncio.start_server(relayed.serve, "127.0.0.1", 0))
                 port = servers[-1].sockets[0].getsockname()[1]
                 ports[port] = relayed
             case "swallow":
+                port = int(argument)
                 ports[port].swallowing = True
             case "pass":
+                port = int(argument)
                 ports[port].let_pass()
             case _:
                 raise ValueError(line)
