@@ -34,8 +34,9 @@ require("net").connect(url.port, url.hostname).on("data", (reply) => {
 """
 
 CHECK_LOCKS_AND_PORTS = """
-import socket
+import socket, subprocess
 from valkey_bootstrap.reconcile.journal import Journal, read_entries
+from valkey_bootstrap.runtimes.daemons import has_owner_exited, owner_info
 from valkey_bootstrap.runtimes.local_ports import busy_ports
 
 journal = Journal("save", {"first": {}}, [])
@@ -45,6 +46,11 @@ journal.release()
 assert [entry.active for entry in read_entries()] == [False]
 journal.delete()
 assert read_entries() == []
+
+with subprocess.Popen(["python", "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE) as child:
+    owner = owner_info(child.pid)
+    assert not has_owner_exited(owner)
+assert has_owner_exited(owner)
 
 with socket.create_server(("127.0.0.1", 0)) as listener:
     port = listener.getsockname()[1]
@@ -123,5 +129,5 @@ def test_a_missing_named_pipe_means_no_engine(windows):
     assert "(no-engine)" in windows.cli("create", exit_code=3, **NO_ENGINE).stderr
 
 
-def test_held_files_and_busy_ports_are_detected(windows):
+def test_held_files_exited_owners_and_busy_ports_are_detected(windows):
     windows.run("python", "-c", CHECK_LOCKS_AND_PORTS)
