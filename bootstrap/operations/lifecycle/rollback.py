@@ -118,5 +118,5 @@ def _write_logs(logs: Mapping[str, str], directory: str | None, name: str) -> st
     target = Path(directory or tempfile.mkdtemp(prefix=f"valkey-bootstrap-{name}-logs-"))
     target.mkdir(parents=True, exist_ok=True)
     for node, log in logs.items():
-        (target / f"{node}.log").write_text(log)
+        (target / f"{node}.log").write_text(log, encoding="utf-8")
     return str(target)
