@@ -177,10 +177,9 @@ class Handle:
         from valkey_bootstrap.exports.client_access import client_address
 
         deployment = self._deployment
-        endpoints = self.endpoints(audience)
         auth = auth_kwargs(deployment.access.credentials)
         if deployment.sentinels:
-            sentinels = [(endpoint.host, endpoint.port) for endpoint in endpoints]
+            sentinels = [(endpoint.host, endpoint.port) for endpoint in self.endpoints(audience)]
             return {
                 "sentinels": sentinels,
                 "sentinel_kwargs": {**DISCOVERY_KWARGS, **auth_kwargs(deployment.sentinel_credentials)},

@@ -62,6 +62,14 @@ async def resolve(host: str) -> list[str]:
     return sorted((str(address[0]) for *_, address in address_infos), key=lambda ip: ":" in ip)
 
 
+async def lookup_ips(host: str) -> list[str]:
+    """Return the IP addresses of a host, or an empty list if it cannot be resolved."""
+    try:
+        return await resolve(host)
+    except (OSError, UnicodeError):
+        return []
+
+
 @dataclass(frozen=True, slots=True)
 class NodeIdQuery:
     """How to query a server's node id. With TLS, its certificate must be valid for `host`."""

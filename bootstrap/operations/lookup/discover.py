@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 from valkey_bootstrap import concurrency
 from valkey_bootstrap.operations.lookup.discover_sentinel import find_sentinel_seeds
-from valkey_bootstrap.operations.lookup.host_names import lookup_ips
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.plan import Node
@@ -27,6 +26,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     Views,
     responding_servers,
 )
+from valkey_bootstrap.runtimes.port_probes import lookup_ips
 
 
 class _ErrorAdvice(NamedTuple):

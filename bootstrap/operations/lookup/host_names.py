@@ -41,6 +41,8 @@ async def resolve_host_refs(cluster: Deployment, refs: Iterable[str | int]) -> d
 
 async def _nodes_at(cluster: Deployment, ref: str) -> list[str]:
     """Return the names of the nodes that ``HOST:PORT`` or ``HOST`` resolves to."""
+    from valkey_bootstrap.runtimes.port_probes import lookup_ips
+
     try:
         address = Address.parse(ref)
     except ValueError:
@@ -51,13 +53,3 @@ async def _nodes_at(cluster: Deployment, ref: str) -> list[str]:
         for node in cluster.nodes
         if node.addresses.meet.host in ips and address.port in (_ANY_PORT, node.addresses.meet.port)
     ]
-
-
-async def lookup_ips(host: str) -> list[str]:
-    """Return the IP addresses of a host, or an empty list if it cannot be resolved."""
-    from valkey_bootstrap.runtimes.port_probes import resolve
-
-    try:
-        return await resolve(host)
-    except (OSError, UnicodeError):
-        return []

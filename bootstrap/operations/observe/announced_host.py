@@ -5,7 +5,6 @@ Nothing else would reveal it: the containers have the name in their own hosts fi
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import NamedTuple
 
 import anyio
@@ -33,11 +32,11 @@ async def check_announced_host(deployment: Deployment) -> StaleHostName | None:
     announcement = deployment.record.announcement
     if announcement is None or announcement.strategy != "host-name":
         return None
-    from valkey_bootstrap.runtimes.port_probes import resolve
+    from valkey_bootstrap.runtimes.port_probes import lookup_ips
 
     ips: list[str] = []
-    with anyio.move_on_after(RESOLVE_SECONDS), suppress(OSError):
-        ips = await resolve(announcement.name)
+    with anyio.move_on_after(RESOLVE_SECONDS):
+        ips = await lookup_ips(announcement.name)
     # The name may also resolve to the address that containers use, if this process runs in one.
     working = {announcement.address, *(node.addresses.meet.host for node in deployment.nodes)}
     if not working.isdisjoint(ips):
