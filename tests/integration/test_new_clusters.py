@@ -247,7 +247,8 @@ def test_local_servers_are_detached_private_and_only_on_loopback(made):
 def test_the_output_says_from_where_containers_are_reached(made):
     if made.announced.strategy == "client-address":
         assert {node["addresses"]["network"] for node in made.nodes} == {None}
-        assert "note: reachable from this machine only (client-address: " in made.stderr
+        mapped = f"with an address map from containers on {made.rig.network_name}"
+        assert f"note: reachable from this machine, and {mapped} (client-address: " in made.stderr
     else:
         assert [made.address(index, "network")[1] for index in range(4)] == made.ports
         assert "note: reachable from this machine and from " in made.stderr
@@ -266,10 +267,13 @@ def test_the_table_of_containers(made):
 @pytest.mark.sampled("process-valkey-9.1", "fixed-address-valkey-9.1")
 def test_the_lines_to_copy_work(made):
     lines, strategy = made.lines, made.announced.strategy
-    containers = ["exec", "network"] if strategy in STRATEGIES else ["exec"] if strategy else []
+    containers = ["exec", "network"] if strategy else []
     assert list(lines) == ["url", "python", "shell", *containers, "replica", "status", "delete"]
     for label in ("shell", *containers, "replica") if strategy else ():
-        assert re.search(rf"(^|[ |]){cli_of(made.version)} ", lines[label])
+        if (label, strategy) == ("network", "client-address"):
+            assert "address_remap=" in made.shell(lines[label], "")
+        else:
+            assert re.search(rf"(^|[ |]){cli_of(made.version)} ", lines[label])
     assert made.shell("python -", f"import redis; print({lines['python']}.get('key'))") == "b'there'\n"
     # Keys of several shards, so that redirections are followed, too.
     output = made.shell(lines["shell"], "SET b 2\nGET key\nGET b\n")
