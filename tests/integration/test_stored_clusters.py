@@ -281,7 +281,7 @@ def state(cluster: Command | ContainerRig) -> object:
 
 
 @pytest.mark.sampled("plain")
-@stored("f1dcc97-plain", "f1dcc97-protected", "f1dcc97-containers", record_format=4)
+@stored("f1dcc97-plain", "f1dcc97-protected", "f1dcc97-containers", record_format=99)
 def test_a_cluster_of_a_newer_version_is_refused_and_stays(cluster: Command | ContainerRig) -> None:
     before = state(cluster)
     for line in COMMANDS:
