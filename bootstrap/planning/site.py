@@ -187,7 +187,7 @@ class Site:
             hosts=(Host("localhost"),),
             server=server,
             assumptions=(
-                "servers are containers of a Docker Engine on this Linux machine",
+                "servers are containers of a local Docker Engine on Linux",
                 f"the server of {image} is {server}",
                 *module_assumptions(image),
                 *(f"{name} leads to this machine" for name in names),

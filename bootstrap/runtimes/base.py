@@ -244,6 +244,9 @@ class Runtime(Protocol):
     async def join_network(self, record: Record) -> None:
         """Attach the dev container of this process to the cluster's network, if it reaches the nodes only that way."""
 
+    async def require_route(self, record: Record) -> None:
+        """Raise `RuntimeUnavailable` if the cluster belongs to a dev container and this is the host, or vice versa."""
+
     async def amend(self, plan: Plan) -> None:
         """Replace the record of an existing cluster, so that it lists the nodes of the plan.
 

@@ -296,6 +296,9 @@ class ProcessRuntime:
         if action in ("stop", "kill"):
             await wait_for_exit(node, has_exited, send_signal, timeout=timeout)
 
+    async def require_route(self, record: Record) -> None:
+        """Do nothing, because the nodes are on this machine."""
+
     async def join_network(self, record: Record) -> None:
         """Do nothing, because these servers have no network of their own."""
 

@@ -179,6 +179,9 @@ class FakeRuntime:
             self._clusters[plan.name] = _StoredCluster(record, {})
         return SymbolValues({"folder": f"/fake/{plan.name}"})
 
+    async def require_route(self, record: Record) -> None:
+        """Do nothing, because the nodes are on this machine."""
+
     async def join_network(self, record: Record) -> None:
         """Do nothing, because these servers have no network of their own."""
 

@@ -125,6 +125,7 @@ def test_keys_survive_whatever_happens_to_the_infra_container(laptop, mode):
     laptop.ok("cli", "SET", "key", "kept")
     api.restart(infra)
     assert "(container-disconnected)" in laptop("doctor").stdout
+    assert f"when {infra} was stopped" in laptop.error(5, "unreachable", "start")
     for damage in (api.prune_networks, partial(api.remove_container, infra), api.prune_containers):
         laptop.ok("stop")
         damage()
@@ -157,3 +158,12 @@ def test_dev_containers(desktop, laptop, mode):
         container.reload()
         assert laptop.network_name not in container.attrs["NetworkSettings"]["Networks"]
     first.start()
+
+
+@pytest.mark.parametrize("mode", ["standalone"])
+def test_a_dev_container_does_not_report_the_laptops_servers_as_down(desktop, laptop, mode):
+    laptop.ok("create")
+    _, inside = start_dev_container(desktop, laptop)
+    for command in ("status", "doctor"):
+        assert "was created on the host" in inside.error(3, "inside-desktop", command)
+    inside.ok("stop")

@@ -19,7 +19,7 @@ def test_commands_name_the_repair(containers, mode):
 
     assert f"{host} no longer resolves" in containers.json("status")["warnings"][-1]
     containers.ok("stop")
-    for command in ("start", "create"):
+    for command in ("start", "create", "export"):
         stderr = containers.stderr(command)
         assert stderr.count(repair) == 1
         assert "to clients, but" not in stderr

@@ -159,8 +159,12 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
 async def _find_with_primary(ctx: ClusterCliContext) -> tuple[Deployment, str]:
     from valkey_bootstrap.operations.connect.seed import find_seed_node
     from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports, taken_ports_error
+    from valkey_bootstrap.operations.observe.announced_host import check_announced_host
 
     deployment = await ctx.find_deployment()
+    stale_host = await check_announced_host(deployment)
+    if stale_host:
+        show_warning(ctx.output, str(stale_host))
     port_conflicts = await find_taken_host_ports(deployment)
     if port_conflicts:
         show_warning(ctx.output, taken_ports_error(port_conflicts, "a client").message)

@@ -19,7 +19,7 @@ from valkey_bootstrap.operations.advice.collect_evidence import collect_evidence
 from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.operations.advice.replication_plan import ReplicationPlanner
 from valkey_bootstrap.operations.observe.announced_host import StaleHostName, check_announced_host
-from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped, observed_state
+from valkey_bootstrap.operations.observe.status import Status, check_route, make_status, mark_stopped, observed_state
 from valkey_bootstrap.operations.security.auth_check import (
     find_open_nodes,
     open_access_message,
@@ -102,6 +102,7 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
     # 1. Gather the evidence.
     async with deployment.all_clients() as clients:
         evidence = await collect_evidence(deployment, clients, reporter, quick=quick)
+        await check_route(deployment, evidence.views)
         state = await observed_state(deployment, clients, evidence.views)
     credentials = deployment.logins
     authenticated = {name: view for name, view in evidence.views.items() if credentials[name].password}

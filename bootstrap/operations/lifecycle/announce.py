@@ -46,9 +46,9 @@ async def announce(
         runtime = deployment.runtime
         record = deployment.record
         spec = deployment.spec
-        replace(spec, announce_host=host, bind=LOOPBACK).check()
         site = await runtime.survey(record)
         _check_ports(record, ports, site.server)
+        replace(spec, announce_host=host, bind=LOOPBACK).check()
         nodes = tuple(
             replace(node, addresses=local_addresses(node.port, Address(host or node.addresses.host.host, port)))
             for node, port in zip(record.nodes, ports, strict=True)

@@ -216,11 +216,18 @@ async def read_status(deployment: Deployment) -> Status:
             before = health.views
             health = await check_health(clients, deployment.watcher)
         views = health.views
+        await check_route(deployment, views)
         state = await observed_state(deployment, clients, views)
     status = make_status(deployment, state, await mark_stopped(deployment, views), health.refusals, before)
     open_nodes = await find_open_nodes(deployment, views)
     stale_host = await check_announced_host(deployment)
     return replace(status, unprotected=open_warning(deployment, open_nodes), unresolved=str(stale_host or ""))
+
+
+async def check_route(deployment: Deployment, views: Views) -> None:
+    """Raise `RuntimeUnavailable` if running nodes seem to be down only because this process has no route to them."""
+    if isinstance(deployment, ManagedDeployment) and deployment.record.running and not responding_nodes(views):
+        await deployment.runtime.require_route(deployment.record)
 
 
 async def mark_stopped(deployment: Deployment, views: Views) -> Views:

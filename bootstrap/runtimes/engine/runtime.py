@@ -210,9 +210,12 @@ class EngineRuntime:
             await in_thread(remove_secret_files, await self._secrets_dir(plan.name))
         return await self._call(prepare_network, self._images, plan, self._owner)
 
+    async def require_route(self, record: Record) -> None:
+        require_route(record, await self._locate())
+
     async def join_network(self, record: Record) -> None:
         if record.announcement is not None and record.announcement.attached:
-            require_route(record, await self._locate())
+            await self.require_route(record)
             await self._call(attach_dev_container, record.name)
 
     async def amend(self, plan: Plan) -> None:

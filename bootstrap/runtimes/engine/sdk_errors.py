@@ -228,10 +228,16 @@ def is_container_gone(error: APIError) -> bool:
 
 
 def control_error(cluster: str, node: str, error: APIError) -> BootstrapError | None:
-    """Return the error for stopping, killing or pausing a node that is not running, or None for other failures."""
+    """Return the error for a node that is not running or cannot be paused, or None for other failures."""
     # Podman reports "container state improper".
     if is_container_gone(error) or re.search("is not running|state improper", engine_message(error)):
         return not_running_error(cluster, node)
+    if re.search("pause.*cgroup", engine_message(error), re.IGNORECASE):
+        return RuntimeUnavailable(
+            f"Docker refused to pause {node}: {engine_message(error)}",
+            code="engine-refused",
+            hint="a rootless engine needs cgroup v2 for this; use `valkey-bootstrap kill`, or local processes",
+        )
     return None
 
 

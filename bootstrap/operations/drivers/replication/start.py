@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.doctor.aof_repair import aof_repair_command
-from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.convergence import await_links
 from valkey_bootstrap.operations.drivers.replication.launch_with_roles import (
@@ -40,7 +40,9 @@ from valkey_bootstrap.operations.nodes.file_recovery import (
 from valkey_bootstrap.operations.nodes.launch import await_listening
 from valkey_bootstrap.operations.observe.polling import still_loading
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
+from valkey_bootstrap.planning.subnets import infra_name
 from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.replication_views import server_views
 from valkey_bootstrap.reconcile.rules.sentinel_state import are_sentinels_stable, unsynced_replicas
@@ -109,12 +111,28 @@ async def start_replication(ctx: ManagedContext, names: Collection[str], *, disp
 
 async def _check_before_start(ctx: ManagedContext, names: Collection[str], frozen: Collection[str]) -> None:
     cluster = ctx.deployment
+    await _require_infra_network(cluster, ctx.running)
     starting = ctx.running.intersection(names).difference(frozen)
     await await_listening(ctx, starting)
     stopped = [name for name in cluster.addresses if name in names and name not in ctx.running]
     if stopped:
         active = ctx.all_clients.only(ctx.running.difference(frozen))
         await check_binary(ctx.plan, stopped, cluster.record, cluster.runtime, active, ctx.reporter)
+
+
+async def _require_infra_network(cluster: ManagedDeployment, running: Collection[str]) -> None:
+    """Raise `NodeFailed` if running nodes were left behind in an earlier network namespace of the infra container."""
+    announcement = cluster.record.announcement
+    if not running or announcement is None or not announcement.shared_namespace:
+        return
+    servers = await cluster.runtime.inspect(cluster.name)
+    detached = [name for name, server in servers.items() if server.state == "running" and not server.addresses]
+    if detached:
+        raise NodeFailed(
+            f"{listing(detached, 3)} lost the network when {infra_name(cluster.name)} was stopped or disconnected",
+            code="unreachable",
+            hint=f"restart all nodes: {cluster.command('stop')}, then {cluster.command('start')}",
+        )
 
 
 async def _poll_loaded(ctx: ManagedContext, names: Collection[str]) -> Views:
