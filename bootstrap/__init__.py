@@ -59,7 +59,8 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import NodeStatus, Status
     from valkey_bootstrap.operations.reshape.change import ShapeChange
     from valkey_bootstrap.operations.reshape.change import ShapeChange as Scaled  # noqa: F401
-    from valkey_bootstrap.operations.security.protection import Certificates, Login
+    from valkey_bootstrap.operations.security.protection import Login
+    from valkey_bootstrap.operations.security.tls_files import Certificates
     from valkey_bootstrap.operations.transfer.load import Loaded
     from valkey_bootstrap.operations.transfer.save import Saved
     from valkey_bootstrap.planning.addressing import Address
@@ -93,7 +94,8 @@ _EXPORTS = {
     "valkey_bootstrap.operations.maintain.faults": "Fault",
     "valkey_bootstrap.operations.advice.doctor": "Diagnosis",
     "valkey_bootstrap.doctor.steps": "RepairStep",
-    "valkey_bootstrap.operations.security.protection": "Certificates Login",
+    "valkey_bootstrap.operations.security.protection": "Login",
+    "valkey_bootstrap.operations.security.tls_files": "Certificates",
     "valkey_bootstrap.operations.reshape.change": "ShapeChange",
     "valkey_bootstrap.operations.observe.status": "NodeStatus Status",
     "valkey_bootstrap.planning.addressing": "Address",

@@ -18,7 +18,8 @@ from valkey_bootstrap._compat import accepts_legacy_login, accepts_legacy_of
 from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Observer, Reporter
-from valkey_bootstrap.operations.security.protection import Certificates, Login
+from valkey_bootstrap.operations.security.protection import Login
+from valkey_bootstrap.operations.security.tls_files import Certificates
 from valkey_bootstrap.planning.addressing import Address, Audience
 from valkey_bootstrap.planning.field_values import SettingValue, format_settings
 from valkey_bootstrap.planning.modes import Mode, ReplicationMode, entry_nodes

@@ -14,10 +14,17 @@ from valkey_bootstrap.operations.observe.status import NodeStatus, Status
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.modes import entry_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.server_config import CA_FILE, DATA_DIR
+from valkey_bootstrap.planning.server_config import (
+    CA_FILE,
+    CERTIFICATE_FILE,
+    CLIENT_CERTIFICATE_FILE,
+    CLIENT_KEY_FILE,
+    DATA_DIR,
+    KEY_FILE,
+)
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
-from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.nodes import Credentials, must_relax_verification
 from valkey_bootstrap.reconcile.urls import format_public_url
 
 # Printed commands read the password from its file or from the environment, and never contain it.
@@ -74,7 +81,12 @@ def _python_tls_args(credentials: Credentials) -> list[str]:
         "ssl_certfile": credentials.certificate,
         "ssl_keyfile": credentials.key,
     }
-    return ["ssl=True", *(f"{name}={file!r}" for name, file in files.items() if file)]
+    arguments = ["ssl=True", *(f"{name}={file!r}" for name, file in files.items() if file)]
+    if not credentials.check_hostname:
+        arguments.append("ssl_check_hostname=False")
+    if must_relax_verification(credentials):
+        arguments.append("ssl_exclude_verify_flags=[ssl.VERIFY_X509_STRICT]")
+    return arguments
 
 
 def connection_hint_lines(status: Status, plan: Plan, *, program: str, lookup_flags: str) -> Iterable[str]:
@@ -167,6 +179,10 @@ def _container_commands(plan: Plan, node: PlannedNode, credentials: Credentials)
     options += [f"--add-host {name}:{address}" for name, address in plan.announcement.mapping]
     if credentials.ca_file:
         options.append(f"-v {shlex.quote(credentials.ca_file)}:/{CA_FILE}:ro")
+    if credentials.certificate:
+        options.append(f"-v {shlex.quote(credentials.certificate)}:/{CLIENT_CERTIFICATE_FILE}:ro")
+        options.append(f"-v {shlex.quote(credentials.key or credentials.certificate)}:/{CLIENT_KEY_FILE}:ro")
+        credentials = replace(credentials, certificate=f"/{CLIENT_CERTIFICATE_FILE}", key=f"/{CLIENT_KEY_FILE}")
     auth_flags = credentials.cli_flags(f"/{CA_FILE}")
     if credentials.user:
         # Prompt for the password, since `docker inspect` would reveal it in the container's environment.
@@ -179,6 +195,8 @@ def _container_commands(plan: Plan, node: PlannedNode, credentials: Credentials)
 
 def _docker_exec(plan: Plan, node: PlannedNode, credentials: Credentials) -> str:
     options = "-e REDISCLI_AUTH -it" if credentials.user else "-it"
+    if credentials.certificate:
+        credentials = replace(credentials, certificate=f"{DATA_DIR}/{CERTIFICATE_FILE}", key=f"{DATA_DIR}/{KEY_FILE}")
     flags = credentials.cli_flags(f"{DATA_DIR}/{CA_FILE}")
     # A client in a container cannot follow redirections to addresses that only work on this machine.
     if node.addresses.network:

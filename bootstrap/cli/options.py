@@ -21,7 +21,8 @@ from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec, RuntimeKi
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, parse_spec
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.security.protection import Certificates, Login
+    from valkey_bootstrap.operations.security.protection import Login
+    from valkey_bootstrap.operations.security.tls_files import Certificates
     from valkey_bootstrap.reconcile.nodes import Credentials
     from valkey_bootstrap.runtimes.base import Record
 
@@ -528,7 +529,7 @@ def pop_login(flags: dict[str, Any]) -> Login:
 
 def pop_certificates(flags: dict[str, Any]) -> Certificates | None:
     """Pop the certificates of a new cluster from `flags`. Return None if there are none."""
-    from valkey_bootstrap.operations.security.protection import Certificates
+    from valkey_bootstrap.operations.security.tls_files import Certificates
 
     files = {name: flags.pop(name) for name in ("tls_ca", "tls_cert", "tls_key")}
     passphrase = _read_secret(flags.pop("tls_key_password_file"))
@@ -539,7 +540,7 @@ def pop_certificates(flags: dict[str, Any]) -> Certificates | None:
         flags_missing = " and ".join(f"--{name.replace('_', '-')}" for name in missing)
         raise UsageError(f"{flags_missing} is missing", code="bad-certificates", hint="give all three, or none of them")
     flags["tls"] = True
-    ca, certificate, key = (read_text(file, code="bad-certificates") for file in files.values())
+    ca, certificate, key = map(_read_pem_file, files.values())
     return Certificates(ca, certificate, key, passphrase)
 
 
@@ -602,6 +603,14 @@ def _is_empty_dir(path: str) -> bool:
     except OSError:
         # It is a file or a server, or else loading will report why it is unreadable.
         return False
+
+
+def _read_pem_file(file: Path) -> str:
+    text = read_text(file, code="bad-certificates")
+    if "-----BEGIN " not in text:
+        hint = "pass a file that has a line such as `-----BEGIN CERTIFICATE-----`"
+        raise UsageError(f"`{file}` is not PEM text", code="bad-certificates", hint=hint)
+    return text
 
 
 def _read_ca_file(file: Path | None) -> str:

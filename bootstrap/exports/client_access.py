@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses
 from valkey_bootstrap.planning.modes import ModeInfo, entry_nodes
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_config import uses_client_certificates
 from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields, accepts_legacy_credentials
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Credentials
@@ -22,6 +23,13 @@ MAX_SEED_NODES = 3
 
 TOPOLOGY_REFRESH_SECONDS = 5
 """How often cluster clients reload the slots. A frozen primary causes no error that would make them do so."""
+
+
+class ClientFile(NamedTuple):
+    """A file that a snippet reads: its path, or "" if the snippet takes the path from the environment variable."""
+
+    path: str
+    variable: str
 
 
 class Addressed(Protocol):
@@ -84,6 +92,8 @@ class ClientAccess(LegacyCredentialFields):
             environment variable VALKEY_CA_FILE.
         elsewhere: whether the snippet runs without access to this machine's files, for example in a container.
         discovery: the mode of the servers, and how clients query the Sentinels.
+        mutual_tls: whether snippets present a client certificate. If `credentials` names none, they read the paths from
+            the environment variables VALKEY_CERT_FILE and VALKEY_KEY_FILE.
     """
 
     addresses: tuple[Address, ...]
@@ -92,6 +102,7 @@ class ClientAccess(LegacyCredentialFields):
     planned: bool = False
     elsewhere: bool = False
     discovery: ModeInfo = field(default_factory=ModeInfo, repr=False)
+    mutual_tls: bool = field(default=False, repr=False)
 
     @property
     def own_authority(self) -> bool:
@@ -106,9 +117,20 @@ class ClientAccess(LegacyCredentialFields):
         files = []
         if credentials.user and credentials.password_file:
             files.append(credentials.password_file)
-        if credentials.tls and credentials.ca_file:
-            files.append(credentials.ca_file)
+        files += [file.path for file in tls_files(self).values() if file.path]
         return tuple(files)
+
+
+def tls_files(access: ClientAccess) -> dict[str, ClientFile]:
+    """Return the PEM files that a snippet reads, as ``ca``, ``cert`` and ``key``."""
+    credentials = access.credentials
+    files = {}
+    if access.own_authority:
+        files["ca"] = ClientFile(credentials.ca_file, "VALKEY_CA_FILE")
+    if access.mutual_tls:
+        files["cert"] = ClientFile(credentials.certificate, "VALKEY_CERT_FILE")
+        files["key"] = ClientFile(credentials.key or credentials.certificate, "VALKEY_KEY_FILE")
+    return files
 
 
 def make_client_access(
@@ -138,7 +160,16 @@ def make_client_access(
         planned=isinstance(source, Plan),
         elsewhere=audience == "network",
         discovery=mode_info,
+        mutual_tls=_uses_mutual_tls(source),
     )
+
+
+def _uses_mutual_tls(source: Plan | Reachable | Deployment) -> bool:
+    if isinstance(source, Plan):
+        return uses_client_certificates(source.spec.settings)
+    credentials = source.credentials
+    # Most libraries cannot decrypt a key.
+    return credentials.tls and bool(credentials.certificate) and not credentials.key_password
 
 
 def _mode_and_seeds(source: Plan | Reachable | Deployment, primary: str) -> tuple[ModeInfo, Sequence[Addressed]]:

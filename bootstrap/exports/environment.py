@@ -15,8 +15,15 @@ from valkey_bootstrap.reconcile.urls import format_url
 if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.deployment import Deployment
 
-NON_CLUSTER_VARIABLES = ("VALKEY_REPLICAS", "VALKEY_SENTINELS", "VALKEY_PRIMARY_NAME", "VALKEY_SENTINEL_PASSWORD_FILE")
-"""The environment variables that are always empty in cluster mode."""
+OPTIONAL_VARIABLES = (
+    "VALKEY_REPLICAS",
+    "VALKEY_SENTINELS",
+    "VALKEY_PRIMARY_NAME",
+    "VALKEY_SENTINEL_PASSWORD_FILE",
+    "VALKEY_CERT_FILE",
+    "VALKEY_KEY_FILE",
+)
+"""The environment variables whose inherited values are kept where they do not apply: they may be the user's own."""
 
 _SAFE_IN_ASSIGNMENT = r"(?a)[\w@%+=:,./\[\]-]+"
 
@@ -53,6 +60,8 @@ def client_env_vars(
         "VALKEY_USERNAME": credentials.user or "",
         "VALKEY_PASSWORD_FILE": credentials.password_file,
         "VALKEY_CA_FILE": credentials.ca_file,
+        "VALKEY_CERT_FILE": credentials.certificate,
+        "VALKEY_KEY_FILE": credentials.key,
         "VALKEY_REPLICAS": "",
         "VALKEY_SENTINELS": _join_addresses(node for node in nodes if node.sentinel),
         "VALKEY_PRIMARY_NAME": mode_info.primary_name,

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from valkey_bootstrap.exports.client_access import ClientAccess
+from valkey_bootstrap.exports.client_access import ClientAccess, ClientFile, tls_files
 from valkey_bootstrap.exports.text import (
-    CA_VARIABLE,
     PASSWORD_VARIABLE,
     indented,
     required_files_comment,
@@ -12,6 +11,19 @@ from valkey_bootstrap.exports.text import (
 )
 
 _PANIC_ON_ERROR = ("if err != nil {", "\tpanic(err)", "}")
+
+_VERIFY_ONLY_CA = (
+    "// The certificate has no host names, so the default verification is replaced by one of the CA.",
+    "encryption.InsecureSkipVerify = true",
+    "encryption.VerifyConnection = func(state tls.ConnectionState) error {",
+    "\toptions := x509.VerifyOptions{Roots: encryption.RootCAs, Intermediates: x509.NewCertPool()}",
+    "\tfor _, intermediate := range state.PeerCertificates[1:] {",
+    "\t\toptions.Intermediates.AddCert(intermediate)",
+    "\t}",
+    "\t_, err := state.PeerCertificates[0].Verify(options)",
+    "\treturn err",
+    "}",
+)
 
 _CONSTRUCTORS = {
     "cluster": "redis.NewClusterClient(&redis.ClusterOptions",
@@ -96,10 +108,10 @@ def _imports(access: ClientAccess) -> list[str]:
     used = {
         "context": True,
         "crypto/tls": credentials.tls,
-        "crypto/x509": reads_ca,
+        "crypto/x509": reads_ca or (credentials.tls and not credentials.check_hostname),
         "fmt": True,
         "net": bool(access.remap),
-        "os": bool(credentials.user) or reads_ca,
+        "os": bool(credentials.user) or reads_ca or (access.mutual_tls and not credentials.certificate),
         "strings": bool(credentials.user and credentials.password_file),
     }
     return [name for name, is_used in used.items() if is_used]
@@ -119,27 +131,35 @@ def _password_lines(access: ClientAccess) -> list[str]:
 
 
 def _tls_lines(access: ClientAccess) -> list[str]:
-    credentials = access.credentials
-    if not credentials.tls:
+    if not access.credentials.tls:
         return []
-    if not access.own_authority:
-        return ["encryption := &tls.Config{}"]
-    return [
-        f"authorities, err := os.ReadFile({_ca_file_expr(access)})",
-        *_PANIC_ON_ERROR,
-        "trusted := x509.NewCertPool()",
-        "if !trusted.AppendCertsFromPEM(authorities) {",
-        '\tpanic("the file with the authorities contains no certificate")',
-        "}",
-        "encryption := &tls.Config{RootCAs: trusted}",
-    ]
+    files = tls_files(access)
+    lines = ["encryption := &tls.Config{}"]
+    if access.own_authority:
+        lines = [
+            f"authorities, err := os.ReadFile({_path_expr(files['ca'])})",
+            *_PANIC_ON_ERROR,
+            "trusted := x509.NewCertPool()",
+            "if !trusted.AppendCertsFromPEM(authorities) {",
+            '\tpanic("the file with the authorities contains no certificate")',
+            "}",
+            "encryption := &tls.Config{RootCAs: trusted}",
+        ]
+    if access.mutual_tls:
+        lines += [
+            f"certificate, err := tls.LoadX509KeyPair({_path_expr(files['cert'])}, {_path_expr(files['key'])})",
+            *_PANIC_ON_ERROR,
+            "encryption.Certificates = []tls.Certificate{certificate}",
+        ]
+    if not access.credentials.check_hostname:
+        lines += _VERIFY_ONLY_CA
+    return lines
 
 
-def _ca_file_expr(access: ClientAccess) -> str:
-    credentials = access.credentials
-    if not credentials.ca_file:
-        return f"os.Getenv({string_literal(CA_VARIABLE)})"
-    return string_literal(credentials.ca_file)
+def _path_expr(file: ClientFile) -> str:
+    if not file.path:
+        return f"os.Getenv({string_literal(file.variable)})"
+    return string_literal(file.path)
 
 
 def _address_map(access: ClientAccess) -> list[str]:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from valkey_bootstrap.exports.client_access import TOPOLOGY_REFRESH_SECONDS, ClientAccess
+from valkey_bootstrap.exports.client_access import TOPOLOGY_REFRESH_SECONDS, ClientAccess, ClientFile, tls_files
 from valkey_bootstrap.exports.text import (
-    CA_VARIABLE,
     PASSWORD_VARIABLE,
     indented,
     required_files_comment,
@@ -70,14 +69,20 @@ def _jedis_client(access: ClientAccess) -> list[str]:
 
 
 def _jedis_imports(access: ClientAccess) -> Iterator[str]:
-    if access.own_authority:
+    if tls_files(access) or _reads_password_file(access):
+        yield from _FILE_IMPORTS
+    if tls_files(access):
         yield "java.io.ByteArrayInputStream"
         yield "java.io.ByteArrayOutputStream"
-    if access.own_authority or _reads_password_file(access):
-        yield from _FILE_IMPORTS
-    if access.own_authority:
         yield "java.security.KeyStore"
         yield "java.security.cert.CertificateFactory"
+    if access.mutual_tls:
+        yield "java.security.KeyFactory"
+        yield "java.security.cert.Certificate"
+        yield "java.security.spec.PKCS8EncodedKeySpec"
+        yield "java.util.Base64"
+    if not access.credentials.check_hostname:
+        yield "redis.clients.jedis.SslVerifyMode"
     if access.remap:
         yield "java.util.Map"
     if access.discovery.mode != "standalone":
@@ -90,23 +95,54 @@ def _jedis_imports(access: ClientAccess) -> Iterator[str]:
 
 
 def _jedis_tls(access: ClientAccess) -> list[str]:
+    """Return the statements that build the TLS options. Jedis cannot read PEM files, only Java key stores."""
     if not access.credentials.tls:
         return []
-    if not access.own_authority:
-        return ["var encryption = SslOptions.builder().build();"]
-    # Jedis cannot read PEM files, only Java key stores.
+    files = tls_files(access)
+    stores = []
+    builder = ["var encryption = SslOptions.builder()"]
+    if access.own_authority:
+        stores += _trust_store(files["ca"])
+        builder[-1] += '.trustStoreType("PKCS12")'
+        builder.append("    .truststore(() -> new ByteArrayInputStream(store.toByteArray()), new char[0])")
+    if access.mutual_tls:
+        stores += _key_store(files["cert"], files["key"])
+        builder.append('    .keyStoreType("PKCS12")')
+        builder.append("    .keystore(() -> new ByteArrayInputStream(keyStore.toByteArray()), new char[0])")
+    if not access.credentials.check_hostname:
+        builder.append("    .sslVerifyMode(SslVerifyMode.CA)")
+    builder[-1] += ".build();"
+    return [*stores, *builder]
+
+
+def _trust_store(ca: ClientFile) -> list[str]:
     return [
         'var authorities = KeyStore.getInstance("PKCS12");',
         "authorities.load(null, null);",
-        f"try (var file = Files.newInputStream(Path.of({_ca_file_expr(access)}))) {{",
+        f"try (var file = Files.newInputStream(Path.of({_path_expr(ca)}))) {{",
         '    for (var each : CertificateFactory.getInstance("X.509").generateCertificates(file)) {',
         '        authorities.setCertificateEntry("ca" + authorities.size(), each);',
         "    }",
         "}",
         "var store = new ByteArrayOutputStream();",
         "authorities.store(store, new char[0]);",
-        'var encryption = SslOptions.builder().trustStoreType("PKCS12")',
-        "    .truststore(() -> new ByteArrayInputStream(store.toByteArray()), new char[0]).build();",
+    ]
+
+
+def _key_store(certificate: ClientFile, key: ClientFile) -> list[str]:
+    return [
+        'var identity = KeyStore.getInstance("PKCS12");',
+        "identity.load(null, null);",
+        f"try (var file = Files.newInputStream(Path.of({_path_expr(certificate)}))) {{",
+        '    var chain = CertificateFactory.getInstance("X.509").generateCertificates(file)',
+        "        .toArray(new Certificate[0]);",
+        f'    var pem = Files.readString(Path.of({_path_expr(key)})).replaceAll("-----.*-----", "");',
+        "    var key = KeyFactory.getInstance(chain[0].getPublicKey().getAlgorithm())",
+        "        .generatePrivate(new PKCS8EncodedKeySpec(Base64.getMimeDecoder().decode(pem)));",
+        '    identity.setKeyEntry("client", key, new char[0], chain);',
+        "}",
+        "var keyStore = new ByteArrayOutputStream();",
+        "identity.store(keyStore, new char[0]);",
     ]
 
 
@@ -138,8 +174,8 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
         yield "var refresh = ClusterTopologyRefreshOptions.builder()"
         yield f"    .enablePeriodicRefresh(Duration.ofSeconds({TOPOLOGY_REFRESH_SECONDS})).build();"
         option_calls += ".topologyRefreshOptions(refresh)"
-    if access.own_authority:
-        yield f"var encryption = SslOptions.builder().trustManager(new File({_ca_file_expr(access)})).build();"
+    if tls_files(access):
+        yield from _lettuce_tls(access)
         option_calls += ".sslOptions(encryption)"
     if option_calls:
         yield f"client.setOptions({options}.builder(){option_calls}.build());"
@@ -150,6 +186,17 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
     yield "client.shutdown();"
     if access.remap:
         yield "resources.shutdown();"
+
+
+def _lettuce_tls(access: ClientAccess) -> list[str]:
+    files = {name: f"new File({_path_expr(file)})" for name, file in tls_files(access).items()}
+    builder = ["var encryption = SslOptions.builder()"]
+    if access.own_authority:
+        builder[-1] += f".trustManager({files['ca']})"
+    if access.mutual_tls:
+        builder.append(f"    .keyManager({files['cert']}, {files['key']}, null)")
+    builder[-1] += ".build();"
+    return builder
 
 
 def _lettuce_primary(access: ClientAccess) -> Iterator[str]:
@@ -169,12 +216,15 @@ def _lettuce_primary(access: ClientAccess) -> Iterator[str]:
 def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
     is_cluster = access.discovery.has_slots
     if not is_cluster:
-        if access.own_authority:
+        if tls_files(access):
             yield "io.lettuce.core.ClientOptions"
         yield "io.lettuce.core.RedisClient"
     yield "io.lettuce.core.RedisURI"
-    if access.own_authority:
+    if tls_files(access):
         yield "io.lettuce.core.SslOptions"
+        yield "java.io.File"
+    if not access.credentials.check_hostname:
+        yield "io.lettuce.core.SslVerifyMode"
     if is_cluster:
         yield "io.lettuce.core.cluster.ClusterClientOptions"
         yield "io.lettuce.core.cluster.ClusterTopologyRefreshOptions"
@@ -184,8 +234,6 @@ def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
         yield "io.lettuce.core.resource.ClientResources"
         yield "io.lettuce.core.resource.DnsResolvers"
         yield "io.lettuce.core.resource.MappingSocketAddressResolver"
-    if access.own_authority:
-        yield "java.io.File"
     if _reads_password_file(access):
         yield from _FILE_IMPORTS
     if is_cluster:
@@ -206,6 +254,8 @@ def _lettuce_security(access: ClientAccess) -> str:
     parts = ""
     if credentials.tls:
         parts += ".withSsl(true)"
+    if not credentials.check_hostname:
+        parts += ".withVerifyPeer(SslVerifyMode.CA)"
     if credentials.username:
         parts += f".withAuthentication({string_literal(credentials.username)}, password)"
     elif credentials.user:
@@ -217,7 +267,7 @@ def _render_class(access: ClientAccess, version: str, imports: Iterable[str], bo
     return [
         f"// {version}",
         *required_files_comment(access, "//"),
-        *(f"import {name};" for name in imports),
+        *(f"import {name};" for name in sorted(imports)),
         "",
         "public class Example {",
         "    public static void main(String[] args) throws Exception {",
@@ -239,11 +289,10 @@ def _password_expr(access: ClientAccess) -> str:
     return f"Files.readAllLines(Path.of({string_literal(credentials.password_file)})).get(0)"
 
 
-def _ca_file_expr(access: ClientAccess) -> str:
-    credentials = access.credentials
-    if not credentials.ca_file:
-        return f"System.getenv({string_literal(CA_VARIABLE)})"
-    return string_literal(credentials.ca_file)
+def _path_expr(file: ClientFile) -> str:
+    if not file.path:
+        return f"System.getenv({string_literal(file.variable)})"
+    return string_literal(file.path)
 
 
 def _address_map(access: ClientAccess, constructor: str) -> list[str]:

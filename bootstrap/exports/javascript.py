@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from valkey_bootstrap.exports.client_access import TOPOLOGY_REFRESH_SECONDS, ClientAccess
+from valkey_bootstrap.exports.client_access import TOPOLOGY_REFRESH_SECONDS, ClientAccess, ClientFile, tls_files
 from valkey_bootstrap.exports.text import (
-    CA_VARIABLE,
     PASSWORD_VARIABLE,
     indented,
     required_files_comment,
@@ -82,12 +81,10 @@ def _node_redis_socket(access: ClientAccess, *properties: str) -> list[str]:
     """Return the `socket` option with these properties and those of TLS, or nothing if it would be empty."""
     members = list(properties)
     if access.credentials.tls:
-        members.append("tls: true")
-    if access.own_authority:
-        members.append(f"ca: readFileSync({_ca_file_expr(access)})")
+        members += ["tls: true", *_tls_members(access)]
     if not members:
         return []
-    return [f"socket: {{ {', '.join(members)} }},"]
+    return _connection_object("socket", members, access)
 
 
 def render_ioredis(module: str, access: ClientAccess) -> list[str]:
@@ -141,11 +138,27 @@ def _ioredis_sentinel(access: ClientAccess) -> _ClientSetup:
 
 
 def _ioredis_tls(access: ClientAccess, option: str = "tls") -> list[str]:
-    if access.own_authority:
-        return [f"{option}: {{ ca: readFileSync({_ca_file_expr(access)}) }},"]
-    if access.credentials.tls:
+    if not access.credentials.tls:
+        return []
+    members = _tls_members(access)
+    if not members:
         return [f"{option}: {{}},"]
-    return []
+    return _connection_object(option, members, access)
+
+
+def _tls_members(access: ClientAccess) -> list[str]:
+    """Return the options of Node's `tls.connect`."""
+    members = [f"{name}: readFileSync({_path_expr(file)})" for name, file in tls_files(access).items()]
+    if not access.credentials.check_hostname:
+        members.append("checkServerIdentity: () => undefined")
+    return members
+
+
+def _connection_object(name: str, members: list[str], access: ClientAccess) -> list[str]:
+    """Return an option on one line, unless it has several paths."""
+    if access.mutual_tls:
+        return _object(name, [f"{member}," for member in members])
+    return [f"{name}: {{ {', '.join(members)} }},"]
 
 
 def _client_declaration(function: str, options: list[str]) -> list[str]:
@@ -154,7 +167,7 @@ def _client_declaration(function: str, options: list[str]) -> list[str]:
 
 def _preamble(access: ClientAccess) -> list[str]:
     lines = required_files_comment(access, "//")
-    if access.files or access.own_authority:
+    if access.files or tls_files(access):
         lines.append('const { readFileSync } = require("node:fs");')
     return lines
 
@@ -214,11 +227,10 @@ def _password_expr(access: ClientAccess) -> str:
     return f'readFileSync({string_literal(credentials.password_file)}, "utf8").split(/\\r?\\n/)[0]'
 
 
-def _ca_file_expr(access: ClientAccess) -> str:
-    credentials = access.credentials
-    if not credentials.ca_file:
-        return f"process.env.{CA_VARIABLE}"
-    return string_literal(credentials.ca_file)
+def _path_expr(file: ClientFile) -> str:
+    if not file.path:
+        return f"process.env.{file.variable}"
+    return string_literal(file.path)
 
 
 def _address_map(access: ClientAccess) -> list[str]:

@@ -16,10 +16,11 @@ from string import ascii_lowercase
 
 from jinja2 import Environment, StrictUndefined
 
-from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.errors import Problem, SpecError, UsageError
 from valkey_bootstrap.exports.text import string_literal, yaml_scalar
 from valkey_bootstrap.planning.field_values import memory_bytes, split_module_args
-from valkey_bootstrap.planning.server_config import DEFAULT_SETTINGS
+from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
+from valkey_bootstrap.planning.server_config import DEFAULT_SETTINGS, client_auth
 from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, TOOL_IMAGE, ClusterSpec, replica_counts
 from valkey_bootstrap.planning.text import plural
@@ -92,6 +93,9 @@ def _validate_options(spec: ClusterSpec, options: KubernetesOptions) -> None:
     if not spec.discovery.has_slots:
         message = f"--format kubernetes is only for clusters, not for --mode {spec.mode}"
         raise UsageError(message, code="only-for-clusters")
+    if client_auth(spec.settings) == "yes":
+        message = f"{CLIENT_AUTH_SETTING}=yes would reject the probes and the Job in Kubernetes"
+        raise SpecError([Problem("settings", message, f"use {CLIENT_AUTH_SETTING}=optional, or leave it out")])
     if not spec.name[0].isalpha():
         raise UsageError(f"Kubernetes takes no Service called {spec.name!r}", hint="begin the name with a letter")
     if max(replica_counts(spec)) >= len(ascii_lowercase):

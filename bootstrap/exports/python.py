@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.exports.client_access import ClientAccess, Remap
+from valkey_bootstrap.exports.client_access import ClientAccess, ClientFile, Remap, tls_files
 from valkey_bootstrap.exports.text import (
-    CA_VARIABLE,
     PASSWORD_VARIABLE,
     indented,
     required_files_comment,
@@ -17,16 +16,19 @@ from valkey_bootstrap.exports.text import (
 
 
 class ClientLibrary(NamedTuple):
-    """redis-py or its fork: the module, its standalone client class, and extra TLS arguments."""
+    """redis-py or its fork: the module, its standalone client class, and how its TLS options differ."""
 
     module: str
     client: str
-    tls: Sequence[str] = ()
+    checks_hostname: bool
+    has_verify_flags: bool
 
 
-REDIS_PY = ClientLibrary("redis", "Redis")
-VALKEY_PY = ClientLibrary("valkey", "Valkey", ("ssl_check_hostname=True,",))
-"""Unlike redis-py, valkey-py does not verify the certificate's hostname by default."""
+REDIS_PY = ClientLibrary("redis", "Redis", checks_hostname=True, has_verify_flags=True)
+VALKEY_PY = ClientLibrary("valkey", "Valkey", checks_hostname=False, has_verify_flags=False)
+
+_FILE_ARGUMENTS = {"ca": "ssl_ca_certs", "cert": "ssl_certfile", "key": "ssl_keyfile"}
+_GLIDE_FILE_ARGUMENTS = {"ca": "root_pem_cacerts", "cert": "client_cert_pem", "key": "client_key_pem"}
 
 _WRITE_AND_READ = ('client.set("key", "value")', 'print(client.get("key"))')
 
@@ -34,7 +36,7 @@ _WRITE_AND_READ = ('client.set("key", "value")', 'print(client.get("key"))')
 def render_redis_py(library: ClientLibrary, access: ClientAccess) -> list[str]:
     """Return a snippet for redis-py or valkey-py."""
     renderers = {"cluster": _cluster_client, "standalone": _standalone_client, "sentinel": _sentinel_client}
-    standard_imports = _standard_imports(access, reads_ca=False)
+    standard_imports = _standard_imports(access, uses_ssl_module=True)
     if standard_imports:
         standard_imports.append("")
     return [
@@ -54,6 +56,7 @@ def _cluster_client(library: ClientLibrary, access: ClientAccess) -> list[str]:
     return [
         f"from {library.module}.cluster import ClusterNode, {name}",
         "",
+        *_relaxed_verification(library, access),
         *_address_map(access.remap),
         f"with {name}(",
         *indented(arguments),
@@ -67,6 +70,7 @@ def _standalone_client(library: ClientLibrary, access: ClientAccess) -> list[str
     return [
         f"from {library.module} import {library.client}",
         "",
+        *_relaxed_verification(library, access),
         f"with {library.client}(",
         *indented(arguments),
         ") as client:",
@@ -99,7 +103,7 @@ def _sentinel_client(library: ClientLibrary, access: ClientAccess) -> list[str]:
         "),",
         *_server_arguments(library, access),
     ]
-    lines = [f"from {library.module}.sentinel import Sentinel", ""]
+    lines = [f"from {library.module}.sentinel import Sentinel", "", *_relaxed_verification(library, access)]
     if access.remap:
         lines += [*_address_map(access.remap), *_MAPPED_SENTINEL]
     name = "MappedSentinel" if access.remap else "Sentinel"
@@ -123,11 +127,54 @@ def _server_arguments(library: ClientLibrary, access: ClientAccess) -> list[str]
 
 
 def _tls_arguments(library: ClientLibrary, access: ClientAccess) -> list[str]:
-    if not access.credentials.tls:
+    credentials = access.credentials
+    if not credentials.tls:
         return []
-    arguments = ["ssl=True,", *library.tls]
-    if access.own_authority:
-        arguments.append(f"ssl_ca_certs={_ca_file_expr(access)},")
+    arguments = ["ssl=True,"]
+    if not (credentials.check_hostname and library.checks_hostname):
+        arguments.append(f"ssl_check_hostname={credentials.check_hostname},")
+    arguments += [f"{_FILE_ARGUMENTS[name]}={_path_expr(file)}," for name, file in tls_files(access).items()]
+    if not credentials.strict and library.has_verify_flags:
+        arguments.append("**RELAXED,")
+    return arguments
+
+
+def _relaxed_verification(library: ClientLibrary, access: ClientAccess) -> list[str]:
+    """Return the statements that let Python 3.13 verify certificates as earlier versions do, if they need that."""
+    if access.credentials.strict:
+        return []
+    if library.has_verify_flags:
+        return [
+            "# By default, Python 3.13 and newer reject these certificates. The option needs redis-py 7.",
+            'RELAXED = {"ssl_exclude_verify_flags": [ssl.VERIFY_X509_STRICT]} if sys.version_info >= (3, 13) else {}',
+            "",
+        ]
+    return [
+        "# By default, Python 3.13 and newer reject these certificates. This library has no option for that,",
+        "# so the whole process goes back to the verification of Python 3.12.",
+        "if sys.version_info >= (3, 13):",
+        "    create_strict_context = ssl.create_default_context",
+        "",
+        "    def create_relaxed_context(*args, **kwargs):",
+        "        context = create_strict_context(*args, **kwargs)",
+        "        context.verify_flags &= ~ssl.VERIFY_X509_STRICT",
+        "        return context",
+        "",
+        "    ssl.create_default_context = create_relaxed_context",
+        "",
+    ]
+
+
+def _glide_tls_arguments(access: ClientAccess) -> list[str]:
+    arguments = [
+        f"{_GLIDE_FILE_ARGUMENTS[name]}=Path({_path_expr(file)}).read_bytes(),"
+        for name, file in tls_files(access).items()
+    ]
+    if not access.credentials.check_hostname:
+        arguments += [
+            "# The certificate has no host names. GLIDE cannot verify only the CA, so it verifies nothing.",
+            "use_insecure_tls=True,",
+        ]
     return arguments
 
 
@@ -137,6 +184,15 @@ def render_glide(access: ClientAccess) -> list[str]:
         hint = "use another library, such as valkey-py or iovalkey"
         raise UsageError("GLIDE cannot ask Sentinels for the primary", code="no-such-client", hint=hint)
     credentials = access.credentials
+    if not credentials.check_hostname:
+        # The cluster client ignores `use_insecure_tls` if it gets a CA or a client certificate.
+        if access.mutual_tls and access.discovery.has_slots:
+            raise UsageError(
+                "GLIDE cannot use mutual TLS with a cluster whose certificate has no subjectAltName",
+                code="no-such-client",
+                hint="use a certificate that has one, or another library, such as valkey-py",
+            )
+        access = replace(access, credentials=replace(credentials, ca="", ca_file=""))
     client = "GlideClusterClient" if access.discovery.has_slots else "GlideClient"
     names = [client, f"{client}Configuration", "NodeAddress"]
     nodes = ", ".join(f"NodeAddress({string_literal(address.host)}, {address.port})" for address in access.addresses)
@@ -147,11 +203,14 @@ def render_glide(access: ClientAccess) -> list[str]:
         arguments.append(f"credentials=ServerCredentials({_password_expr(access)}{user}),")
     if credentials.tls:
         arguments.append("use_tls=True,")
-        if access.own_authority:
+        tls_arguments = _glide_tls_arguments(access)
+        if tls_arguments:
             names += [f"Advanced{client}Configuration", "TlsAdvancedConfiguration"]
             arguments += [
                 f"advanced_config=Advanced{client}Configuration(",
-                f"    tls_config=TlsAdvancedConfiguration(root_pem_cacerts=Path({_ca_file_expr(access)}).read_bytes())",
+                "    tls_config=TlsAdvancedConfiguration(",
+                *indented(tls_arguments, " " * 8),
+                "    )",
                 "),",
             ]
     if access.remap:
@@ -160,7 +219,7 @@ def render_glide(access: ClientAccess) -> list[str]:
         "# GLIDE for Python, 2.6 or newer",
         *required_files_comment(access, "#"),
         "import asyncio",
-        *_standard_imports(access, reads_ca=True),
+        *_standard_imports(access, uses_ssl_module=False),
         "",
         "from glide import (",
         *(f"    {name}," for name in sorted(names)),
@@ -183,17 +242,16 @@ def render_glide(access: ClientAccess) -> list[str]:
     ]
 
 
-def _standard_imports(access: ClientAccess, *, reads_ca: bool) -> list[str]:
-    """Return the imports that the snippet needs to read the password and the certificates."""
+def _standard_imports(access: ClientAccess, *, uses_ssl_module: bool) -> list[str]:
+    """Return the imports for the password and the certificates. Only the `ssl` module reads files by itself."""
     credentials = access.credentials
-    reads_env = bool(credentials.user and not credentials.password_file) or (
-        access.own_authority and not credentials.ca_file
-    )
-    reads_file = bool(credentials.user and credentials.password_file) or (access.own_authority and reads_ca)
+    files = tls_files(access).values()
     imports = []
-    if reads_env:
+    if (credentials.user and not credentials.password_file) or not all(file.path for file in files):
         imports.append("import os")
-    if reads_file:
+    if uses_ssl_module and not credentials.strict:
+        imports += ["import ssl", "import sys"]
+    if (credentials.user and credentials.password_file) or (files and not uses_ssl_module):
         imports.append("from pathlib import Path")
     return imports
 
@@ -205,11 +263,10 @@ def _password_expr(access: ClientAccess) -> str:
     return f'Path({string_literal(credentials.password_file)}).read_text("utf-8").split("\\n")[0]'
 
 
-def _ca_file_expr(access: ClientAccess) -> str:
-    credentials = access.credentials
-    if not credentials.ca_file:
-        return f"os.environ[{string_literal(CA_VARIABLE)}]"
-    return string_literal(credentials.ca_file)
+def _path_expr(file: ClientFile) -> str:
+    if not file.path:
+        return f"os.environ[{string_literal(file.variable)}]"
+    return string_literal(file.path)
 
 
 def _address_map(remap: Remap) -> list[str]:

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator
 from valkey_bootstrap.exports.client_access import ClientAccess
 
 PASSWORD_VARIABLE = "VALKEY_PASSWORD"  # noqa: S105 -- a variable's name
-CA_VARIABLE = "VALKEY_CA_FILE"
 
 
 def string_literal(text: str) -> str:

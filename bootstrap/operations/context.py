@@ -143,14 +143,14 @@ class OperationContext(Generic[D]):
     async def _open_clients(self) -> None:
         self.all_clients = await self._shared.connections.enter_async_context(self.deployment.all_clients())
 
-    async def switch_to(self, deployment: D) -> None:
+    async def switch_to(self, deployment: D, *, reconnect: bool = False) -> None:
         """Continue with a newer record. The clients are replaced if the nodes or the credentials have changed."""
         can_reuse_clients = deployment.nodes == self.deployment.nodes and deployment.logins == self.deployment.logins
         self.deployment = deployment
         self.running = set(deployment.running_nodes)
         self.secrets = None
         self._site = None
-        if self.all_clients.names and not can_reuse_clients:
+        if self.all_clients.names and (reconnect or not can_reuse_clients):
             await self._open_clients()
 
     # The plan and the secrets. Both are loaded on demand, since commands such as `stop` need neither.

@@ -11,6 +11,8 @@ from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan, fill_symbols
+from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
+from valkey_bootstrap.planning.server_config import client_auth
 from valkey_bootstrap.planning.settings import format_set_command
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, SpecFields
@@ -74,8 +76,10 @@ def require_matching_spec(spec: ClusterSpec, record: Record, explicit_fields: fr
 def _change_command(spec: ClusterSpec, record: Record, differing: Mapping[str, tuple[Any, Any]]) -> str:
     """Return the command that gives an existing cluster the requested values, or "" if no single command does."""
     fields = set(differing)
-    if fields == {"settings"} and spec.settings:
-        return format_set_command(record.name, spec.settings)
+    if fields == {"settings"}:
+        changeable = {key: value for key, value in spec.settings.items() if key != CLIENT_AUTH_SETTING}
+        if changeable and client_auth(spec.settings) == client_auth(record.spec.get("settings", {})):
+            return format_set_command(record.name, changeable)
     if not record.discovery.has_slots:
         return ""
     if fields <= {"nodes", "replicas"}:

@@ -32,6 +32,7 @@ from valkey_bootstrap.operations.state.policy_table import Condition, Intent
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.config_risks import find_startup_risks, format_set_flags
 from valkey_bootstrap.planning.plan import Node
+from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.settings import FILE_SETTINGS, canonical_name, normalize_settings, require_utf8_values
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec
@@ -54,7 +55,8 @@ from valkey_bootstrap.runtimes.records import identity_fields, spec_differences
 _TOPOLOGY_FIELDS = frozenset({"nodes", "primaries", "replicas", "extra_replica_of"})
 """Fields that apply only to a new cluster: `scale` may have changed them, but a container keeps its arguments."""
 
-_STORAGE_SETTINGS = FILE_SETTINGS | {"appendonly"}
+_FIXED_SETTINGS = FILE_SETTINGS | {"appendonly", CLIENT_AUTH_SETTING}
+"""Settings that keep the values from the first start."""
 
 POLL_SECONDS = 1.0
 """The interval between polls of the cluster. A poll of six nodes takes about 7 ms of CPU time."""
@@ -167,8 +169,8 @@ async def _reconfigure(
     old = cluster.spec
     values = SecretValues.from_files((await runtime.stored_secrets(cluster.name)).files)
     spec = values.conceal_spec(spec, record.spec)
-    settings = {key: value for key, value in spec.settings.items() if key not in _STORAGE_SETTINGS}
-    settings |= {key: value for key, value in old.settings.items() if key in _STORAGE_SETTINGS}
+    settings = {key: value for key, value in spec.settings.items() if key not in _FIXED_SETTINGS}
+    settings |= {key: value for key, value in old.settings.items() if key in _FIXED_SETTINGS}
     new = replace(old, announce_host=spec.announce_host, modules=spec.modules, settings=settings)
     if spec.mode == old.mode:
         new = replace(new, sentinel_settings=spec.sentinel_settings)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.addressing import (
@@ -19,7 +19,8 @@ from valkey_bootstrap.planning.config_risks import find_startup_risks, format_se
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import Container, PlannedNode, PlannedResource
-from valkey_bootstrap.planning.reserved_settings import warned_settings
+from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING, warned_settings
+from valkey_bootstrap.planning.server_config import client_auth
 from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import format_ranges
@@ -69,9 +70,18 @@ def check_initial_settings(spec: ClusterSpec) -> tuple[str, ...]:
     require_utf8_values(spec.settings)
     risks = find_startup_risks(spec, spec.settings)
     problems = [Problem("settings", risk.message, risk.hint(format_set_flags)) for risk in risks if risk.fatal]
+    problems += _client_auth_problems(spec)
     if problems:
         raise SpecError(problems)
     return tuple(risk.as_warning(format_set_flags) for risk in risks)
+
+
+def _client_auth_problems(spec: ClusterSpec) -> Iterator[Problem]:
+    value = client_auth(spec.settings)
+    if value not in ("yes", "optional", "no"):
+        yield Problem("settings", f"{CLIENT_AUTH_SETTING} cannot be {value!r}", "use yes, optional or no")
+    elif value != "no" and not spec.tls:
+        yield Problem("settings", f"{CLIENT_AUTH_SETTING} needs TLS", "add --tls")
 
 
 def setting_warnings(spec: ClusterSpec, site: Site) -> tuple[str, ...]:

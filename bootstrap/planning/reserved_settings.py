@@ -6,6 +6,9 @@ from collections.abc import Mapping
 
 from valkey_bootstrap.planning.modes import Mode
 
+CLIENT_AUTH_SETTING = "tls-auth-clients"
+"""Enables mutual TLS. A new cluster accepts it, but it never changes, because this tool's own access depends on it."""
+
 _MANAGED_REASON = "valkey-bootstrap sets it"
 _MANAGED_SETTINGS = (
     "bind", "daemonize", "dir", "include", "logfile", "pidfile", "protected-mode", "supervised", "tls-port",
@@ -18,7 +21,7 @@ _MANAGED_SETTINGS = (
 )  # fmt: skip
 _AUTH_SETTINGS = ("requirepass", "masterauth", "masteruser", "primaryauth", "primaryuser", "user", "aclfile")
 _TLS_SETTINGS = (
-    "tls-auth-clients", "tls-cluster", "tls-replication", "tls-ca-cert-dir", "tls-ca-cert-file",
+    "tls-cluster", "tls-replication", "tls-ca-cert-dir", "tls-ca-cert-file",
     "tls-cert-file", "tls-key-file", "tls-client-cert-file", "tls-client-key-file",
 )  # fmt: skip
 RESERVED_SETTINGS: Mapping[str, str] = {
@@ -28,10 +31,14 @@ RESERVED_SETTINGS: Mapping[str, str] = {
     **dict.fromkeys(("replicaof", "slaveof"), "valkey-bootstrap attaches the replicas"),
     **dict.fromkeys(_AUTH_SETTINGS, "use --password-file, --user or --acl-file"),
     **dict.fromkeys(_TLS_SETTINGS, "use --tls"),
+    CLIENT_AUTH_SETTING: f"pass --tls --set {CLIENT_AUTH_SETTING}=yes, or =optional, when you create the cluster",
     "cluster-protocol": "valkey-bootstrap forms clusters by gossip, and nodes of another protocol join in other steps",
     "rename-command": "valkey-bootstrap needs the commands under their own names",
 }
-"""Server settings that ``--set`` rejects, each with the reason."""
+"""Server settings that this tool manages, each with the reason why users cannot change it."""
+
+RESERVED_AT_CREATION = {key: reason for key, reason in RESERVED_SETTINGS.items() if key != CLIENT_AUTH_SETTING}
+"""Server settings that ``--set`` rejects."""
 
 
 WARNED_SETTINGS: Mapping[str, str] = {

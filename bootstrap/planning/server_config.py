@@ -10,6 +10,7 @@ from valkey_bootstrap.planning.field_values import looks_like_ipv4, split_module
 from valkey_bootstrap.planning.modes import Mode
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.quoting import quote_arg
+from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
 from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.planning.site import ServerInfo
@@ -29,6 +30,8 @@ ACL_FILE = "users.acl"
 CA_FILE = "ca.crt"
 CERTIFICATE_FILE = "node.crt"
 KEY_FILE = "node.key"
+CLIENT_CERTIFICATE_FILE = "client.crt"
+CLIENT_KEY_FILE = "client.key"
 
 VOLUME_DIR = "/data"
 """The mount point of a container's volume, as in the official images."""
@@ -145,6 +148,15 @@ def replicaof_lines(content: bytes) -> list[ConfigLine]:
     return [("replicaof", match["host"].decode(errors="replace"), match["port"].decode())]
 
 
+def client_auth(settings: Mapping[str, str]) -> str:
+    """Return whether servers require a client certificate: ``yes``, ``optional`` or ``no``."""
+    return settings.get(CLIENT_AUTH_SETTING, "no").lower()
+
+
+def uses_client_certificates(settings: Mapping[str, str]) -> bool:
+    return client_auth(settings) != "no"
+
+
 def aof_enabled(settings: Mapping[str, str]) -> bool:
     return settings.get("appendonly", "yes").lower() == "yes"
 
@@ -237,6 +249,6 @@ def port_settings(port: int, *, tls: bool) -> dict[str, str]:
         "tls-key-file": KEY_FILE,
         "tls-replication": "yes",
         "tls-cluster": "yes",
-        # Clients authenticate with a password and need no certificate. Nodes always present theirs to each other.
-        "tls-auth-clients": "no",
+        # By default, clients need no certificate. Nodes always present theirs to each other.
+        CLIENT_AUTH_SETTING: "no",
     }

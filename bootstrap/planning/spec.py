@@ -36,7 +36,7 @@ from valkey_bootstrap.planning.modes import (
     Mode,
     ModeInfo,
 )
-from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
+from valkey_bootstrap.planning.reserved_settings import RESERVED_AT_CREATION, RESERVED_SETTINGS
 from valkey_bootstrap.planning.text import plural
 
 MAX_NODES = 1000
@@ -381,7 +381,7 @@ def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
     if spec.user is not None and not matches_pattern(USER_PATTERN, spec.user):
         yield Problem("user", f"{spec.user!r} is not the name of a user", "use letters, digits, and . _ @ -")
     yield from module_problems(spec.modules)
-    yield from setting_problems("settings", spec.settings, RESERVED_SETTINGS)
+    yield from setting_problems("settings", spec.settings, RESERVED_AT_CREATION)
     yield from _sentinel_problems(spec)
 
 

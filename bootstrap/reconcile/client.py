@@ -61,6 +61,8 @@ _REPLY_READ_BYTES = 1 << 16
 _SNAPSHOT_HEADER = re.compile(rb"\$(?:EOF:(?P<end_mark>.{40})|(?P<size>\d+))")
 """The line that precedes a snapshot. It contains either an EOF marker or the snapshot's size."""
 
+_CLIENT_CERTIFICATE_ALERT = re.compile("ALERT_.*(UNKNOWN_CA|CERTIFICATE)")
+
 _AUTH_ERRORS = ("NOAUTH ", "WRONGPASS ")
 
 
@@ -360,6 +362,10 @@ class NodeConnection(NodeClient, StreamingClient):
             return Unreachable(message, code="protected")
         if "max number of clients" in refusal:
             return Unreachable(f"{self.address} accepts no more clients: `maxclients` is reached", code="full")
+        unreachable = Unreachable(f"{self.address} cannot be reached: {_describe_error(error)}")
+        return self._tls_error(error) or unreachable
+
+    def _tls_error(self, error: Exception) -> Unreachable | None:
         if isinstance(error, ssl.SSLCertVerificationError):
             reason = mid_sentence(error.verify_message)
             return Unreachable(f"{self.address} shows a certificate that is not accepted: {reason}", code="certificate")
@@ -371,9 +377,11 @@ class NodeConnection(NodeClient, StreamingClient):
                 f"{self.address} closes the connection: it may require a client certificate (--tls-cert, --tls-key)"
             )
             return Unreachable(message)
+        if isinstance(error, ssl.SSLError) and _CLIENT_CERTIFICATE_ALERT.search(str(error.reason)):
+            return Unreachable(f"{self.address} rejects the client certificate `{self._credentials.certificate}`")
         if isinstance(error, ssl.SSLError):
             return Unreachable(f"{self.address} does not answer in TLS", code="tls")
-        return Unreachable(f"{self.address} cannot be reached: {_describe_error(error)}")
+        return None
 
 
 async def _receive_snapshot(

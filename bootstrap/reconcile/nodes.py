@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol, get_args
@@ -101,6 +102,9 @@ class Credentials:
         key: the path of the client certificate's key.
         key_password: the passphrase of this key, if it has one.
         key_password_file: the file whose first line is this passphrase, "" if there is none.
+        check_hostname: whether a server's certificate must name its host. The CA is verified in any case.
+        strict: whether the certificates pass `ssl.VERIFY_X509_STRICT`, the default since Python 3.13. If not, clients
+            that are created for you disable that flag.
     """
 
     password: str | None = field(default=None, repr=False)
@@ -113,6 +117,8 @@ class Credentials:
     key: str = ""
     key_password: str | None = field(default=None, repr=False)
     key_password_file: str = ""
+    check_hostname: bool = field(default=True, repr=False)
+    strict: bool = field(default=True, repr=False)
 
     @property
     def username(self) -> str | None:
@@ -195,6 +201,7 @@ class Credentials:
             raise UsageError(f"`{self.ca_file}` cannot be read: {error.strerror}", code="bad-certificates") from error
         # Since Python 3.13, the default flags reject CAs that servers and other clients accept.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        context.check_hostname = self.check_hostname
         if self.certificate:
             try:
                 # Without a password, OpenSSL would prompt for one on the terminal.
@@ -213,6 +220,14 @@ DISCOVERY_KWARGS: Mapping[str, float | None] = {"socket_timeout": 1.0, "socket_c
 """Makes redis-py ask the next node for the primary after a second. By default, a frozen Sentinel costs a minute."""
 
 
+def must_relax_verification(credentials: Credentials) -> bool:
+    """Return whether this Python rejects the certificates by default.
+
+    Only then do clients get the option against it, since valkey-py and redis-py before 7 do not accept that option.
+    """
+    return not credentials.strict and sys.version_info >= (3, 13)
+
+
 def auth_kwargs(credentials: Credentials) -> dict[str, Any]:
     """Return the authentication and TLS keyword arguments for redis-py and valkey-py."""
     kwargs: dict[str, Any] = {}
@@ -228,6 +243,12 @@ def auth_kwargs(credentials: Credentials) -> dict[str, Any]:
             "ssl_password": credentials.key_password,
         }
         kwargs |= {name: value for name, value in client_cert.items() if value}
+        if not credentials.check_hostname:
+            kwargs["ssl_check_hostname"] = False
+        if must_relax_verification(credentials):
+            import ssl
+
+            kwargs["ssl_exclude_verify_flags"] = [ssl.VERIFY_X509_STRICT]
     if credentials.username is not None:
         kwargs["username"] = credentials.username
     if credentials.password is not None:

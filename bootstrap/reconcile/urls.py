@@ -30,6 +30,8 @@ def format_url(address: Address, credentials: Credentials) -> str:
         userinfo = f"{user}:{password}@"
     url = f"{scheme}://{userinfo}{address}"
     tls_options = {name: value for name, value in auth_kwargs(credentials).items() if name.startswith("ssl_")}
+    if "ssl_exclude_verify_flags" in tls_options:
+        tls_options["ssl_exclude_verify_flags"] = "VERIFY_X509_STRICT"
     if tls_options:
         url += "?" + urlencode(tls_options, safe="/", errors="surrogateescape", quote_via=quote)
     return url
@@ -61,6 +63,8 @@ class ServerUrl:
         """
         own = self.credentials
         merged = replace(flags, user=own.user or flags.user, tls=own.tls or flags.tls)
+        if not own.check_hostname:
+            merged = replace(merged, check_hostname=False)
         if own.password:
             merged = replace(merged, password=own.password, password_file="")
         if not (flags.ca or flags.ca_file):
@@ -103,6 +107,7 @@ def parse_url(url: str) -> ServerUrl:
         certificate=options.get("ssl_certfile", ""),
         key=options.get("ssl_keyfile", ""),
         key_password=options.get("ssl_password"),
+        check_hostname=options.get("ssl_check_hostname", "").lower() != "false",
     )
     return ServerUrl(f"{scheme}://{address}/{database}".removesuffix("/"), address, db_index, credentials)
 

@@ -37,9 +37,9 @@ def test_certificates_that_nodes_accept(ca: bytes, certificate: bytes, key: byte
 
 def test_a_single_node_shows_its_certificate_only_as_a_server() -> None:
     server, client = REFUSED["only for servers"], REFUSED["only for clients"]
-    check_trust(ROOT.certificate, server.certificate, server.key, single_node=True)
+    check_trust(ROOT.certificate, server.certificate, server.key, server_only=True)
     with pytest.raises(UsageError, match="certificate purpose"):
-        check_trust(ROOT.certificate, client.certificate, client.key, single_node=True)
+        check_trust(ROOT.certificate, client.certificate, client.key, server_only=True)
 
 
 def test_of_stored_certificates_only_the_dates_are_checked() -> None:

@@ -67,7 +67,7 @@ _COMMON_PARAMS = (
     is_flag=True,
     envvar=options.env_var("no_files"),
     help="The program runs where the files of this machine are missing. It reads the password from VALKEY_PASSWORD, and"
-    " the path of the CA certificates from VALKEY_CA_FILE.",
+    " the paths for TLS from VALKEY_CA_FILE, VALKEY_CERT_FILE and VALKEY_KEY_FILE.",
 )
 @click.option("--per-node", is_flag=True, default=None, help="In a compose file: give each node its own container.")
 @click.option("--nodes", metavar="N", help="In a file: number of nodes.  [default: 6 for a cluster]")
@@ -150,7 +150,8 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
         cluster, primary = ctx.run(partial(_find_with_primary, ctx))
         access = make_client_access(cluster, audience, primary=primary)
         if no_files:
-            access = replace(access, credentials=replace(access.credentials, password_file="", ca_file=""))
+            credentials = replace(access.credentials, password_file="", ca_file="", certificate="", key="")
+            access = replace(access, credentials=credentials)
         text = snippet(client, access)
         document = {"name": cluster.name, "client": client, "audience": audience, "snippet": text}
     ctx.show_verbatim({"format_version": FORMAT_VERSION, **document}, text.splitlines())

@@ -21,7 +21,7 @@ from valkey_bootstrap.cli import create_output, options, signals
 from valkey_bootstrap.cli.context import CliContext, Exit
 from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.errors import BootstrapError, UsageError
-from valkey_bootstrap.exports.environment import NON_CLUSTER_VARIABLES
+from valkey_bootstrap.exports.environment import OPTIONAL_VARIABLES
 from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
 from valkey_bootstrap.planning.spec import RuntimeKind
 from valkey_bootstrap.reconcile.urls import format_url
@@ -166,7 +166,7 @@ def _child_environment(cluster: Cluster, state_root: str | None) -> dict[str, st
     removed = set(variables)
     if current_run_cluster() is None:
         # Users may have set these variables for their own servers.
-        removed.difference_update(NON_CLUSTER_VARIABLES)
+        removed.difference_update(OPTIONAL_VARIABLES)
     inherited = {name: value for name, value in os.environ.items() if name not in removed}
     return {**inherited, **{name: value for name, value in variables.items() if value}}
 

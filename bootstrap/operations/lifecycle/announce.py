@@ -12,7 +12,7 @@ from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.nodes.certificate_reload import reload_certificates
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.plan_inputs import prepare_resources
-from valkey_bootstrap.operations.security.protection import ensure_certificates
+from valkey_bootstrap.operations.security.tls_files import ensure_certificates
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address, local_addresses
 from valkey_bootstrap.planning.build import build_plan

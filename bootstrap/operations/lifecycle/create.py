@@ -26,26 +26,29 @@ from valkey_bootstrap.operations.nodes.port_conflicts import naming_orphans
 from valkey_bootstrap.operations.observe.announced_host import check_announced_host
 from valkey_bootstrap.operations.observe.liveness import monitor_liveness
 from valkey_bootstrap.operations.plan_inputs import plan_for_site, prepare_resources
-from valkey_bootstrap.operations.security.auth_check import warn_if_open
+from valkey_bootstrap.operations.security.auth_check import verify_client_auth, warn_if_open
 from valkey_bootstrap.operations.security.protection import (
-    Certificates,
     Login,
     build_secrets,
-    check_user_certificate,
     credentials_from_secrets,
-    ensure_certificates,
-    has_new_certificate,
     open_deployment,
     use_new_password,
     with_default_user,
     with_saved_users,
+)
+from valkey_bootstrap.operations.security.tls_files import (
+    Certificates,
+    check_user_certificate,
+    ensure_certificates,
+    has_new_certificate,
+    verification_warnings,
 )
 from valkey_bootstrap.operations.state.cluster_state import loading_command, loading_subject
 from valkey_bootstrap.operations.state.policy_table import Condition, Intent
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
-from valkey_bootstrap.reconcile.deployment import Access, find_record, require_record
+from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment, find_record, require_record
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
@@ -209,6 +212,7 @@ class _ClusterCreator:
                 async with monitor_liveness(ctx.plan, self.runtime):
                     formed = await driver.form(ctx)
                     views = await driver.verify(ctx, formed)
+                    await verify_client_auth(ctx.deployment)
             await self._load(ctx, inputs)
             changed = started or formed.changed or inputs.data is not None
             # The observer may raise here, too. Then the rollback removes the cluster.
@@ -331,14 +335,19 @@ class _ClusterCreator:
         secrets = await ensure_certificates(inputs.secrets, plan.nodes)
         if has_new_certificate(secrets, inputs.old_secrets):
             await check_user_certificate(secrets, plan)
+            for warning in verification_warnings(secrets):
+                self.reporter.warn(warning)
         if inputs.fresh:
             await self.runtime.store_secrets(plan.name, secrets.files)
         return secrets
 
+    async def _open_deployment(self, secrets: Secrets) -> ManagedDeployment:
+        record = await require_record(self.spec.name, self.runtime)
+        return await open_deployment(record, self.runtime, self.access.with_login(credentials_from_secrets(secrets)))
+
     async def _open_context(self, ctx: ManagedContext | None, plan: Plan, secrets: Secrets) -> ManagedContext:
         """Return a context with the cluster's current record, and the credentials from these secrets."""
-        record = await require_record(self.spec.name, self.runtime)
-        cluster = await open_deployment(record, self.runtime, self.access.with_login(credentials_from_secrets(secrets)))
+        cluster = await self._open_deployment(secrets)
         if ctx is None:
             return OperationContext(cluster, self.reporter, self.deadline).with_plan(plan)
         await ctx.switch_to(cluster)
@@ -360,7 +369,10 @@ class _ClusterCreator:
             # New certificates are stored only after the running servers use them. If this command is killed before
             # that, the next one finds the old certificates and replaces them again.
             await self.runtime.store_secrets(plan.name, secrets.files)
-            ctx.secrets = secrets  # `reload_certificates` may have cleared them
+            if has_new_certificate(secrets, inputs.old_secrets):
+                # The client certificate has the same path as before, so the credentials may look unchanged.
+                await ctx.switch_to(await self._open_deployment(secrets), reconnect=True)
+            ctx.secrets = secrets  # `switch_to` clears them
         await ctx.undo_blocking_faults()
         return await start_nodes(ctx) > 0
 

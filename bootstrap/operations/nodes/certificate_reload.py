@@ -6,10 +6,8 @@ from dataclasses import replace
 
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.security.protection import (
-    certificate_files,
-    credentials_from_secrets,
-)
+from valkey_bootstrap.operations.security.protection import credentials_from_secrets
+from valkey_bootstrap.operations.security.tls_files import certificate_files
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import CA_FILE, CERTIFICATE_FILE, KEY_FILE, persistence_disabled
 from valkey_bootstrap.planning.text import plural

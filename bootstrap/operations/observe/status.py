@@ -185,6 +185,8 @@ class Status(LegacyCredentialFields):
         tls = None
         if credentials.tls:
             tls = {"ca_file": credentials.ca_file or None}
+            if credentials.certificate:
+                tls |= {"cert_file": credentials.certificate, "key_file": credentials.key or None}
         return {
             "format_version": FORMAT_VERSION,
             "name": self.name,

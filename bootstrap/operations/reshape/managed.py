@@ -22,7 +22,7 @@ from valkey_bootstrap.operations.plan_inputs import prepare_resources, survey
 from valkey_bootstrap.operations.reshape.decision import ChangeInputs, Decision, abandoned_nodes, missing_required_nodes
 from valkey_bootstrap.operations.reshape.requests import AddNodes, RemoveNodes, Request, Scale
 from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOptions
-from valkey_bootstrap.operations.security.protection import check_user_certificate
+from valkey_bootstrap.operations.security.tls_files import check_user_certificate
 from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout

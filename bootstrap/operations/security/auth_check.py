@@ -1,6 +1,6 @@
-"""Verifies that a password-protected cluster requires authentication, by connecting anonymously to every server.
+"""Verifies that a cluster requires its password or a client certificate, by connecting without one.
 
-Sentinels are not probed: the record shows whether they have a password and where they listen.
+Sentinels are not probed for a password: the record shows whether they have one and where they listen.
 """
 
 from __future__ import annotations
@@ -9,8 +9,11 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
+from valkey_bootstrap.planning.server_config import client_auth
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
@@ -77,3 +80,19 @@ async def warn_if_open(cluster: Deployment, views: Views, reporter: Reporter) ->
     for warning in _open_warnings(cluster, nodes):
         reporter.warn_once(warning)  # the plan may already have warned about the Sentinels
     return open_warning(cluster, nodes)
+
+
+async def verify_client_auth(cluster: ManagedDeployment) -> None:
+    """Raise `NodeFailed` if a node accepts a client without a certificate, although its settings require one."""
+    if client_auth(cluster.spec.settings) != "yes" or not cluster.credentials.certificate:
+        return
+    access = cluster.access.with_login(replace(cluster.credentials, certificate="", key=""))
+    async with replace(cluster, access=access).all_clients() as clients:
+        # In TLS 1.3, a client learns of the rejection only when it reads.
+        replies, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("PING",)))
+    if replies:
+        raise NodeFailed(
+            f"clients can connect to {listing(sorted(replies), 3)} without a certificate",
+            code="client-auth-off",
+            hint=f"require one again: {cluster.call('CONFIG', 'SET', CLIENT_AUTH_SETTING, 'yes')}",
+        )

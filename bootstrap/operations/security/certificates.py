@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
@@ -43,7 +44,7 @@ _HANDSHAKE_ROUNDS = 3
 _VERIFY_HINTS = {
     _NOT_YET_VALID: "correct the clock, or wait until the certificate is valid",
     _EXPIRED: "give `valkey-bootstrap create` new certificates: --tls-ca FILE --tls-cert FILE --tls-key FILE",
-    _WRONG_PURPOSE: "nodes show it as servers and as clients: allow both (extendedKeyUsage = serverAuth, clientAuth)",
+    _WRONG_PURPOSE: "it is also used as a client certificate: allow both (extendedKeyUsage = serverAuth, clientAuth)",
 }
 """Hints by verification error code."""
 
@@ -73,26 +74,35 @@ def make_certificate(
 
     `ca` is the result of `make_ca`. The validity period of `days` starts an hour in the past.
     """
+    usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+    names = x509.SubjectAlternativeName([_general_name(host) for host in dict.fromkeys(hosts)])
+    return _issue(ca, node, days, [usage, names])
+
+
+def make_client_certificate(ca: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
+    """Create a client certificate and its key. It is valid as long as the CA, since nobody would renew its copies."""
+    return _issue(ca, "client", CA_VALIDITY_DAYS, [x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])])
+
+
+def _issue(
+    ca: tuple[bytes, bytes], common_name: str, days: float, extensions: Iterable[x509.ExtensionType]
+) -> tuple[bytes, bytes]:
     ca_certificate, ca_key = ca
     issuer = x509.load_pem_x509_certificate(ca_certificate)
     signer = serialization.load_pem_private_key(ca_key, None)
     assert isinstance(signer, ec.EllipticCurvePrivateKey), "authorities are made by `make_ca`"
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node)])
-    alternative_names = [_general_name(host) for host in dict.fromkeys(hosts)]
-    certificate = (
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+    builder = (
         _certificate_builder(name, issuer.subject, key.public_key(), days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(is_ca=False), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
-        .add_extension(
-            x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False
-        )
-        .add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
-        .sign(signer, hashes.SHA256())
     )
-    return certificate.public_bytes(serialization.Encoding.PEM), _key_to_pem(key)
+    for extension in extensions:
+        builder = builder.add_extension(extension, critical=False)
+    return builder.sign(signer, hashes.SHA256()).public_bytes(serialization.Encoding.PEM), _key_to_pem(key)
 
 
 def certificate_hosts(certificate: bytes) -> frozenset[str]:
@@ -104,6 +114,15 @@ def certificate_hosts(certificate: bytes) -> frozenset[str]:
         return frozenset()
     addresses = map(str, names.get_values_for_type(x509.IPAddress))
     return frozenset([*names.get_values_for_type(x509.DNSName), *addresses])
+
+
+def has_alternative_names(certificate: bytes) -> bool:
+    """Return whether a certificate has the extension subjectAltName, whatever it contains."""
+    try:
+        extensions = x509.load_pem_x509_certificate(certificate).extensions
+    except ValueError as error:
+        raise not_pem_error("certificate") from error
+    return any(isinstance(extension.value, x509.SubjectAlternativeName) for extension in extensions)
 
 
 def is_reusable(certificate: bytes, hosts: frozenset[str]) -> bool:
@@ -165,32 +184,48 @@ def decrypt_key(key: str, passphrase: str | None) -> bytes:
     return _key_to_pem(private_key)
 
 
+def to_pkcs8(key: bytes) -> bytes:
+    """Return an unencrypted private key in PKCS #8, the only format that Java reads."""
+    try:
+        return _key_to_pem(serialization.load_pem_private_key(key, None))
+    except (ValueError, UnsupportedAlgorithm):
+        return key  # `check_trust` decides whether it is usable
+
+
+def passes_strict_verification(ca: bytes, certificate: bytes, key: bytes) -> bool:
+    """Return False if Python 3.13 rejects a certificate by default, for example since its CA has no key usage."""
+    try:
+        return _try_handshake(ca, certificate, key, passphrase="", server_only=True, strict=True) is None
+    except UsageError:
+        return True  # unknown; see `check_dates`
+
+
 def check_dates(ca: bytes, certificate: bytes, key: bytes) -> None:
     """Check that a user-supplied certificate and its CAs are currently valid. Otherwise no client could connect."""
     try:
-        error = _try_handshake(ca, certificate, key, passphrase="", single_node=True)
+        error = _try_handshake(ca, certificate, key, passphrase="", server_only=True)
     except UsageError:
         return  # only the servers can load these files, for example with a passphrase from their settings
     if error is not None and error.verify_code in (_NOT_YET_VALID, _EXPIRED):
         raise _verification_error(error) from error
 
 
-def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = "", single_node: bool = False) -> None:
+def check_trust(ca: bytes, certificate: bytes, key: bytes, *, passphrase: str = "", server_only: bool = False) -> None:
     """Check that nodes accept each other with a user-supplied certificate.
 
     A certificate is rejected if and only if it would prevent the cluster from forming.
 
     Args:
         passphrase: the passphrase that servers use to decrypt the key, if it is stored encrypted.
-        single_node: whether the cluster has only one node, which presents the certificate only to clients.
+        server_only: whether no client presents the certificate, as with a single node without mutual TLS.
     """
-    error = _try_handshake(ca, certificate, key, passphrase=passphrase, single_node=single_node)
+    error = _try_handshake(ca, certificate, key, passphrase=passphrase, server_only=server_only)
     if error is not None:
         raise _verification_error(error) from error
 
 
 def _try_handshake(
-    ca: bytes, certificate: bytes, key: bytes, *, passphrase: str, single_node: bool
+    ca: bytes, certificate: bytes, key: bytes, *, passphrase: str, server_only: bool, strict: bool = False
 ) -> ssl.SSLCertVerificationError | None:
     """Perform a TLS handshake in memory, and return the verification error, if any.
 
@@ -202,7 +237,9 @@ def _try_handshake(
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         _load_pem_files(context, ca, certificate, key, passphrase)
-    if single_node:
+    if strict:
+        client_context.verify_flags |= ssl.VERIFY_X509_STRICT
+    if server_only:
         server_context.verify_mode = ssl.CERT_NONE
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()

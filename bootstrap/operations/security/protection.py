@@ -14,18 +14,24 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from secrets import token_urlsafe
 
-from valkey_bootstrap.concurrency import in_thread, run_concurrently
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, Problem, SpecError, UsageError
 from valkey_bootstrap.operations.security.acl_file import complete_acl_file, users_at_start
+from valkey_bootstrap.operations.security.tls_files import (
+    Certificates,
+    Verification,
+    build_tls_files,
+    certificate_files,
+    ensure_certificates,
+    with_tls_files,
+)
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, sentinel_lines
 from valkey_bootstrap.planning.server_config import (
     ACL_FILE,
     CA_FILE,
-    CERTIFICATE_FILE,
     CONFIG_FILE,
-    KEY_FILE,
     SENTINEL_FILE,
     ConfigLine,
     render_config,
@@ -47,11 +53,8 @@ ACL_DIGEST_FILE = "users.sha256"
 
 It is empty if another user of the same container engine supplied the ACL file.
 """
-CA_KEY_FILE = "ca.key"
 _PASSWORD_FILES = (PASSWORD_FILE, OLD_PASSWORD_FILE)
 
-KEY_PASSPHRASE_SETTING = "tls-key-file-pass"  # noqa: S105 -- a setting's name
-"""The setting that holds the passphrase of an encrypted private key."""
 
 PASSWORD_BYTES = 24
 """The number of random bytes in a generated password."""
@@ -71,77 +74,6 @@ class Login:
     password: str | None = field(default=None, repr=False)
     generate: bool = False
     acl: str | None = field(default=None, repr=False)
-
-
-@dataclass(frozen=True, slots=True)
-class Certificates:
-    """User-supplied certificates, as PEM strings.
-
-    Args:
-        ca: the CA certificates that clients and nodes trust.
-        certificate: the certificate that all servers present. It must cover all addresses that clients connect to.
-        key: the private key of `certificate`.
-        passphrase: the passphrase of `key`, if it is encrypted. Servers get the decrypted key.
-    """
-
-    ca: str = field(repr=False)
-    certificate: str = field(repr=False)
-    key: str = field(repr=False)
-    passphrase: str | None = field(default=None, repr=False)
-
-
-async def ensure_certificates(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
-    """Return the secrets, reissuing each node certificate that is missing, expires soon or lacks an address."""
-    if CA_FILE not in secrets.files:
-        return secrets
-    return await in_thread(_ensure_certificates, secrets, nodes)
-
-
-def _ensure_certificates(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secrets:
-    from valkey_bootstrap.operations.security.certificates import (
-        check_dates,
-        check_hosts,
-        is_reusable,
-        make_certificate,
-        node_hosts,
-    )
-
-    files = dict(secrets.files)
-    if CERTIFICATE_FILE in files:
-        check_hosts(files[CERTIFICATE_FILE], nodes)
-        check_dates(files[CA_FILE], files[CERTIFICATE_FILE], files[KEY_FILE])
-        return secrets
-    ca = files[CA_FILE], files[CA_KEY_FILE]
-    for node in nodes:
-        certificate, key = _certificate_file_names(node.name)
-        hosts = node_hosts(node)
-        if not (certificate in files and key in files and is_reusable(files[certificate], hosts)):
-            files[certificate], files[key] = make_certificate(ca, node.name, sorted(hosts))
-    return replace(secrets, files=files)
-
-
-async def check_user_certificate(secrets: Secrets, plan: Plan) -> None:
-    """Check that the nodes of a plan would accept the user-supplied certificate, if there is one.
-
-    Use this for a certificate that is new, or that nodes have not yet presented to each other. One that a cluster has
-    already run with is not checked again: an earlier version may have accepted what this check rejects.
-    """
-    files = secrets.files
-    if CERTIFICATE_FILE not in files:
-        return
-    from valkey_bootstrap.operations.security.certificates import check_trust
-
-    check = partial(check_trust, passphrase=_key_passphrase(plan.spec, secrets), single_node=len(plan.nodes) == 1)
-    await in_thread(check, files[CA_FILE], files[CERTIFICATE_FILE], files[KEY_FILE])
-
-
-def _key_passphrase(spec: ClusterSpec, secrets: Secrets) -> str:
-    return SecretValues.from_files(secrets.files).reveal(spec.settings.get(KEY_PASSPHRASE_SETTING, ""))
-
-
-def has_new_certificate(secrets: Secrets, stored: Secrets) -> bool:
-    """Return whether the user supplied a CA, certificate or key that differs from the stored one."""
-    return any(secrets.files.get(name) != stored.files.get(name) for name in (CA_FILE, CERTIFICATE_FILE, KEY_FILE))
 
 
 def server_files(
@@ -230,25 +162,13 @@ async def with_saved_users(secrets: Secrets, cluster: ManagedDeployment) -> Secr
     return replace(secrets, files={ACL_DIGEST_FILE: b"", **secrets.files, ACL_FILE: content})
 
 
-def certificate_files(node: str, secrets: Secrets) -> Mapping[str, bytes]:
-    """Return a node's certificate files by file name. There are none without TLS."""
-    if CERTIFICATE_FILE in secrets.files:
-        # All servers share a user-supplied certificate.
-        stored_as = {CA_FILE: CA_FILE, CERTIFICATE_FILE: CERTIFICATE_FILE, KEY_FILE: KEY_FILE}
-    else:
-        certificate, key = _certificate_file_names(node)
-        stored_as = {CA_FILE: CA_FILE, CERTIFICATE_FILE: certificate, KEY_FILE: key}
-    return {name: secrets.files[stored] for name, stored in stored_as.items() if stored in secrets.files}
-
-
-def _certificate_file_names(node: str) -> tuple[str, str]:
-    """Return the names under which a node's own certificate and its key are stored."""
-    return f"{node}.crt", f"{node}.key"
-
-
 def credentials_from_secrets(secrets: Secrets) -> Credentials:
-    """Return the password and the CA certificates. `open_deployment` adds the rest from the cluster's record."""
-    return Credentials(_decode_file(secrets.files, PASSWORD_FILE) or None, ca=_decode_file(secrets.files, CA_FILE))
+    """Return the password, and how to verify servers. `open_deployment` adds the rest from the cluster's record."""
+    return Credentials(
+        _decode_file(secrets.files, PASSWORD_FILE) or None,
+        ca=_decode_file(secrets.files, CA_FILE),
+        check_hostname=Verification.from_files(secrets.files).check_hostname,
+    )
 
 
 def _decode_file(files: Mapping[str, bytes], name: str) -> str:
@@ -303,7 +223,7 @@ def build_secrets(
     else:
         files |= _new_acl_files(spec, login.acl, files)
     if spec.tls:
-        files |= _tls_files(spec, certificates, stored, exists=exists)
+        files |= build_tls_files(spec, certificates, stored, exists=exists)
     return replace(stored, files=files)
 
 
@@ -464,34 +384,6 @@ def _password_missing_error(spec: ClusterSpec, *, exists: bool) -> UsageError:
     return UsageError(message, code="password-missing", hint=hint)
 
 
-def _tls_files(
-    spec: ClusterSpec, certificates: Certificates | None, secrets: Secrets, *, exists: bool
-) -> dict[str, bytes]:
-    stored = secrets.files
-    if certificates is not None:
-        from valkey_bootstrap.operations.security.certificates import decrypt_key
-
-        return {
-            CA_FILE: certificates.ca.encode(),
-            CERTIFICATE_FILE: certificates.certificate.encode(),
-            KEY_FILE: decrypt_key(certificates.key, certificates.passphrase or _key_passphrase(spec, secrets) or None),
-        }
-    needed_key = KEY_FILE if CERTIFICATE_FILE in stored else CA_KEY_FILE
-    if CA_FILE in stored and needed_key in stored:
-        return {name: content for name, content in stored.items() if name.endswith((".crt", ".key"))}
-    if exists:
-        raise UsageError(
-            f'the keys for the certificates of "{spec.name}" are not stored on this machine for this user',
-            code="authority-missing",
-            hint="run the command as the user who created the cluster, or give its certificates: "
-            "--tls-ca FILE --tls-cert FILE --tls-key FILE",
-        )
-    from valkey_bootstrap.operations.security.certificates import make_ca
-
-    certificate, key = make_ca(spec.name)
-    return {CA_FILE: certificate, CA_KEY_FILE: key}
-
-
 async def open_deployment(record: Record, runtime: Runtime, access: Access) -> ManagedDeployment:
     """Return the deployment of a recorded cluster.
 
@@ -513,9 +405,7 @@ async def open_deployment(record: Record, runtime: Runtime, access: Access) -> M
         credentials = replace(credentials, user=user, password=password, password_file=stored.path(PASSWORD_FILE))
     credentials = replace(credentials, tls=bool(record.spec.get("tls")))
     if credentials.tls:
-        credentials = replace(
-            credentials, ca=credentials.ca or _decode_file(stored.files, CA_FILE), ca_file=stored.path(CA_FILE)
-        )
+        credentials = with_tls_files(credentials, stored)
     return ManagedDeployment.of(record, runtime, access.with_login(credentials))
 
 
