@@ -20,11 +20,11 @@ from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import Container, PlannedNode, PlannedResource
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING, warned_settings
-from valkey_bootstrap.planning.server_config import client_auth
+from valkey_bootstrap.planning.server_config import client_auth, has_shared_socket_path
 from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import format_ranges
-from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec, node_name
 from valkey_bootstrap.planning.subnets import Network
 
 INFRA_INDEX = 0
@@ -90,6 +90,8 @@ def setting_warnings(spec: ClusterSpec, site: Site) -> tuple[str, ...]:
         for key, reason in warned_settings(spec.mode).items()
         if spec.settings.get(key, "no") not in ("no", "")
     )
+    if site.engine is None and spec.nodes > 1 and has_shared_socket_path(spec.settings):
+        warnings += (f"only {node_name(spec.name, 0)} listens on that socket, even after a failover",)
     if spec.zones and not site.server.has("availability-zone"):
         warnings += (f"zones only decide where replicas go: {site.server} has no `availability-zone` setting",)
     return warnings

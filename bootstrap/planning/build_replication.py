@@ -33,6 +33,7 @@ from valkey_bootstrap.planning.server_config import (
     port_settings,
     process_settings,
     server_modules,
+    settings_for_node,
 )
 from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import ServerInfo, Site
@@ -181,7 +182,8 @@ def _configure_node(node: PlannedNode, spec: ClusterSpec, site: Site, retained: 
     settings.pop("tls-cluster", None)
     settings |= {"protected-mode": "no", "daemonize": "no"}
     if node.sentinel:
-        return replace(node, settings=tuple((settings | _sentinel_settings(spec)).items()))
+        settings |= settings_for_node(_sentinel_settings(spec), node.index - spec.nodes, local=container is None)
+        return replace(node, settings=tuple(settings.items()))
     settings |= _server_settings(node, spec, site.server)
     return replace(node, settings=tuple(settings.items()), modules=server_modules(spec, site.server))
 
@@ -192,7 +194,8 @@ def _server_settings(node: PlannedNode, spec: ClusterSpec, server: ServerInfo) -
     settings = {"replica-announce-ip": announced.host, "replica-announce-port": str(announced.port)}
     if node.zone and server.has("availability-zone"):
         settings["availability-zone"] = node.zone
-    return {**settings, **REPLICATION_DEFAULTS, **spec.settings}
+    requested = settings_for_node(spec.settings, node.index, local=node.container is None)
+    return {**settings, **REPLICATION_DEFAULTS, **requested}
 
 
 def _sentinel_settings(spec: ClusterSpec) -> dict[str, str]:

@@ -137,7 +137,21 @@ def server_settings(
         settings["cluster-announce-human-nodename"] = node.name
     if node.zone and server.has("availability-zone"):
         settings["availability-zone"] = node.zone
-    return tuple({**settings, **spec.settings}.items())
+    settings |= settings_for_node(spec.settings, node.index, local=reachability is None)
+    return tuple(settings.items())
+
+
+def has_shared_socket_path(settings: Mapping[str, str]) -> bool:
+    """Return whether local processes would all bind the same Unix socket. A relative path is in a node's directory."""
+    return settings.get("unixsocket", "").startswith("/")
+
+
+def settings_for_node(settings: Mapping[str, str], index: int, *, local: bool) -> dict[str, str]:
+    """Return the user's settings for the server or Sentinel with this index. Only the first gets a shared socket."""
+    own = dict(settings)
+    if local and index > 0 and has_shared_socket_path(settings):
+        del own["unixsocket"]
+    return own
 
 
 def replicaof_lines(content: bytes) -> list[ConfigLine]:

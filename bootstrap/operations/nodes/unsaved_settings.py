@@ -15,6 +15,7 @@ from valkey_bootstrap.planning.server_config import (
     CONFIG_FILE,
     persistence_disabled,
     relies_on_snapshots,
+    settings_for_node,
 )
 from valkey_bootstrap.planning.settings import (
     canonical_name,
@@ -66,6 +67,13 @@ async def read_live_settings(
     return by_node
 
 
+def _startup_settings(cluster: ManagedDeployment, name: str, requested: Mapping[str, str]) -> dict[str, str]:
+    index = next(node.index for node in cluster.nodes if node.name == name)
+    own = settings_for_node(requested, index, local=cluster.record.network is None)
+    # The socket of another node has the server's default here.
+    return {**cluster.default_settings, **dict.fromkeys(requested, ""), **own}
+
+
 async def find_outdated_nodes(
     cluster: ManagedDeployment, running: Clients, wanted: Mapping[str, str], keys: Collection[str]
 ) -> list[str]:
@@ -74,7 +82,7 @@ async def find_outdated_nodes(
         return []
     live = await read_live_settings(cluster, running, extra_keys=wanted)
     differing = {
-        name: set(map(canonical_name, find_config_drift(values, {**cluster.default_settings, **wanted})))
+        name: set(map(canonical_name, find_config_drift(values, _startup_settings(cluster, name, wanted))))
         for name, values in live.items()
     }
     requested = set(map(canonical_name, keys))
@@ -85,9 +93,9 @@ async def find_manual_settings(
     cluster: ManagedDeployment, state: ClusterState, clients: Clients, *, needs_disk: bool = False
 ) -> dict[str, dict[str, str]]:
     """Return the manually changed settings that each node would lose. Values left by this tool are excluded."""
-    configured = {**cluster.default_settings, **cluster.spec.settings}
     manual = {}
     for name, live in (await read_live_settings(cluster, clients, needs_disk=needs_disk)).items():
+        configured = _startup_settings(cluster, name, cluster.spec.settings)
         explained = state.explained_settings(name)
         if "cluster-ping-interval" in live:
             explained.update(confirmed_leftovers(live, cluster.configured))

@@ -1,0 +1,42 @@
+"""Which local process listens on a Unix socket."""
+
+from tempfile import TemporaryDirectory
+
+import pytest
+import redis
+
+from tests.support.commands.rigs import every_mode
+
+pytestmark = pytest.mark.servers
+
+
+@pytest.fixture
+def short_dir():
+    """The path of a socket is limited to about 100 bytes."""
+    with TemporaryDirectory() as directory:
+        yield directory
+
+
+def sockets(rig):
+    return [rig.ask(rig.node(index), "CONFIG", "GET", "unixsocket")[1] for index in range(2)]
+
+
+@pytest.mark.sampled("cluster", "standalone")
+@every_mode
+def test_an_absolute_path_belongs_to_the_first_server(processes, mode, short_dir):
+    path = f"{short_dir}/socket"
+    processes.ok("create", "--nodes", 2, "--replicas", 1, "--set", f"unixsocket={path}")
+    assert "unixsocket" not in processes.stderr("stop", "--node", 1), "it is no manual change"
+    processes.ok("start")
+    assert sockets(processes) == [path, ""]
+    with redis.Redis(unix_socket_path=path) as client:
+        assert client.set("key", "value")
+
+
+def test_set_changes_between_relative_and_absolute_paths(processes, short_dir):
+    processes.ok("create", "--nodes", 2, "--replicas", 1, "--set", "unixsocket=own")
+    assert sockets(processes) == ["own", "own"]
+    path = f"{short_dir}/socket"
+    processes.ok("set", f"unixsocket={path}")
+    assert sockets(processes) == [path, ""]
+    assert "restart" not in processes.ok("set", f"unixsocket={path}", "--dry-run")
