@@ -20,6 +20,9 @@ inputs:
   password:
     description: The password of the cluster. By default it has none.
     default: ""
+  set:
+    description: Server settings as KEY=VALUE, one on each line.
+    default: ""
   data:
     description: Files or folders to load, one on each line, relative to the workspace.
     default: ""
@@ -83,6 +86,7 @@ runs:
         INPUT_NODES: ${{ inputs.nodes }}
         INPUT_REPLICAS: ${{ inputs.replicas }}
         INPUT_PASSWORD: ${{ inputs.password }}
+        INPUT_SET: ${{ inputs.set }}
         INPUT_DATA: ${{ inputs.data }}
         INPUT_PORT: ${{ inputs.port }}
         INPUT_NAME: ${{ inputs.name }}

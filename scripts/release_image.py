@@ -52,7 +52,16 @@ LINES = (
     ReleaseLine("valkey", "9.1"),
     ReleaseLine("valkey", "9.2"),
     ReleaseLine("redis", "7"),
+    ReleaseLine("redis", "7.0"),
+    ReleaseLine("redis", "7.2"),
+    ReleaseLine("redis", "7.4"),
     ReleaseLine("redis", "8"),
+    ReleaseLine("redis", "8.0"),
+    ReleaseLine("redis", "8.2"),
+    ReleaseLine("redis", "8.4"),
+    ReleaseLine("redis", "8.6"),
+    ReleaseLine("redis", "8.8"),
+    ReleaseLine("redis", "8.10"),
 )
 
 COMMAND_SECONDS = 180

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
@@ -12,8 +14,10 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT
+from valkey_bootstrap.planning.settings import unquoted_value
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, DEFAULT_USER, TOOL_IMAGE, ClusterSpec
+from valkey_bootstrap.redaction import URL_CREDENTIALS, is_secret_name
 
 OMITTED_SETTINGS = {"bind", "dir", "logfile", "daemonize", "cluster-config-file"}
 """Settings that Compose files omit, because the official images have suitable defaults."""
@@ -22,13 +26,35 @@ OMITTED_SETTINGS = {"bind", "dir", "logfile", "daemonize", "cluster-config-file"
 def render_compose_file(spec: ClusterSpec, audience: Audience = "host", *, per_node: bool = False) -> str:
     """Return a Compose file for a new cluster.
 
-    Only the spec's name, mode, counts, ports and Sentinel fields are used. The ``network`` audience means the other
-    services in the file.
+    Only the spec's name, mode, counts, ports, settings and Sentinel fields are used. The ``network`` audience means the
+    other services in the file.
     """
     if per_node and not spec.discovery.has_slots:
         raise UsageError(f"--per-node is only for clusters, not for --mode {spec.mode}", code="only-for-clusters")
+    settings = {key: value for key, value in spec.settings.items() if not _omission_reason(key, value)}
+    spec = replace(spec, settings=settings)
     render = _render_per_node if per_node else _render_single_container
     return "\n".join([*render(spec, audience), ""])
+
+
+def compose_warnings(spec: ClusterSpec) -> Iterator[str]:
+    """Yield a warning for each setting that the file does not contain."""
+    for key, value in spec.settings.items():
+        reason = _omission_reason(key, value)
+        if reason:
+            yield f"the file omits {key}: {reason}"
+    if spec.modules:
+        yield "the file omits loadmodule: a module must be in the image"
+
+
+def _omission_reason(key: str, value: str) -> str:
+    if is_secret_name(key) or re.search(URL_CREDENTIALS, value):
+        return "it is secret; add it under `command:`, with a variable of Compose as its value"
+    if key.startswith("tls-"):
+        return "the file does not enable TLS"
+    if not value.isprintable():
+        return "its value has characters that do not print"
+    return ""
 
 
 def _render_single_container(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
@@ -40,12 +66,13 @@ def _render_single_container(spec: ClusterSpec, audience: Audience) -> Iterator[
     if audience == "host":
         yield f"# Programs on this machine {_connect_hint(plan, LOOPBACK)}. Another service does the same if it has"
         yield f"#   network_mode: service:{spec.name}"
+        yield "# Such a service cannot have `ports:`. For a web application, export with --audience network."
     else:
         yield f"# Other services {_connect_hint(plan, spec.name)}."
     yield "services:"
     yield f"  {yaml_scalar(spec.name)}:"
     yield f"    image: {TOOL_IMAGE}"
-    yield from indented(_sentinel_settings(spec))
+    yield from indented(_command_lines(spec))
     variables = _env_vars(spec, plan, audience)
     if variables:
         yield "    environment:"
@@ -102,14 +129,18 @@ def _sentinel_env_vars(spec: ClusterSpec, first_port: int) -> dict[str, int | st
     return variables
 
 
-def _sentinel_settings(spec: ClusterSpec) -> Iterator[str]:
+def _command_lines(spec: ClusterSpec) -> Iterator[str]:
     """Yield the settings as flags of `serve`. In an environment variable, a comma would split a value."""
-    if spec.sentinel_settings:
+    flags = [f"--set={key}={value}" for key, value in spec.settings.items()]
+    flags += [f"--sentinel-set={key}={value}" for key, value in spec.sentinel_settings.items()]
+    if flags:
         yield "command:"
-    for key, value in spec.sentinel_settings.items():
-        # Compose reads a single dollar sign as the beginning of a variable.
-        flag = f"--sentinel-set={key}={value}".replace("$", "$$")
-        yield f"  - {string_literal(flag)}"
+    yield from (f"  - {string_literal(_escape_dollars(flag))}" for flag in flags)
+
+
+def _escape_dollars(text: str) -> str:
+    """Compose reads a single dollar sign as the beginning of a variable."""
+    return text.replace("$", "$$")
 
 
 def _render_per_node(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
@@ -138,7 +169,8 @@ def _node_service(node: PlannedNode, audience: Audience) -> Iterator[str]:
     yield f"    image: {DEFAULT_IMAGE}"
     yield "    command: >-"
     yield "      valkey-server"
-    yield from (f"      --{key} {value}" for key, value in _node_settings(node, audience).items())
+    for key, value in _node_settings(node, audience).items():
+        yield f"      --{key} {_escape_dollars(shlex.quote(unquoted_value(key, value)))}"
     if audience == "host":
         yield from indented(_port_lines([node]))
     yield "    volumes:"
@@ -175,7 +207,8 @@ def _node_settings(node: PlannedNode, audience: Audience) -> dict[str, str]:
     if audience == "host":
         settings["cluster-announce-client-ipv4"] = LOOPBACK
     # By default a primary waits 5 seconds for further replicas before it sends its data.
-    return settings | {"repl-diskless-sync-delay": "0"}
+    settings.setdefault("repl-diskless-sync-delay", "0")
+    return settings
 
 
 def _port_lines(*blocks: Sequence[PlannedNode]) -> Iterator[str]:

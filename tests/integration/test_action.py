@@ -107,7 +107,9 @@ def test_three_steps_make_the_three_modes(job):
         sentinel_set="down-after-milliseconds=4000\n\n  parallel-syncs=7\n", sentinel_auth="true", password="secret",
     )  # fmt: skip
     assert job.later_step('cat "$VALKEY_SENTINEL_PASSWORD_FILE"') == "secret"
-    plain = step("cache", mode="standalone")
+    plain = step("cache", mode="standalone", set="hz=20\n\nsave=60 1\n")
+    with redis.Redis.from_url(plain["url"], decode_responses=True) as client:
+        assert client.config_get("hz", "save") == {"hz": "20", "save": "60 1"}
     assert not job.later_step('printf %s "$VALKEY_SENTINELS$VALKEY_REPLICAS$VALKEY_SENTINEL_PASSWORD_FILE"')
     cluster = step("shop", nodes="1")
 

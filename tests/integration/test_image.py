@@ -39,6 +39,8 @@ pytestmark = [
 
 KEYS = 60
 NODES = 6
+AWKWARD_VALUE = 'it\'s $HOME, "quoted" # too'
+AWKWARD_SETTINGS = ("--set", f"syslog-ident={AWKWARD_VALUE}", "--set", "save=")
 DOCUMENT = (PROJECT / "docs" / "image.md").read_text()
 
 
@@ -146,7 +148,9 @@ def test_it_trusts_the_usual_cas(served: ServedCluster) -> None:
 
 
 @pytest.mark.sampled("valkey-9.1")
-@pytest.mark.parametrize(("version", "line"), [("valkey-8.1", "8.1"), ("valkey-9.1", "9.1"), ("redis-8.8", "redis-8")])
+@pytest.mark.parametrize(
+    ("version", "line"), [("valkey-8.1", "8.1"), ("valkey-9.1", "9.1"), ("redis-8.8", "redis-8.8")]
+)
 def test_a_release_builds_and_verifies_the_image_of_a_line(image: str, version: str, line: str) -> None:
     base = BASE if version == "valkey-9.1" else make_base(f"{BASE}-{version}", version)
     done = release_image("build", line, f"{IMAGE}-{line}", base)
@@ -249,9 +253,32 @@ def exported(*flags: str | int) -> str:
 
 def test_a_compose_file_for_applications_on_this_machine(image: str, tmp_path: Path) -> None:
     port = free_block(NODES)
-    with composed(exported("--base-port", port), tmp_path) as project:
+    with composed(exported("--base-port", port, *AWKWARD_SETTINGS), tmp_path) as project:
         until(lambda: ServedCluster(f"{project}_valkey_1", port).health == "healthy")
+        assert ask(port, "CONFIG", "GET", "syslog-ident")[1] == AWKWARD_VALUE
         assert run_client(round_trip_command("redis-py", ("127.0.0.1", port), "key", KEYS)) == f"{KEYS}\n"
+
+
+USE_ALL_MODES = """
+import redis
+cache = redis.Redis("cache")
+for client in (redis.RedisCluster("cluster"), cache, redis.Sentinel([("queue", 26379)]).master_for("mymaster")):
+    assert all(client.set(key, "value") for key in "abc")
+print(cache.info()["maxmemory_policy"])
+"""
+
+
+def test_the_example_with_all_modes(image, tmp_path):
+    with composed((PROJECT / "examples/compose/compose.yaml").read_text(), tmp_path) as project:
+        services = [ServedCluster(f"{project}_{name}_1", 6379) for name in ("cluster", "cache", "queue")]
+        until(lambda: all(service.health == "healthy" for service in services))
+        assert run_in_container(f"{project}_default", snippet_command("redis-py", USE_ALL_MODES)) == "allkeys-lru\n"
+
+        cache = services[1].name
+        docker_cli("stop", cache)
+        for flags in (("--init", image, "--mode=cluster"), (image, "--generate-password")):
+            with pytest.raises(AssertionError, match="`docker compose down -v`, which deletes the data"):
+                docker_cli("run", "--rm", "--volumes-from", cache, *flags)
 
 
 def test_a_compose_file_for_other_services(image: str, tmp_path: Path) -> None:
@@ -296,7 +323,10 @@ def test_without_cluster_mode_a_successor_keeps_its_keys_through_a_restart(
 @pytest.mark.parametrize("audience", ["host", pytest.param("network", marks=pytest.mark.thorough)])
 def test_a_compose_file_with_a_container_for_each_node(image: str, tmp_path: Path, audience: str) -> None:
     port = free_block(NODES)
-    with composed(exported("--per-node", "--base-port", port, "--audience", audience), tmp_path) as project:
+    text = exported("--per-node", "--base-port", port, "--audience", audience, *AWKWARD_SETTINGS)
+    with composed(text, tmp_path) as project:
+        if audience == "host":
+            assert ask(port, "CONFIG", "GET", "syslog-ident")[1] == AWKWARD_VALUE
         if audience == "host":
             assert run_client(round_trip_command("ioredis", ("127.0.0.1", port), "key", KEYS)) == f"{KEYS}\n"
         else:

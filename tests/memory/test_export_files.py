@@ -21,3 +21,16 @@ def test_other_files_are_only_for_clusters(command, tmp_path, kind):
         assert f"{kind[-1]} is only for clusters" in line
         assert line.endswith("(only-for-clusters)")
     assert command.ok("export", "--format", *kind, "--mode", "cluster") == command.ok("export", "--format", *kind)
+
+
+@pytest.mark.parametrize("flags", [(), ("--per-node",)])
+def test_a_compose_file_keeps_all_settings_but_secret_ones(command, tmp_path, flags):
+    file = tmp_path / "valkey.toml"
+    file.write_text('[settings]\nmaxmemory = "64mb"\n"ldap.search_bind_passwd" = "hunter2"\n')
+    done = command(
+        "export", "--format", "compose", "--config", file, "--set", "ldap.servers=ldap://a:hunter2@b", *flags
+    )
+    assert "64mb" in done.stdout
+    assert "hunter2" not in done.stdout + done.stderr
+    assert "omits ldap.search_bind_passwd: it is secret" in done.stderr
+    assert "omits ldap.servers: it is secret" in done.stderr

@@ -213,7 +213,9 @@ EACH: dict[str, Any] = {"name": "shop", "nodes": 4, "replicas": 1, "base_port": 
 def test_the_documentation_shows_the_usual_compose_file() -> None:
     text = (PROJECT / "docs" / "image.md").read_text()
     (shown,) = re.findall(r"```yaml\n(services:.*?)```", text, re.DOTALL)
-    assert render_compose_file(ClusterSpec()).partition("services:")[1:] == shown.partition("services:")[1:]
+    document = yaml.safe_load(shown)
+    assert document["services"].pop("web")["ports"]
+    assert document == yaml.safe_load(render_compose_file(ClusterSpec(), "network"))
 
 
 def test_a_compose_file_names_what_is_not_usual() -> None:

@@ -30,7 +30,7 @@ _TOPOLOGY_PARAMS = ("nodes", "primaries", "replicas", "mode", *SENTINEL_FIELDS)
 _SERVER_PARAMS = ("image", "memory", "settings", "modules", "insecure")
 _KUBERNETES_PARAMS = ("storage", "storage_class", "single_machine", "openshift", "tool_image")
 FORMAT_PARAMS = {
-    "compose": (*_TOPOLOGY_PARAMS, "per_node", "base_port"),
+    "compose": (*_TOPOLOGY_PARAMS, "per_node", "base_port", "settings"),
     "kubernetes": (*_TOPOLOGY_PARAMS, *_SERVER_PARAMS, *_KUBERNETES_PARAMS),
 }
 """Format -> the parameters that apply to it but not to every format."""
@@ -105,7 +105,7 @@ _COMMON_PARAMS = (
 )  # fmt: skip
 @click.option("--image", metavar="IMAGE", help=f"In Kubernetes: image of the servers.  [default: {DEFAULT_IMAGE}]")
 @click.option("--memory", metavar="SIZE", help="In Kubernetes: memory of each server, such as 256m.")
-@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="In Kubernetes: a setting. Repeatable.")
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="In a file: a server setting. Repeatable.")
 @click.option("--module", "modules", multiple=True, metavar="PATH", help="In Kubernetes: a module. Repeatable.")
 @click.option("--storage", metavar="SIZE", help="In Kubernetes: size of each disk.  [default: 1Gi]")
 @click.option("--storage-class", metavar="NAME", help="In Kubernetes: class of the disks, if not the default one.")
@@ -139,11 +139,13 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
         name, text = _export_kubernetes(flags, ctx)
         document = {"name": name, "kubernetes": text}
     elif kind == "compose":
-        from valkey_bootstrap.exports.compose import render_compose_file
+        from valkey_bootstrap.exports.compose import compose_warnings, render_compose_file
 
         ctx = CliContext(flags)
-        spec = _build_spec(flags, ctx, *_TOPOLOGY_PARAMS, "base_port")
+        spec = _build_spec(flags, ctx, *_TOPOLOGY_PARAMS, "base_port", "settings")
         text = render_compose_file(spec, audience, per_node=bool(flags["per_node"]))
+        for warning in compose_warnings(spec):
+            show_warning(ctx.output, warning)
         document = {"name": spec.name, "audience": audience, "compose": text}
     else:
         ctx = ClusterCliContext(flags)

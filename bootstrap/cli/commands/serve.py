@@ -18,7 +18,7 @@ from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.signals import Interrupted
 from valkey_bootstrap.concurrency import first_exception
-from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.planning.text import listing
 
 if TYPE_CHECKING:
@@ -95,16 +95,29 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
                 marker.set_healthy(False)
 
     hint = ""
-    # If this is PID 1 of a container, the servers exit with it.
-    if os.getpid() != 1:
+    if not _is_main_process_of_container():
         hint = style.adapt_commands(f"stop the servers: `valkey-bootstrap stop {spec.name}`", output.state_root)
     try:
         ctx.run(work, abort_hint=hint)
+    except Conflict as error:
+        if error.code in ("spec-differs", "login-differs") and _is_main_process_of_container():
+            # No command can run in a container that has exited.
+            error.cli_hint = (
+                "use the old values; or run `docker compose down -v`, which deletes the data in all volumes of the"
+                " project; without Compose, remove the container and its volume"
+            )
+        raise
     except Interrupted:
         # A signal is the normal way to stop a cluster that is in use, so it is not an error.
         if not tracker.in_use:
             raise
         output.print_message(f'Stopped cluster "{spec.name}", and kept its data')
+
+
+def _is_main_process_of_container() -> bool:
+    """Return whether a container exits with this process, and the servers with it."""
+    has_init_parent = os.getppid() == 1 and Path("/sbin/docker-init").exists()
+    return os.getpid() == 1 or has_init_parent
 
 
 serve.params = [param for param in serve.params if param.name not in CONTAINER_ONLY_PARAMS]
