@@ -19,6 +19,7 @@ characters; see `redact`. The CLI exits with the error's exit code.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -104,18 +105,22 @@ class UsageError(BootstrapError):
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A validation error in a specification: the field, what is wrong with it, and how to fix it."""
+    """A validation error in a specification: the field, what is wrong with it, and how to fix it.
+
+    If the value is from a file, `location` names that file, and the field as it is spelled there.
+    """
 
     field: str
     message: str
     hint: str = ""
+    location: str = dataclasses.field(default="", repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "message", redact(self.message))
         object.__setattr__(self, "hint", redact(self.hint))
 
     def __str__(self) -> str:
-        return f"{self.field}: {self.message}"
+        return f"{self.location or self.field}: {self.message}"
 
 
 class SpecError(UsageError):

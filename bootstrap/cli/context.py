@@ -21,7 +21,7 @@ import click
 
 from valkey_bootstrap.cli import options, render, signals, style
 from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.cli.progress import log_events, make_progress
+from valkey_bootstrap.cli.progress import log_events, make_progress, show_warning
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.exports.environment import hosts_line
@@ -84,6 +84,10 @@ class CliContext:
         self.signal_handler = signals.SignalHandler(self.progress)
         if self.output.verbose > 1:
             log_events(sys.stderr)
+        config = flags.get("config")
+        if config is not None and config.overridden:
+            ignored = listing([f"`{path}`" for path in config.overridden])
+            show_warning(self.output, f"only the last --config counts, not {ignored}: run one command for each file")
 
     def run(self, work: Callable[[], Awaitable[T]], *, abort_hint: str = "") -> T:
         """Run `work`, and restore the terminal afterwards. A second Ctrl-C prints `abort_hint`."""

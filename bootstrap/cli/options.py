@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, get_args
@@ -45,6 +46,16 @@ class _CommaList(click.types.StringParamType):
 
     def split_envvar_value(self, rv: str) -> Sequence[str]:
         return [value.strip() for value in rv.split(",")]
+
+
+class _ConfigPath(click.Path):
+    """The type of ``--config``, which is repeatable only so that a warning can name the files that do not count."""
+
+    def __init__(self) -> None:
+        super().__init__(dir_okay=False, path_type=Path)
+
+    def split_envvar_value(self, rv: str) -> Sequence[str]:
+        return [rv]
 
 
 def combine(*options: Callable[[F], F]) -> Callable[[F], F]:
@@ -194,7 +205,7 @@ def spec_options(
         ),
         state_root_option,
         click.option(
-            "--config", type=click.Path(dir_okay=False, path_type=Path), envvar=f"{PREFIX}_CONFIG", metavar="FILE",
+            "--config", type=_ConfigPath(), multiple=True, envvar=f"{PREFIX}_CONFIG", metavar="FILE",
             callback=_read_config_file,
             help="TOML file with values for these flags, or a valkey.conf. Flags and variables override it."
             "  [default: the table tool.valkey-bootstrap in pyproject.toml]",
@@ -243,9 +254,12 @@ def sentinel_options(function: F) -> F:
     )(function)  # fmt: skip
 
 
-def _read_config_file(_context: click.Context, _parameter: click.Parameter, path: Path | None) -> ConfigFile | None:
-    """Read the file while parsing the flags. It may be a pipe, so it can be read only once."""
-    return ConfigFile.read(path) if path else None
+def _read_config_file(_context: click.Context, _parameter: click.Parameter, paths: Sequence[Path]) -> ConfigFile | None:
+    """Read the last file while parsing the flags. It may be a pipe, so it can be read only once."""
+    if not paths:
+        return None
+    *earlier, last = paths
+    return replace(ConfigFile.read(last), overridden=tuple(path for path in earlier if path != last))
 
 
 def state_root_option(function: F) -> F:
@@ -315,7 +329,7 @@ def cluster_option(function: F, help_text: str = _CLUSTER_HELP) -> F:
         ),
         # The environment variable is ignored here: scripts that set it for `create` must not get a different cluster.
         click.option(
-            "--config", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", callback=_read_config_file,
+            "--config", type=_ConfigPath(), multiple=True, metavar="FILE", callback=_read_config_file,
             help="Take the cluster that this configuration file describes.",
         ),
     )(function)  # fmt: skip
@@ -464,7 +478,8 @@ def read_spec(
         for message in config.warnings:
             show_warning(output, message)
     file_values = dict(values)
-    values |= {name: value for name, value in flags.items() if name in INPUT_FIELDS and value not in (None, ())}
+    overrides = {name: value for name, value in flags.items() if name in INPUT_FIELDS and value not in (None, ())}
+    values |= overrides
     # These are two ways to set the size, so the one from the stronger source replaces the other.
     weaker, stronger = sorted(("nodes", "primaries"), key=partial(_precedence, flags))
     if _precedence(flags, weaker) < _precedence(flags, stronger):
@@ -481,7 +496,8 @@ def read_spec(
             values[name] = settings
 
     try:
-        spec = parse_spec({**(defaults or {}), **values})
+        with config.locating_problems(overrides) if config else nullcontext():
+            spec = parse_spec({**(defaults or {}), **values})
     except SpecError as error:
         raise SpecError([*problems, *error.problems]) from None
     if problems:

@@ -201,6 +201,6 @@ def _node_lines(nodes: Mapping[str, str]) -> Iterator[str]:
 
 
 def _format_problem(problem: Problem) -> str:
-    if problem.message == UNKNOWN_FIELD:
+    if problem.location or problem.message == UNKNOWN_FIELD:
         return str(problem)
     return f"{_FIELD_FLAGS.get(problem.field, problem.field)}: {problem.message}"

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from valkey_bootstrap.config.input_files import read_config
-from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.errors import Problem, SpecError, UsageError
 from valkey_bootstrap.planning.spec import CONTAINER_FIELDS, ClusterSpec
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, expand_primaries, parse_spec
 from valkey_bootstrap.planning.text import listing
@@ -30,6 +31,8 @@ class ConfigFile:
         warnings: one for each line that has no effect.
         is_project: whether the fields come from the table in a ``pyproject.toml``.
         url_variables: the default of ``run --url-env``.
+        spellings: field -> its name in the file.
+        overridden: the files of earlier ``--config`` flags, which are not read.
     """
 
     path: Path
@@ -38,6 +41,8 @@ class ConfigFile:
     warnings: tuple[str, ...]
     is_project: bool = False
     url_variables: tuple[str, ...] = ()
+    spellings: Mapping[str, str] = field(default_factory=dict)
+    overridden: tuple[Path, ...] = ()
 
     @classmethod
     def read(cls, path: Path) -> ConfigFile:
@@ -46,7 +51,8 @@ class ConfigFile:
         if is_project:
             document = _project_table(path, document)
         # Flags have hyphens, where fields have underscores.
-        fields = {name.replace("-", "_"): value for name, value in document.items()}
+        spellings = {name.replace("-", "_"): name for name in document}
+        fields = {name: document[spelling] for name, spelling in spellings.items()}
         if "state_root" in fields:
             raise UsageError(
                 f"`{path}` cannot set state_root: commands without this file would not find the cluster",
@@ -57,12 +63,25 @@ class ConfigFile:
         if "from" in fields:
             sources = _parse_sources(path, fields.pop("from"))
         url_variables = _parse_url_variables(path, fields.pop("url_env", []))
-        return cls(path, fields, sources, warnings, is_project, url_variables)
+        return cls(path, fields, sources, warnings, is_project, url_variables, spellings)
 
     @property
     def label(self) -> str:
         """The file's name in messages."""
         return f"{TABLE} in `{self.path}`" if self.is_project else f"`{self.path}`"
+
+    @contextmanager
+    def locating_problems(self, overrides: Collection[str] = ()) -> Iterator[None]:
+        """Make a `SpecError` name this file for its fields, except for those whose values come from elsewhere."""
+        try:
+            yield
+        except SpecError as error:
+            raise SpecError(self._locate(problem, overrides) for problem in error.problems) from None
+
+    def _locate(self, problem: Problem, overrides: Collection[str]) -> Problem:
+        if problem.field not in self.fields or problem.field in overrides:
+            return problem
+        return replace(problem, location=f"`{self.path}`, {self.spellings[problem.field]}")
 
     def without(self, *names: str) -> ConfigFile:
         return replace(self, fields={name: value for name, value in self.fields.items() if name not in names})
@@ -92,13 +111,15 @@ class ConfigFile:
             ignored.append("from")
         if not ignored:
             return self
-        warning = f"these fields of `{self.path}` have no effect here: {listing(ignored, 20)}"
+        spelled = [self.spellings[name] for name in ignored]
+        warning = f"these fields of `{self.path}` have no effect here: {listing(spelled, 20)}"
         return replace(self.without(*ignored), warnings=(*self.warnings, warning))
 
     def as_arguments(self, overrides: Mapping[str, object]) -> dict[str, Any]:
         """Return the fields and the seed data as keyword arguments for the Python API. Raises `SpecError`."""
-        values = expand_primaries({**self.fields, **overrides})
-        spec = parse_spec(values)
+        with self.locating_problems(overrides):
+            values = expand_primaries({**self.fields, **overrides})
+            spec = parse_spec(values)
         arguments = {name: getattr(spec, name) for name in values}
         if spec.modules:
             arguments["modules"] = spec.modules  # they may come from the setting `loadmodule`
@@ -111,7 +132,8 @@ class ConfigFile:
 
     def allows_eviction(self) -> bool:
         """Return the `allow_eviction` field. Raises `SpecError` if it is not a boolean."""
-        return parse_spec({"allow_eviction": self.fields.get("allow_eviction", False)}).allow_eviction
+        with self.locating_problems():
+            return parse_spec({"allow_eviction": self.fields.get("allow_eviction", False)}).allow_eviction
 
     def lookup_spec(self) -> ClusterSpec:
         """Return a spec with only the name and the runtime from the file.
@@ -120,7 +142,8 @@ class ConfigFile:
             SpecError: the file has unknown fields. One of them may be a misspelled `name`.
         """
         ignored = INPUT_FIELDS - {"name", "runtime"}
-        return parse_spec({name: value for name, value in self.fields.items() if name not in ignored})
+        with self.locating_problems():
+            return parse_spec({name: value for name, value in self.fields.items() if name not in ignored})
 
 
 def _project_table(file: Path, document: Mapping[str, Any]) -> dict[str, Any]:

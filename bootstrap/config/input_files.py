@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from valkey_bootstrap.config.sentinel_conf import equivalent_flags
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 
@@ -96,10 +97,18 @@ def _numbered_lines(text: str) -> Iterator[tuple[int, str]]:
 
 
 def _parse_server_config(file: Path, text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
+    directives = list(_parse_directives(file, text))
+    if any(directive.name == "sentinel" for directive in directives):
+        flags = equivalent_flags([name, *value.split()] for _, name, value in directives)
+        raise UsageError(
+            f"`{file}` configures a Sentinel, but this tool writes the Sentinels' files itself",
+            code="bad-config",
+            hint=f"use these flags instead of the file: `valkey-bootstrap create {shlex.join(flags)}`",
+        )
     settings: dict[str, str] = {}
     modules: list[str] = []
     warnings: list[str] = []
-    for location, name, value in _parse_directives(file, text):
+    for location, name, value in directives:
         if name in RESERVED_SETTINGS:
             warnings.append(f"{location}: {name} has no effect: {RESERVED_SETTINGS[name]}")
         elif name == "loadmodule":

@@ -10,7 +10,13 @@ from itertools import islice
 from typing import IO
 
 from valkey_bootstrap.data.mapped_file import AOF_HINT, CHUNK_SIZE, MappedFile
-from valkey_bootstrap.data.script_errors import check_command_name, explain_misplaced_quote, lint_line
+from valkey_bootstrap.data.script_errors import (
+    ScriptProblem,
+    check_command_name,
+    check_supported,
+    explain_misplaced_quote,
+    lint_line,
+)
 from valkey_bootstrap.planning.quoting import split_args
 
 ANY_TYPE = b""
@@ -76,6 +82,9 @@ class Script(MappedFile):
         # Classic Mac applications end lines with a bare CR.
         self._line_end = b"\n" if self.content.find(b"\n") >= 0 else b"\r"
         self._lines_by_warning: dict[str, list[int]] = {}
+        self._keep_going = False
+        self.skipped: dict[int, ScriptProblem] = {}
+        """The lines that `scan` could not parse, by number. `lines` omits them."""
 
     def lines(self) -> Iterator[ScriptLine]:
         pos = self._start
@@ -96,7 +105,7 @@ class Script(MappedFile):
         return self.content[pos:end].strip(), end + 1
 
     def _parse_inline(self, number: int, text: bytes) -> ScriptLine:
-        if not text or text[0] == _HASH:
+        if not text or text[0] == _HASH or number in self.skipped:
             return ScriptLine(number, (), number)
         if _HASH in text or _SEMICOLON in text or not text.isascii():
             self._record_warnings(number, text)
@@ -114,24 +123,40 @@ class Script(MappedFile):
         try:
             return split_args(text)
         except ValueError:
-            raise self.source_error(*explain_misplaced_quote(number, text)) from None
+            self._skip_or_raise(number, text.split(), explain_misplaced_quote(number, text))
+            return []
 
-    def scan(self) -> ScriptSummary:
-        """Check the syntax of all lines, and return a summary."""
+    def _skip_or_raise(self, number: int, words: Sequence[bytes], problem: ScriptProblem) -> None:
+        # Without its SELECT, later lines would change the wrong database. It may follow a prompt.
+        is_select = any(word.upper() == b"SELECT" for word in words[:2])
+        # In RESP, what follows a damaged line may be the inside of a value.
+        if not self._keep_going or is_select or self.pipelined:
+            raise self.source_error(*problem) from None
+        self.skipped[number] = problem
+
+    def scan(self, *, keep_going: bool = False) -> ScriptSummary:
+        """Check the syntax of all lines, and return a summary. `keep_going` skips lines that cannot be parsed."""
+        self._keep_going = keep_going
         summary = ScriptSummary()
         seen = set()
         for line in self.lines():
             args = line.args
-            summary.total += 1
             if (args[0], len(args)) not in seen:
-                problem = check_command_name(line.number, args[0], is_resp=self.pipelined)
+                problem = check_command_name(line.number, args[0])
+                if problem is not None:
+                    self._skip_or_raise(line.number, args, problem)
+                    continue
+                problem = check_supported(line.number, args[0], is_resp=self.pipelined)
                 if problem is not None:
                     raise self.source_error(*problem)
                 seen.add((args[0], len(args)))
                 summary.examples.append(ScriptLine(line.number, [arg[:_EXAMPLE_BYTES] for arg in args], line.last))
+            summary.total += 1
             size = sum(map(len, args))
             if size > summary.largest_arg:
                 _record_size(summary, line, size)
+        if self.skipped and not summary.total:
+            raise self.source_error(*self.skipped[min(self.skipped)])
         return summary
 
     def warnings(self) -> Iterator[str]:

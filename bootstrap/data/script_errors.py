@@ -8,9 +8,8 @@ from typing import NamedTuple
 from valkey_bootstrap.data.mapped_file import AOF_HINT
 
 _COMMAND = re.compile(rb"[A-Za-z][\w.-]*")
-_CONNECTION_COMMAND = re.compile(
-    rb"MULTI|EXEC|DISCARD|WATCH|[PS]?SUBSCRIBE|MONITOR|AUTH|HELLO|RESET|QUIT", re.IGNORECASE
-)
+_TRANSACTION_COMMAND = re.compile(rb"MULTI|EXEC|DISCARD|WATCH", re.IGNORECASE)
+_CONNECTION_COMMAND = re.compile(rb"[PS]?SUBSCRIBE|MONITOR|AUTH|HELLO|RESET|QUIT", re.IGNORECASE)
 _PROMPT = re.compile(rb"[\w.:\[\]()/-]{0,100}>|\$|(redis|valkey)(-cli(\.exe)?)?", re.IGNORECASE)
 _LUA_COMMAND = re.compile(rb"(EVAL(_RO)?|SCRIPT\s+LOAD|FUNCTION\s+LOAD)\s", re.IGNORECASE)
 _QUOTED = re.compile(rb'"(?:[^"\\]++|\\.)*+"|' + rb"'[^']*+'")
@@ -52,19 +51,29 @@ def explain_misplaced_quote(number: int, text: bytes) -> ScriptProblem:
     return ScriptProblem(f"has a misplaced quotation mark in line {number}", hint)
 
 
-def check_command_name(number: int, command: bytes, *, is_resp: bool) -> ScriptProblem | None:
-    """Return a problem if no cluster could run this command. Whether the server knows it is checked later."""
+def check_command_name(number: int, command: bytes) -> ScriptProblem | None:
+    """Return a problem if a line does not begin with a command name. Whether the server knows it is checked later."""
     if _PROMPT.fullmatch(command):
         hint = "keep only the commands: remove that from each line, and remove the replies"
         return ScriptProblem(f"has the prompt `{command.decode()}` in line {number}", hint)
     if not _COMMAND.fullmatch(command):
         return ScriptProblem(f"is no snapshot, and its line {number} is no command", _invalid_command_hint(command))
-    if _CONNECTION_COMMAND.fullmatch(command):
-        hint = "remove this line"
-        if is_resp:
-            hint += f"; if this is an append-only file, {AOF_HINT}"
-        return ScriptProblem(f"has {command.decode()} in line {number}, but its commands go to several nodes", hint)
     return None
+
+
+def check_supported(number: int, command: bytes, *, is_resp: bool) -> ScriptProblem | None:
+    """Return a problem if a command changes the state of the connection on which a file is loaded."""
+    if _TRANSACTION_COMMAND.fullmatch(command):
+        reason = "but loading does not support transactions"
+        hint = "remove MULTI and EXEC, which keeps the order; or pipe the file into `valkey-bootstrap cli`"
+        if is_resp:
+            hint = f"remove MULTI and EXEC; if this is an append-only file, {AOF_HINT}"
+    elif _CONNECTION_COMMAND.fullmatch(command):
+        reason = "which would change the connection that loads the file"
+        hint = "remove this line"
+    else:
+        return None
+    return ScriptProblem(f"has {command.decode()} in line {number}, {reason}", hint)
 
 
 def _invalid_command_hint(command: bytes) -> str:

@@ -277,7 +277,9 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         reason = (
             f"has {describe_record(kind, is_valkey=self._is_valkey)} at byte {pos - 1}, which this tool cannot read"
         )
-        raise self._unsupported_error(reason, "start a server of the same version on this file, and load its HOST:PORT")
+        # A running server sends the same format, so loading from one would not help.
+        hint = "delete that data from a copy of the source, and load the copy; transfer such keys with DUMP and RESTORE"
+        raise self._unsupported_error(reason, hint)
 
     def _read_aux_field(self, pos: int) -> int:
         name, pos = self._read_string(pos)

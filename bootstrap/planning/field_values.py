@@ -146,7 +146,11 @@ def _format_setting(value: SettingValue) -> str:
 
 def setting_problems(name: str, settings: object, reserved: Mapping[str, str]) -> Iterator[Problem]:
     if not isinstance(settings, dict):
-        yield Problem(name, f"{settings!r} is not a table of settings", "use a mapping of names to values")
+        yield Problem(
+            name,
+            f"{settings!r} is not a table of settings",
+            'map names to values: { hz = 20 } in TOML, {"hz": 20} in Python',
+        )
         return
     for key, value in settings.items():
         if not matches_pattern(_SETTING, key):

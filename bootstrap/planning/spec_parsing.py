@@ -23,7 +23,7 @@ _PRIMARIES_FOR_FAILOVER = 3
 def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
     """Return the specification for values from flags, the environment or TOML. Numbers may be passed as strings."""
     raw = expand_primaries(raw)
-    unknown = [Problem(name, UNKNOWN_FIELD, _unknown_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
+    unknown = [Problem(name, UNKNOWN_FIELD, _file_field_hint(name)) for name in raw if name not in SPEC_FLAGS]
     values = {name: _parse_field(name, value) for name, value in raw.items() if name in SPEC_FLAGS}
     spec = ClusterSpec(**values)
     problems = (*unknown, *spec.problems())
@@ -107,6 +107,21 @@ _FIELD_SYNONYMS = {
     "version": "image",
     "master_name": "primary_name",
 }
+
+
+_FIELDS_OF_FLAGS = {
+    "set": 'settings = { maxmemory = "64mb" }',
+    "sentinel_set": "sentinel_settings = { down-after-milliseconds = 1000 }",
+    "module": 'modules = ["PATH"]',
+    "no_publish": "publish = false",
+}
+"""Flags whose fields have another name and another type, each with an example in TOML."""
+
+
+def _file_field_hint(name: str) -> str:
+    if name in _FIELDS_OF_FLAGS:
+        return f"in a file, write `{_FIELDS_OF_FLAGS[name]}`"
+    return _unknown_field_hint(name)
 
 
 def _is_secret_field(name: str) -> bool:

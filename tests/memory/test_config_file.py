@@ -1,5 +1,7 @@
 """One configuration file names the cluster and its data for all commands."""
 
+import re
+
 import click
 import pytest
 
@@ -92,3 +94,26 @@ def test_under_run_the_file_selects_no_other_cluster(command, file, monkeypatch)
     file.write_text("nodes = 3\n")
     monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "shop")
     assert command.json("reset", "--config", file)["name"] == "tests"
+
+
+@pytest.mark.parametrize("name", ["set", "sentinel-set", "no-publish"])
+def test_the_hint_for_a_field_that_is_spelled_like_its_flag_works(command, file, name):
+    file.write_text(f"{name} = 1\n")
+    message = command.fails(2, "create", "--config", file)
+    assert f"valkey.toml`, {name}: no such field" in message
+    file.write_text(re.search("write `(.*)`", message)[1])
+    assert ConfigFile.read(file).as_arguments({"mode": "sentinel"})
+
+
+def test_a_bad_value_is_named_as_the_user_wrote_it(command, file):
+    file.write_text('base-port = "high"\nnodes = 3\n')
+    message = command.fails(2, "create", "--config", file, "--nodes", "many")
+    assert "valkey.toml`, base-port: " in message
+    assert "--nodes: " in message
+
+
+def test_only_the_last_file_counts(command, file):
+    for subcommand in ("create", "status", "delete"):
+        done = command(subcommand, "--config", "first.toml", "--config", file)
+        assert done.returncode == 0
+        assert done.stderr.count("only the last --config counts, not `first.toml`") == 1

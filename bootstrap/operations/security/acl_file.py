@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules, Users
 
 _EXAMPLE = "user app on >PASSWORD ~* &* +@all"
@@ -68,6 +69,19 @@ def missing_users(text: str, own_user: str, own_rules: AclRules) -> dict[str, Ac
     required = {DEFAULT_USER: DISABLED_RULES, own_user: own_rules}
     defined = parse_acl_users(text)
     return {name: rules for name, rules in required.items() if name not in defined}
+
+
+def require_enabled_user(text: str, own_user: str) -> None:
+    """Raise `UsageError` if the file disables the user with which this tool and the replicas authenticate."""
+    users = parse_acl_users(text)
+    if own_user not in users or users[own_user].enabled:
+        return
+    enabled = [name for name, rules in users.items() if rules.enabled]
+    hint = "pass --user NAME with a new name, which adds a user with all permissions"
+    if enabled:
+        hint = f"choose one of its enabled users ({listing(enabled)}) with --user, and pass its password; or {hint}"
+    message = f"the ACL file disables the user {own_user}, with which this tool and the replicas authenticate"
+    raise UsageError(message, code="bad-acl-file", hint=hint)
 
 
 def render_acl_file(users: Users) -> bytes:

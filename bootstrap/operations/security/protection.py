@@ -16,7 +16,7 @@ from secrets import token_urlsafe
 
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, Problem, SpecError, UsageError
-from valkey_bootstrap.operations.security.acl_file import complete_acl_file, users_at_start
+from valkey_bootstrap.operations.security.acl_file import complete_acl_file, require_enabled_user, users_at_start
 from valkey_bootstrap.operations.security.tls_files import (
     Certificates,
     Verification,
@@ -212,6 +212,8 @@ def build_secrets(
             code="login-differs",
             hint=f"give it one: `valkey-bootstrap set {spec.name} --password-file FILE`; or leave out the password",
         )
+    if login.acl is not None and not exists:
+        require_enabled_user(login.acl, spec.user or DEFAULT_USER)
     values = SecretValues.from_files(stored.files)
     # Detect a missing secret value now, before any server is stopped.
     values.reveal(" ".join([*spec.settings.values(), *spec.modules]))

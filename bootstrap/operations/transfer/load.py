@@ -37,6 +37,7 @@ from valkey_bootstrap.operations.transfer.restore import load_functions, restore
 from valkey_bootstrap.operations.transfer.resume_hint import DEFAULT_REMEDY, ResumeHint
 from valkey_bootstrap.operations.transfer.run_script import ScriptRunner, format_spans
 from valkey_bootstrap.operations.transfer.save import slot_owners
+from valkey_bootstrap.operations.transfer.script_groups import format_lines
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile, SnapshotGroup, SourceData
 from valkey_bootstrap.operations.transfer.sources import Sources
 from valkey_bootstrap.operations.transfer.target_checks import LIMITS, LoadTarget, refuse_incompatible_data
@@ -85,7 +86,7 @@ class LoadOptions:
     Args:
         timeout: seconds that a server may take to respond.
         replace: overwrite existing keys and function libraries.
-        keep_going: run all lines of scripts, even after one has failed.
+        keep_going: run all lines of scripts, even after one has failed or could not be parsed.
         allow_eviction: evicted keys cause a warning instead of an error.
         disposable: the cluster is removed or emptied on failure, so it does not matter which lines have run.
         initial_load: this is the seed data of a new cluster, which is only ready once all of it loads in a single run.
@@ -116,7 +117,7 @@ async def load(
 ) -> Loaded:
     """Check all sources against every primary, and then load them."""
     async with begin_operation(deployment, await _load_intent(sources), reporter, dry_run=preview is not None) as ctx:
-        data = await _read_compatible_data(ctx.deployment, sources, reporter, options.timeout)
+        data = await _read_compatible_data(ctx.deployment, sources, reporter, options)
         if preview is not None:
             await check_commands(ctx, await ctx.clients.poll_with_retries(), data, options)
             preview.steps += loading_steps(data)
@@ -138,6 +139,8 @@ def loading_steps(data: SourceData) -> Iterator[PreviewStep]:
     for part in data.parts:
         if isinstance(part, CommandFile):
             yield PreviewStep(part.name, f"run {plural(part.summary.total, 'command')}")
+            if part.script.skipped:
+                yield PreviewStep(part.name, f"skip {format_lines(list(part.script.skipped))}, which cannot be parsed")
             continue
         for snapshot, summary in part.files.items():
             text = f"load {plural(summary.keys.total(), 'key')}"
@@ -151,14 +154,14 @@ async def _load_intent(sources: Sources) -> Intent:
 
 
 async def _read_compatible_data(
-    cluster: Deployment, sources: Sources, reporter: Reporter, timeout: float
+    cluster: Deployment, sources: Sources, reporter: Reporter, options: LoadOptions
 ) -> SourceData:
     """Read the sources. Raises `UsageError` unless every primary can accept their data."""
     async with cluster.clients() as clients:
         await _require_inspect_permissions(clients)
         owners = await with_rdb_versions(await slot_owners(cluster, clients), clients)
         targets = [await _read_target(name, view, clients) for name, view in owners.items()]
-    data = await sources.read(reporter, timeout)
+    data = await sources.read(reporter, options.timeout, keep_going=options.keep_going)
     for target in targets:
         refuse_incompatible_data(data, target)
     return data

@@ -44,6 +44,8 @@ class ScriptRunner:
 
     def __post_init__(self) -> None:
         self._dispatcher = Dispatcher(self.table.primaries)
+        for number, problem in self.script.skipped.items():
+            self.failures[f"cannot be parsed; {problem.hint}"].append(range(number, number + 1))
 
     async def run(self, phase: PhaseReporter) -> None:
         """Run all lines. Raises `NodeFailed` at the first error, with a resume hint that repeats no line."""

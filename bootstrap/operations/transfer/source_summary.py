@@ -59,7 +59,9 @@ class SourceData:
         return [part for part in self.parts if isinstance(part, CommandFile)]
 
 
-def summarize_sources(files: Sequence[Snapshot | Script], complete: Collection[Snapshot]) -> SourceData:
+def summarize_sources(
+    files: Sequence[Snapshot | Script], complete: Collection[Snapshot], *, keep_going: bool = False
+) -> SourceData:
     """Read the files. Raises `UsageError` for one that cannot be loaded. `complete` snapshots lack no shard."""
     parts: list[SnapshotGroup | CommandFile] = []
     warnings: list[str] = []
@@ -71,7 +73,7 @@ def summarize_sources(files: Sequence[Snapshot | Script], complete: Collection[S
             parts.append(part)
             warnings += _snapshot_warnings(part, complete)
         for script in (file for file in group if isinstance(file, Script)):
-            parts.append(CommandFile(script, script.scan()))
+            parts.append(CommandFile(script, script.scan(keep_going=keep_going)))
             warnings += script.warnings()
     return SourceData(parts, warnings)
 

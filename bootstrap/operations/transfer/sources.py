@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from valkey_bootstrap.concurrency import in_thread
@@ -35,13 +36,14 @@ class Sources:
         """Return the sources in a form that works from any directory."""
         return tuple([await in_thread(canonical_source, source) for source in self.places])
 
-    async def read(self, reporter: Reporter, timeout: float) -> SourceData:
+    async def read(self, reporter: Reporter, timeout: float, *, keep_going: bool = False) -> SourceData:
         """Return the data. The sources are read once, and later calls return the cached result."""
         if self._data is None:
             opened = await self._open(reporter, timeout)
             files = plural(len(opened.files), "file")
             with reporter.phase("check", f"Checking {files}", f"Checked {files}"):
-                self._data = await in_thread(summarize_sources, opened.files, opened.complete)
+                summarize = partial(summarize_sources, keep_going=keep_going)
+                self._data = await in_thread(summarize, opened.files, opened.complete)
             for warning in (*opened.warnings, *self._data.warnings):
                 reporter.warn(warning)
         return self._data
