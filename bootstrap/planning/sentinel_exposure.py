@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from valkey_bootstrap.planning.addressing import ALL_INTERFACES, Address, Announcement
+from valkey_bootstrap.planning.server_config import client_auth
 from valkey_bootstrap.planning.spec import ClusterSpec
 
 
 def describe_open_sentinels(spec: ClusterSpec, announcement: Announcement | None) -> str:
     """Describe who can control the Sentinels without the password; "" if no other machine can.
 
-    `announcement` is None for local processes. TLS makes no difference, since clients need no certificate. Neither does
-    ``--insecure``: the image always passes it, even with a password.
+    `announcement` is None for local processes. TLS closes them only if it requires client certificates.
+    ``--insecure`` makes no difference: the image always passes it, even with a password.
     """
-    if not spec.sentinel_count or spec.user is None or spec.sentinel_auth:
+    if not spec.sentinel_count or spec.user is None or spec.sentinel_auth or client_auth(spec.settings) == "yes":
         return ""
     host = spec.bind if announcement is None else announcement.address
     if not host or Address(host, 1).loopback:
