@@ -459,3 +459,8 @@ def test_errors_that_name_each_other_as_their_cause() -> None:
     one, two = DockerException("one"), OSError(13, "Permission denied")
     one.__cause__, two.__context__ = two, one
     assert unavailable_error(one, 1).code == "engine-permission"
+
+
+def test_a_rootless_engine_that_cannot_pause():
+    reply = "can not pause containers on rootless containers with cgroup V1: this container does not have a cgroup"
+    assert "needs cgroup v2" in control_error("valkey", "valkey0", refusal(500, reply)).cli_hint
