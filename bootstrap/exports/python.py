@@ -178,20 +178,21 @@ def _glide_tls_arguments(access: ClientAccess) -> list[str]:
     return arguments
 
 
+def _require_glide_support(access: ClientAccess) -> None:
+    hint = "use another library, such as valkey-py or iovalkey"
+    if access.discovery.mode == "sentinel":
+        raise UsageError("GLIDE cannot ask Sentinels for the primary", code="no-such-client", hint=hint)
+    if access.discovery.has_slots and access.mutual_tls and not access.credentials.check_hostname:
+        message = "GLIDE cannot use mutual TLS with a cluster whose certificate has no subjectAltName"
+        raise UsageError(message, code="no-such-client", hint=hint)
+
+
 def render_glide(access: ClientAccess) -> list[str]:
     """Return a snippet for GLIDE, whose client is asynchronous."""
-    if access.discovery.mode == "sentinel":
-        hint = "use another library, such as valkey-py or iovalkey"
-        raise UsageError("GLIDE cannot ask Sentinels for the primary", code="no-such-client", hint=hint)
+    _require_glide_support(access)
     credentials = access.credentials
     if not credentials.check_hostname:
         # The cluster client ignores `use_insecure_tls` if it gets a CA or a client certificate.
-        if access.mutual_tls and access.discovery.has_slots:
-            raise UsageError(
-                "GLIDE cannot use mutual TLS with a cluster whose certificate has no subjectAltName",
-                code="no-such-client",
-                hint="use a certificate that has one, or another library, such as valkey-py",
-            )
         access = replace(access, credentials=replace(credentials, ca="", ca_file=""))
     client = "GlideClusterClient" if access.discovery.has_slots else "GlideClient"
     names = [client, f"{client}Configuration", "NodeAddress"]
