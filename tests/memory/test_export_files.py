@@ -34,3 +34,10 @@ def test_a_compose_file_keeps_all_settings_but_secret_ones(command, tmp_path, fl
     assert "hunter2" not in done.stdout + done.stderr
     assert "omits ldap.search_bind_passwd: it is secret" in done.stderr
     assert "omits ldap.servers: it is secret" in done.stderr
+
+
+def test_a_compose_file_does_not_pass_for_a_copy_of_a_cluster(command):
+    command.ok("create", "shop", "--nodes", 3)
+    stderr = command("export", "shop", "--format", "compose", "--tls").stderr
+    assert 'does not copy the existing "shop"' in stderr
+    assert "--tls has no effect" in stderr

@@ -144,6 +144,8 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
         ctx = CliContext(flags)
         spec = _build_spec(flags, ctx, *_TOPOLOGY_PARAMS, "base_port", "settings")
         text = render_compose_file(spec, audience, per_node=bool(flags["per_node"]))
+        if flags["tls"]:
+            show_warning(ctx.output, "--tls has no effect on a Compose file")
         for warning in compose_warnings(spec):
             show_warning(ctx.output, warning)
         document = {"name": spec.name, "audience": audience, "compose": text}
@@ -212,25 +214,27 @@ def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> Cluster
     if config is not None:
         values["config"] = config.restrict_to({"name", *fields})
     spec, explicit_fields = options.read_spec(values, ctx.output)
-    if names and "mode" not in explicit_fields:
-        ctx.run(partial(_check_existing_mode, spec.name, flags["runtime"], flags["state_root"]))
+    if names:
+        ctx.run(partial(_check_existing, spec, flags, ctx, has_mode="mode" in explicit_fields))
     return spec
 
 
-async def _check_existing_mode(name: str, runtime: str, state_root: str | None) -> None:
-    """Reject the name of an existing non-cluster deployment: the user is unlikely to want a cluster-mode file."""
+async def _check_existing(spec: ClusterSpec, flags: dict[str, Any], ctx: CliContext, *, has_mode: bool) -> None:
+    """Warn that the file does not describe the existing deployment of this name. Reject an unintended mode."""
     from valkey_bootstrap.runtimes import list_clusters
 
+    name = spec.name
     try:
-        inventory = await list_clusters(runtime, state_root=state_root, name=name)
+        inventory = await list_clusters(flags["runtime"], state_root=flags["state_root"], name=name)
     except (RuntimeUnavailable, Conflict):
         # The file needs neither an engine nor a record.
         return
     for listed in inventory.clusters:
         mode = listed.record.discovery.mode
-        if mode != "cluster":
+        if mode != "cluster" and not has_mode:
             hint = f"add --mode {mode} and the other flags that it was created with; or --mode cluster"
             raise UsageError(f'"{name}" exists with --mode {mode}, but only flags count for a file', hint=hint)
+        show_warning(ctx.output, f'the file does not copy the existing "{name}": pass its size and settings as flags')
 
 
 def _export_kubernetes(flags: dict[str, Any], ctx: CliContext) -> tuple[str, str]:
