@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.addressing import (
@@ -84,14 +84,19 @@ def _client_auth_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("settings", f"{CLIENT_AUTH_SETTING} needs TLS", "add --tls")
 
 
+def shared_socket_warnings(spec: ClusterSpec, settings: Mapping[str, str], *, local: bool) -> tuple[str, ...]:
+    if local and spec.nodes > 1 and has_shared_socket_path(settings):
+        return (f"only {node_name(spec.name, 0)} listens on that socket, even if it becomes a replica",)
+    return ()
+
+
 def setting_warnings(spec: ClusterSpec, site: Site) -> tuple[str, ...]:
     warnings = tuple(
         f"{key} {spec.settings[key]} {reason}"
         for key, reason in warned_settings(spec.mode).items()
         if spec.settings.get(key, "no") not in ("no", "")
     )
-    if site.engine is None and spec.nodes > 1 and has_shared_socket_path(spec.settings):
-        warnings += (f"only {node_name(spec.name, 0)} listens on that socket, even after a failover",)
+    warnings += shared_socket_warnings(spec, spec.settings, local=site.engine is None)
     if spec.zones and not site.server.has("availability-zone"):
         warnings += (f"zones only decide where replicas go: {site.server} has no `availability-zone` setting",)
     return warnings

@@ -40,3 +40,15 @@ def test_set_changes_between_relative_and_absolute_paths(processes, short_dir):
     processes.ok("set", f"unixsocket={path}")
     assert sockets(processes) == [path, ""]
     assert "restart" not in processes.ok("set", f"unixsocket={path}", "--dry-run")
+
+
+def test_taking_the_socket_of_another_server_causes_a_warning(processes, short_dir):
+    flags = ("--mode", "standalone", "--base-port", "auto", "--set", f"unixsocket={short_dir}/socket")
+    assert "takes the socket" not in processes.stderr("create", "first", *flags)
+    assert "takes the socket" in processes.stderr("create", "second", *flags)
+
+
+def test_a_socket_that_cannot_be_created(rig):
+    message = rig.error(5, "server-socket", "create", "--nodes", 1, "--set", "unixsocket=/missing/socket")
+    assert "cannot create its Unix socket" in message
+    assert "hint:" in message

@@ -20,6 +20,7 @@ class ExitCause(NamedTuple):
 
 _LOG_CAUSES: tuple[tuple[str, str, str], ...] = (
     # The log message that precedes the exit, the stable name of the cause, and its description.
+    ("Failed opening Unix socket", "socket", "it cannot create its Unix socket"),
     ("Address already in use", "port-taken", "its port is in use"),
     ("assign requested address", "no-address", "this machine lacks the address at which it listens"),
     ("can't update cluster config file", "nodes-conf-unsaved", "it could not save its nodes.conf"),

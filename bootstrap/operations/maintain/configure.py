@@ -31,6 +31,7 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState, is_rec
 from valkey_bootstrap.operations.state.fault_kinds import MEMORY_SETTINGS
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
+from valkey_bootstrap.planning.build_common import shared_socket_warnings
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS, warned_settings
 from valkey_bootstrap.planning.secret_values import SecretValues, is_concealed
@@ -324,6 +325,8 @@ def _warn_of_risks(cluster: ManagedDeployment, request: _ConfigRequest, reporter
     risks = warned_settings(cluster.discovery.mode)
     for key in request.values.keys() & risks.keys():
         reporter.warn(f"{key} {request.values[key]} {risks[key]}")
+    for warning in shared_socket_warnings(cluster.spec, request.values, local=cluster.record.network is None):
+        reporter.warn(warning)
 
 
 async def warn_if_served(cluster: ManagedDeployment, reporter: Reporter) -> None:

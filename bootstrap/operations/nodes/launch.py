@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 
 import anyio
 
 from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import NotConverged, PortTaken
+from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import Deadline, ManagedContext
 from valkey_bootstrap.operations.observe.liveness import check_alive, log_excerpt
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.ports import without_time_wait
+from valkey_bootstrap.planning.server_config import has_shared_socket_path
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
@@ -29,6 +32,9 @@ _LIVENESS_SECONDS = 0.1
 
 _PORT_RETRY_SECONDS = 0.5
 """The delay before retrying to start a server whose port will be free soon."""
+
+_SOCKET_SECONDS = 1.0
+"""How long to wait for a connection to a Unix socket."""
 
 _NodeStep = Callable[[PlannedNode], Awaitable[None]]
 
@@ -60,6 +66,7 @@ async def launch(
             progress(len(nodes) - len(waiting), reason)
 
     async def start_server(node: PlannedNode) -> None:
+        await _warn_of_used_socket(node, ctx.reporter)
         while True:
             try:
                 await spawn(node)
@@ -104,6 +111,16 @@ async def launch(
         raise await _start_timeout_error(runtime, plan.name, waiting, deadline)
     # Another server may have bound a port first and replied in place of the planned server, which has then exited.
     await check_alive(plan, {node.name for node in nodes}, runtime, fresh=ctx.fresh)
+
+
+async def _warn_of_used_socket(node: PlannedNode, reporter: Reporter) -> None:
+    """Unlike a port, a Unix socket that is in use causes no error: the new server replaces it."""
+    if node.container is not None or not has_shared_socket_path(dict(node.settings)):
+        return
+    path = node.setting("unixsocket")
+    with suppress(OSError), anyio.move_on_after(_SOCKET_SECONDS):
+        async with await anyio.connect_unix(path):
+            reporter.warn(f"{node.name} takes the socket {path} from another running server: give each its own path")
 
 
 async def _is_ready(clients: Clients, name: str) -> bool:

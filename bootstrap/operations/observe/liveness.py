@@ -96,11 +96,13 @@ def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
     if plan.network is not None:
         use_tls = f"use an image with TLS: --image {DEFAULT_IMAGE}"
         location = "in the image"
+        fix_socket = "for a socket on this machine, use --runtime process; in a container, use a relative path"
         server_flag = "--image"
         free_space = "free some disk space; `docker system df` shows what uses it"
     else:
         use_tls = "install a server with TLS, such as Debian's, and give its path with --server"
         location = "on this machine"
+        fix_socket = "set unixsocket to a short path in a writable directory"
         server_flag = "--server"
         free_space = "free some disk space; or choose another folder with --state-root"
     use_writer = f"put the server that wrote them back as {plan.server.path}"
@@ -108,6 +110,7 @@ def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
         use_writer = f"name the server that wrote them: `valkey-bootstrap upgrade {plan.name} {server_flag} ...`"
     hints = {
         "no-tls": use_tls,
+        "socket": fix_socket,
         "module": f"give --module the path of an executable file {location} that was built for this server",
         "bad-setting": f"correct the setting that --set or --config gives, or choose another server with {server_flag}",
         "disk-full": free_space,
