@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from redis import Redis
     from redis.cluster import RedisCluster
 
-    from valkey_bootstrap import BootstrapError, ClusterSpec, Login, SpecFields
+    from valkey_bootstrap import BootstrapError, Certificates, ClusterSpec, Login, SpecFields
     from valkey_bootstrap.api import Source
     from valkey_bootstrap.blocking import Cluster, ReplicationGroup
     from valkey_bootstrap.config.config_file import ConfigFile
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         primaries: int
         password: str | None
         login: Login | str | None
+        certificates: Certificates | None
         from_: Data
 
 
@@ -199,7 +200,7 @@ class Pool:
 
     config: pytest.Config
     run: Run
-    owned: dict[tuple[str, Login], Cluster] = field(default_factory=dict)
+    owned: dict[tuple[str, Login, Certificates | None], Cluster] = field(default_factory=dict)
     shared: Cluster | None = None
     run_cluster: Cluster | None = None
     """The cluster created by `valkey-bootstrap run`, once a test has requested it."""
@@ -212,11 +213,13 @@ class Pool:
         """All clusters that this process uses, including those shared with other processes."""
         return (*self.owned.values(), *filter(None, (self.shared, self.run_cluster)))
 
-    def get(self, spec: ClusterSpec, login: Login, data: Data = ()) -> Cluster:
+    def get(
+        self, spec: ClusterSpec, login: Login, data: Data = (), certificates: Certificates | None = None
+    ) -> Cluster:
         """Return this process's cluster for a specification. The first call creates it."""
-        key = (repr((spec, data)), login)
+        key = (repr((spec, data)), login, certificates)
         if key not in self.owned:
-            self.owned[key] = self._create(spec, login, data, secrets.token_hex(4))
+            self.owned[key] = self._create(spec, login, data, secrets.token_hex(4), certificates)
         return self.owned[key]
 
     def get_shared(self, spec: ClusterSpec, login: Login, data: Data = ()) -> Cluster:
@@ -254,13 +257,19 @@ class Pool:
         reporter = Reporter(cluster.name, None)
         blocking.run(lambda: reset(deployment, plan, reporter, timeout=_get_timeout(self.config)))
 
-    def _create(self, spec: ClusterSpec, login: Login, data: Data, suffix: str) -> Cluster:
+    def _create(
+        self, spec: ClusterSpec, login: Login, data: Data, suffix: str, certificates: Certificates | None = None
+    ) -> Cluster:
         from valkey_bootstrap import RuntimeUnavailable, api, blocking
         from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
 
         spec = replace(spec, name=_cluster_name(suffix))
         options = CreateOptions(
-            _get_timeout(self.config), owner=self.run.owner, login=login, sources=api.make_sources(data)
+            _get_timeout(self.config),
+            owner=self.run.owner,
+            login=login,
+            certificates=certificates,
+            sources=api.make_sources(data),
         )
         try:
             self._delete_orphans(spec)
@@ -380,10 +389,11 @@ def valkey_cluster_factory(request: pytest.FixtureRequest) -> Iterator[ClusterFa
         *,
         password: str | None = None,
         login: Login | str | None = None,
+        certificates: Certificates | None = None,
         from_: Data = (),
         **fields: Unpack[SpecFields],
     ) -> Cluster:
-        return pool.get(_build_spec(request.config, spec, fields), _to_login(login, password), from_)
+        return pool.get(_build_spec(request.config, spec, fields), _to_login(login, password), from_, certificates)
 
     yield cast("ClusterFactory", factory)
     pool.close()

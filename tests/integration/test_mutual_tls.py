@@ -144,3 +144,23 @@ def test_a_python_with_strict_verification(processes, mode, newer_python, tmp_pa
     assert run_client([*newer_python, USE_CLIENTS, processes.name, str(processes.command.root)]) == "3\n"
     for library in ("redis-py", "valkey-py"):
         assert run_client([*newer_python, processes.ok("export", "--client", library)]) == "value\n"
+
+
+USE_FACTORY = """
+from pathlib import Path
+from valkey_bootstrap import Certificates
+
+def test_own_certificates(valkey_cluster_factory):
+    own = Certificates(*(Path(__file__).with_name(name).read_text() for name in ("ca", "cert", "key")))
+    server = valkey_cluster_factory(mode="standalone", tls=True, certificates=own, settings={"tls-auth-clients": True})
+    assert Path(server.env["VALKEY_CERT_FILE"]).read_text() == own.certificate
+    with server.client() as client:
+        assert client.ping()
+"""
+
+
+def test_the_pytest_factory_takes_certificates(processes, tmp_path):
+    certificate_flags(tmp_path)
+    (tmp_path / "test_it.py").write_text(USE_FACTORY)
+    command = [sys.executable, "-m", "pytest", "-p", "no:valkey", "--valkey-runtime=process", tmp_path / "test_it.py"]
+    assert "1 passed" in run_client(command, **processes.command.env())
