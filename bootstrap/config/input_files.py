@@ -103,7 +103,7 @@ def _parse_server_config(file: Path, text: str) -> tuple[dict[str, Any], tuple[s
         raise UsageError(
             f"`{file}` configures a Sentinel, but this tool writes the Sentinels' files itself",
             code="bad-config",
-            hint=f"use these flags instead of the file: `valkey-bootstrap create {shlex.join(flags)}`",
+            hint=f"replace the file with flags, as in `valkey-bootstrap create {shlex.join(flags)}`",
         )
     settings: dict[str, str] = {}
     modules: list[str] = []

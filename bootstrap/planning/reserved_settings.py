@@ -31,7 +31,7 @@ RESERVED_SETTINGS: Mapping[str, str] = {
     **dict.fromkeys(("replicaof", "slaveof"), "valkey-bootstrap attaches the replicas"),
     **dict.fromkeys(_AUTH_SETTINGS, "use --password-file, --user or --acl-file"),
     **dict.fromkeys(_TLS_SETTINGS, "use --tls"),
-    CLIENT_AUTH_SETTING: f"pass --tls --set {CLIENT_AUTH_SETTING}=yes, or =optional, when you create the cluster",
+    CLIENT_AUTH_SETTING: f"choose it when you create a cluster, with --tls --set {CLIENT_AUTH_SETTING}=VALUE",
     "cluster-protocol": "valkey-bootstrap forms clusters by gossip, and nodes of another protocol join in other steps",
     "rename-command": "valkey-bootstrap needs the commands under their own names",
 }

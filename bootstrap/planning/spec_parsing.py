@@ -118,9 +118,17 @@ _FIELDS_OF_FLAGS = {
 """Flags whose fields have another name and another type, each with an example in TOML."""
 
 
+_FLAGS_WITHOUT_FIELD = frozenset({
+    "acl_file", "tls_ca", "tls_cert", "tls_key", "timeout", "retain", "dry_run",
+    "from_user", "from_password_file", "from_tls_ca", "from_tls_cert", "from_tls_key",
+})  # fmt: skip
+
+
 def _file_field_hint(name: str) -> str:
     if name in _FIELDS_OF_FLAGS:
         return f"in a file, write `{_FIELDS_OF_FLAGS[name]}`"
+    if name in _FLAGS_WITHOUT_FIELD:
+        return f"this cannot be in a file: pass the flag, as in `valkey-bootstrap --{name.replace('_', '-')} ...`"
     return _unknown_field_hint(name)
 
 

@@ -16,6 +16,7 @@ from valkey_bootstrap.reconcile.nodes import Credentials, auth_kwargs
 
 TLS_BY_SCHEME = {"redis": False, "valkey": False, "rediss": True, "valkeys": True}
 URL_SYNTAX = "redis://HOST:PORT/DATABASE, with any user and password before the host"
+CA_ONLY_HINT = "to verify only the CA, use the URL `rediss://HOST:PORT?ssl_check_hostname=False`"
 _DEFAULT_PORT = 6379
 
 

@@ -76,6 +76,7 @@ def test_every_node_requires_a_client_certificate(rig, mode):
 
     rig.ok("call", "--node", rig.node(1), "CONFIG", "SET", "tls-auth-clients", "no")
     assert f"{rig.node(1)} without a certificate" in rig.error(5, "client-auth-off", "start")
+    assert "(client-auth-off)" in rig.ok("doctor")
 
 
 def test_optional_certificates_and_the_variables_of_run(processes):
@@ -118,7 +119,9 @@ def test_the_names_of_external_servers_are_verified_unless_the_url_says_otherwis
     flags = certificate_flags(tmp_path)
     url = processes.json("create", "--nodes", 1, *flags)["url"]
     other = Command(tmp_path / "other")
-    assert "(certificate)" in other.fails(5, "status", url.partition("?")[0], *flags[:2])
+    bare_url = url.partition("?")[0]
+    assert "?ssl_check_hostname=False" in other.fails(5, "status", bare_url, *flags[:2])
+    assert "?ssl_check_hostname=False" in processes.fails(5, "load", bare_url, "--from-tls-ca", flags[1])
     other.ok("status", url)
     assert run_client(snippet_command("glide", other.ok("export", url, "--client", "glide"))) == "value\n"
 

@@ -13,6 +13,7 @@ from valkey_bootstrap.doctor.planner import STEP_SEPARATOR
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, Turn
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.steps import RepairStep
+from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.advice.cluster_plan import ClusterPlanner
 from valkey_bootstrap.operations.advice.collect_evidence import collect_evidence
@@ -21,6 +22,7 @@ from valkey_bootstrap.operations.advice.replication_plan import ReplicationPlann
 from valkey_bootstrap.operations.observe.announced_host import StaleHostName, check_announced_host
 from valkey_bootstrap.operations.observe.status import Status, check_route, make_status, mark_stopped, observed_state
 from valkey_bootstrap.operations.security.auth_check import (
+    check_client_auth,
     find_open_nodes,
     open_access_message,
     open_warning,
@@ -107,6 +109,7 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
     credentials = deployment.logins
     authenticated = {name: view for name, view in evidence.views.items() if credentials[name].password}
     open_nodes = await find_open_nodes(deployment, authenticated)
+    client_auth_error = await check_client_auth(deployment)
     stale_host = await check_announced_host(deployment)
 
     # 2. Diagnose it. Injected faults replace the other findings, which may only be their symptoms.
@@ -116,6 +119,7 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
     if isinstance(deployment, ManagedDeployment) and deployment.record.blank and not evidence.cluster_mode:
         findings = _collapse_interrupted_creation(findings)
     findings += (*_report_open_nodes(deployment, evidence, open_nodes), *_check_open_sentinels(deployment))
+    findings += _report_client_auth(client_auth_error)
     if stale_host:
         findings = _with_stale_host(findings, stale_host)
 
@@ -159,6 +163,13 @@ def _report_open_nodes(deployment: Deployment, evidence: Evidence, nodes: Sequen
             "", "open-to-all", open_access_message(deployment, nodes), setting="ACL", level="warning", needs=actions
         ),
     )
+
+
+def _report_client_auth(error: NodeFailed | None) -> tuple[Finding, ...]:
+    if error is None:
+        return ()
+    actions = (ManualAction(error.cli_hint, Turn.GROW),)
+    return (Finding("", "client-auth-off", error.message, level="warning", needs=actions),)
 
 
 def _check_open_sentinels(deployment: Deployment) -> tuple[Finding, ...]:

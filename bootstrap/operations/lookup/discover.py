@@ -26,6 +26,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     Views,
     responding_servers,
 )
+from valkey_bootstrap.reconcile.urls import CA_ONLY_HINT
 from valkey_bootstrap.runtimes.port_probes import lookup_ips
 
 
@@ -41,7 +42,8 @@ _ADVICE: Mapping[str, _ErrorAdvice] = {
     "login": _ErrorAdvice(code="login-failed", hint="give the password with --password-file"),
     "certificate": _ErrorAdvice(
         code="certificate",
-        hint="give the certificate of its authority with --tls-ca FILE, and connect to an address that it is valid for",
+        hint="give the certificate of its authority with --tls-ca FILE, and connect to an address that it is valid for;"
+        f" {CA_ONLY_HINT}",
     ),
     "tls": _ErrorAdvice(code="tls", hint="leave out --tls, or give the server's TLS port"),
     "unreachable": _ErrorAdvice(

@@ -82,17 +82,25 @@ async def warn_if_open(cluster: Deployment, views: Views, reporter: Reporter) ->
     return open_warning(cluster, nodes)
 
 
-async def verify_client_auth(cluster: ManagedDeployment) -> None:
-    """Raise `NodeFailed` if a node accepts a client without a certificate, although its settings require one."""
-    if client_auth(cluster.spec.settings) != "yes" or not cluster.credentials.certificate:
-        return
+async def check_client_auth(cluster: Deployment) -> NodeFailed | None:
+    """Return an error if a node accepts a client without a certificate, although its settings require one."""
+    required = isinstance(cluster, ManagedDeployment) and client_auth(cluster.spec.settings) == "yes"
+    if not (required and cluster.credentials.certificate):
+        return None
     access = cluster.access.with_login(replace(cluster.credentials, certificate="", key=""))
     async with replace(cluster, access=access).all_clients() as clients:
         # In TLS 1.3, a client learns of the rejection only when it reads.
         replies, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("PING",)))
-    if replies:
-        raise NodeFailed(
-            f"clients can connect to {listing(sorted(replies), 3)} without a certificate",
-            code="client-auth-off",
-            hint=f"require one again: {cluster.call('CONFIG', 'SET', CLIENT_AUTH_SETTING, 'yes')}",
-        )
+    if not replies:
+        return None
+    return NodeFailed(
+        f"clients can connect to {listing(sorted(replies), 3)} without a certificate",
+        code="client-auth-off",
+        hint=f"require one again: {cluster.call('CONFIG', 'SET', CLIENT_AUTH_SETTING, 'yes')}",
+    )
+
+
+async def verify_client_auth(cluster: Deployment) -> None:
+    error = await check_client_auth(cluster)
+    if error is not None:
+        raise error

@@ -44,7 +44,7 @@ _HANDSHAKE_ROUNDS = 3
 _VERIFY_HINTS = {
     _NOT_YET_VALID: "correct the clock, or wait until the certificate is valid",
     _EXPIRED: "give `valkey-bootstrap create` new certificates: --tls-ca FILE --tls-cert FILE --tls-key FILE",
-    _WRONG_PURPOSE: "it is also used as a client certificate: allow both (extendedKeyUsage = serverAuth, clientAuth)",
+    _WRONG_PURPOSE: "servers and clients present it: use extendedKeyUsage = serverAuth, clientAuth, and no nsCertType",
 }
 """Hints by verification error code."""
 

@@ -16,7 +16,12 @@ from secrets import token_urlsafe
 
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, Problem, SpecError, UsageError
-from valkey_bootstrap.operations.security.acl_file import complete_acl_file, require_enabled_user, users_at_start
+from valkey_bootstrap.operations.security.acl_file import (
+    complete_acl_file,
+    parse_acl_users,
+    require_enabled_user,
+    users_at_start,
+)
 from valkey_bootstrap.operations.security.tls_files import (
     Certificates,
     Verification,
@@ -330,7 +335,7 @@ def _password_files(spec: ClusterSpec, login: Login, stored: Secrets, *, exists:
         files[PASSWORD_FILE] = password.encode()
     if PASSWORD_FILE not in files:
         if exists or not login.generate:
-            raise _password_missing_error(spec, exists=exists)
+            raise _password_missing_error(spec, login, exists=exists)
         files[PASSWORD_FILE] = token_urlsafe(PASSWORD_BYTES).encode()
     return files
 
@@ -375,14 +380,15 @@ def _auth_mismatch_error(cluster: str, kind: str, flag: str, stored: Secrets) ->
     return Conflict(f'the cluster "{cluster}" exists and has another {kind}', code="login-differs", hint=hint)
 
 
-def _password_missing_error(spec: ClusterSpec, *, exists: bool) -> UsageError:
+def _password_missing_error(spec: ClusterSpec, login: Login, *, exists: bool) -> UsageError:
     hint = f"give one with --password-file or {PASSWORD_VARIABLE}"
     if exists:
         user = f'the user {spec.user} of the cluster "{spec.name}"'
         message = f"{user} needs a password, but none is given or stored on this machine"
     else:
         message = f"the user {spec.user} needs a password, but none is given"
-        hint += ", or use --generate-password"
+        if spec.user not in parse_acl_users(login.acl or ""):
+            hint += ", or use --generate-password"
     return UsageError(message, code="password-missing", hint=hint)
 
 

@@ -24,7 +24,7 @@ from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.nodes import SnapshotRefused, Unreachable
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
-from valkey_bootstrap.reconcile.urls import ServerUrl
+from valkey_bootstrap.reconcile.urls import CA_ONLY_HINT, ServerUrl
 
 _PSYNC_HINT = "; with +psync +replconf, it needs no +scan +dump +pttl"
 
@@ -64,7 +64,9 @@ def _unreachable_error(name: str, view: PollFailure) -> Unreachable:
         hint = "give its login with --from-password-file and --from-user"
         return Unreachable(message, code="login-failed", hint=hint)
     hint = ""
-    if view.code == "certificate":
+    if view.code == "certificate" and "mismatch" in view.reason:
+        hint = f"use an address that the certificate is valid for; {CA_ONLY_HINT}"
+    elif view.code == "certificate":
         hint = "give the authority that has signed it with --from-tls-ca"
     elif "connection reset" in view.reason or "closed by server" in view.reason:
         hint = f"if it needs TLS, name it rediss://{name}, or add --from-tls-ca"
