@@ -294,7 +294,7 @@ def test_settings_of_flags_override_those_of_the_file(command: Command, tmp_path
     [
         ("nodes = ", "is not TOML"),
         ("knots = 3", "knots: no such field"),
-        ('nodes = "many"', "--nodes: 'many'"),
+        ('nodes = "many"', "cluster.toml`, nodes: 'many'"),
         ('state_root = "state"', "use --state-root or VALKEY_BOOTSTRAP_STATE_ROOT instead"),
     ],
 )
