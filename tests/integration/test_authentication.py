@@ -244,7 +244,7 @@ def test_an_acl_file_that_servers_refuse(
 def test_a_user_that_the_acl_file_disables(command: Command, tmp_path: Path, mode: str) -> None:
     own = Command(command.root, {"VALKEY_BOOTSTRAP_PASSWORD": "x", "TMPDIR": str(tmp_path)})
     stderr = own.fails(5, "--mode", mode, *TWO, "--acl-file", acl_file(tmp_path, "ops"), "--base-port", "auto")
-    assert "refuses the login" in stderr
+    assert "the ACL file disables the user default" in stderr
     command.assert_nothing_left()
 
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules, Users
 
 _EXAMPLE = "user app on >PASSWORD ~* &* +@all"
@@ -72,7 +73,7 @@ def missing_users(text: str, own_user: str, own_rules: AclRules) -> dict[str, Ac
 
 
 def require_enabled_user(text: str, own_user: str) -> None:
-    """Raise `UsageError` if the file disables the user with which this tool and the replicas authenticate."""
+    """Raise `Unreachable` if the file disables the user with which this tool and the replicas authenticate."""
     users = parse_acl_users(text)
     if own_user not in users or users[own_user].enabled:
         return
@@ -81,7 +82,8 @@ def require_enabled_user(text: str, own_user: str) -> None:
     if enabled:
         hint = f"choose one of its enabled users ({listing(enabled)}) with --user, and pass its password; or {hint}"
     message = f"the ACL file disables the user {own_user}, with which this tool and the replicas authenticate"
-    raise UsageError(message, code="bad-acl-file", hint=hint)
+    # Scripts get the same error code and exit code as when a server rejects the user.
+    raise Unreachable(message, code="login-failed", hint=hint)
 
 
 def render_acl_file(users: Users) -> bytes:

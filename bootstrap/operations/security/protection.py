@@ -217,8 +217,6 @@ def build_secrets(
             code="login-differs",
             hint=f"give it one: `valkey-bootstrap set {spec.name} --password-file FILE`; or leave out the password",
         )
-    if login.acl is not None and not exists:
-        require_enabled_user(login.acl, spec.user or DEFAULT_USER)
     values = SecretValues.from_files(stored.files)
     # Detect a missing secret value now, before any server is stopped.
     values.reveal(" ".join([*spec.settings.values(), *spec.modules]))
@@ -350,6 +348,7 @@ def _checksum(content: bytes) -> bytes:
 
 
 def _new_acl_files(spec: ClusterSpec, acl: str, password_files: Mapping[str, bytes]) -> dict[str, bytes]:
+    require_enabled_user(acl, spec.user or DEFAULT_USER)
     own_rules = AclRules.for_admin(_accepted_passwords(password_files))
     return {ACL_FILE: complete_acl_file(acl, spec.user or DEFAULT_USER, own_rules), **acl_digest_file(acl)}
 
