@@ -96,7 +96,7 @@ def setting_warnings(spec: ClusterSpec, site: Site) -> tuple[str, ...]:
         for key, reason in warned_settings(spec.mode).items()
         if spec.settings.get(key, "no") not in ("no", "")
     )
-    warnings += shared_socket_warnings(spec, spec.settings, local=site.engine is None)
+    warnings += shared_socket_warnings(spec, spec.settings, local=site.runtime != "docker")
     if spec.zones and not site.server.has("availability-zone"):
         warnings += (f"zones only decide where replicas go: {site.server} has no `availability-zone` setting",)
     return warnings

@@ -41,3 +41,11 @@ def test_a_compose_file_does_not_pass_for_a_copy_of_a_cluster(command):
     stderr = command("export", "shop", "--format", "compose", "--tls").stderr
     assert 'does not copy the existing "shop"' in stderr
     assert "--tls has no effect" in stderr
+
+
+def test_only_local_processes_share_a_socket(command):
+    socket = ("--set", "unixsocket=/data/socket")
+    assert "only valkey0 listens" in command.ok("--dry-run", "--json", "--runtime", "process", *socket)
+    done = command("export", "--format", "kubernetes", *socket)
+    assert "unixsocket /data/socket" in done.stdout
+    assert "only valkey0 listens" not in done.stderr
