@@ -251,8 +251,7 @@ class Evidence:
     @property
     def detached_containers(self) -> set[str]:
         """The containers of a managed deployment that are running without a network."""
-        running = {name: server for name, server in self.servers.items() if server.state == "running"}
-        return {name for name, server in running.items() if self.cluster and server.container and not server.addresses}
+        return {name for name, server in self.servers.items() if self.cluster and server.detached}
 
     @property
     def may_persist_users(self) -> bool:

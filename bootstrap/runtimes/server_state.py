@@ -59,3 +59,8 @@ class Server:
     log: str = ""
     memory: int = 0
     pid: int = 0
+
+    @property
+    def detached(self) -> bool:
+        """Whether this is a running container without a network."""
+        return self.state == "running" and bool(self.container) and not self.addresses

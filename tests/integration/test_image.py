@@ -327,7 +327,6 @@ def test_a_compose_file_with_a_container_for_each_node(image: str, tmp_path: Pat
     with composed(text, tmp_path) as project:
         if audience == "host":
             assert ask(port, "CONFIG", "GET", "syslog-ident")[1] == AWKWARD_VALUE
-        if audience == "host":
             assert run_client(round_trip_command("ioredis", ("127.0.0.1", port), "key", KEYS)) == f"{KEYS}\n"
         else:
             write_from_container(f"{project}_default", "valkey0", port)

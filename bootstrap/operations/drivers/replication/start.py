@@ -126,7 +126,7 @@ async def _require_infra_network(cluster: ManagedDeployment, running: Collection
     if not running or announcement is None or not announcement.shared_namespace:
         return
     servers = await cluster.runtime.inspect(cluster.name)
-    detached = [name for name, server in servers.items() if server.state == "running" and not server.addresses]
+    detached = [name for name, server in servers.items() if server.detached]
     if detached:
         raise NodeFailed(
             f"{listing(detached, 3)} lost the network when {infra_name(cluster.name)} was stopped or disconnected",
