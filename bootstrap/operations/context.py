@@ -144,7 +144,7 @@ class OperationContext(Generic[D]):
         self.all_clients = await self._shared.connections.enter_async_context(self.deployment.all_clients())
 
     async def switch_to(self, deployment: D, *, reconnect: bool = False) -> None:
-        """Continue with a newer record. The clients are replaced if the nodes or the credentials have changed."""
+        """Continue with a newer record. New nodes, new credentials or `reconnect` replace the clients."""
         can_reuse_clients = deployment.nodes == self.deployment.nodes and deployment.logins == self.deployment.logins
         self.deployment = deployment
         self.running = set(deployment.running_nodes)

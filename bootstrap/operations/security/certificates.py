@@ -80,7 +80,7 @@ def make_certificate(
 
 
 def make_client_certificate(ca: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
-    """Create a client certificate and its key. It is valid as long as the CA, since nobody would renew its copies."""
+    """Create a client certificate and its key. It expires with the CA, because this tool cannot renew its copies."""
     return _issue(ca, "client", CA_VALIDITY_DAYS, [x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])])
 
 

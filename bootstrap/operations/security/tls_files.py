@@ -41,7 +41,8 @@ class Certificates:
 
     Args:
         ca: the CA certificates that clients and nodes trust.
-        certificate: the certificate that all servers present. It must cover all addresses that clients connect to.
+        certificate: the certificate that all servers present. Its subjectAltName, if it has one, must cover all
+            addresses that clients connect to.
         key: the private key of `certificate`.
         passphrase: the passphrase of `key`, if it is encrypted. Servers get the decrypted key.
     """
