@@ -1,4 +1,4 @@
-# A whole Valkey cluster in one container: docs/image.md.
+# A whole Valkey cluster in one container: docs/reference/image.md.
 # The base is any official image of Valkey or Redis with Debian, or another Debian image with a server and /data.
 ARG BASE=valkey/valkey:9.1
 
@@ -39,7 +39,7 @@ ENV PATH=/opt/valkey-bootstrap/bin:$PATH \
     VALKEY_BOOTSTRAP_FROM=/docker-entrypoint-initdb.d \
     # Snippets that `export` prints run outside the container.
     VALKEY_BOOTSTRAP_NO_FILES=1 \
-    # As in the official image, a password is up to the user: docs/image.md publishes ports on 127.0.0.1 only.
+    # As in the official image, a password is up to the user: docs/reference/image.md publishes ports on 127.0.0.1 only.
     VALKEY_BOOTSTRAP_INSECURE=1
 LABEL org.opencontainers.image.title="valkey-bootstrap" \
     org.opencontainers.image.description="A whole Valkey cluster in one container, for development and tests"

@@ -1,59 +1,59 @@
 name: Valkey cluster
-description: Starts a Valkey or Redis cluster, plain servers or Sentinels for a job, and returns when they are ready.
+description: Starts a Valkey or Redis cluster, standalone servers or Sentinels for a job and waits for readiness.
 branding:
   icon: database
   color: purple
 
 inputs:
   version:
-    description: The server. A version of Valkey such as 8.1, one of Redis such as redis-8, or an image with its tag.
+    description: Server to run. A Valkey version such as 8.1, a Redis version such as redis-8, or a tagged image.
     default: "9.1"
   mode:
-    description: cluster, standalone for a plain primary, or sentinel for one under Sentinels. By default cluster.
+    description: Deployment mode, one of cluster, standalone or sentinel. Defaults to cluster.
     default: ""
   nodes:
-    description: Number of nodes, primaries and replicas together, without Sentinels. By default 6 for a cluster.
+    description: Total number of primaries and replicas, excluding Sentinels. Defaults to 6 for a cluster.
     default: ""
   replicas:
-    description: Number of replicas of each primary. By default 1 in a cluster of 6 or more, 2 with Sentinels, else 0.
+    description: Number of replicas per primary. Defaults to 1 in a cluster of 6 or more, 2 with Sentinels, otherwise 0.
     default: ""
   password:
-    description: The password of the cluster. By default it has none.
+    description: Cluster password. Authentication is disabled by default.
     default: ""
   set:
-    description: Server settings as KEY=VALUE, one on each line.
+    description: Server settings as KEY=VALUE, one per line.
     default: ""
   data:
-    description: Files or folders to load, one on each line, relative to the workspace.
+    description: Seed data files or directories to load, one per line, relative to the workspace.
     default: ""
   port:
-    description: Port of the first node, or auto. By default 6379, or the next free ports.
+    description: Port of the first node, or auto. Defaults to 6379, or the next free ports.
     default: ""
   name:
-    description: Name of the cluster. Each cluster of a job needs its own.
+    description: Name of the cluster. Must be unique within the job.
     default: valkey
   sentinels:
-    description: Number of Sentinels. By default 3.
+    description: Number of Sentinels. Defaults to 3.
     default: ""
   quorum:
-    description: Number of Sentinels that must miss the primary before a failover. By default the majority.
+    description: Number of Sentinels that must agree that the primary is down. Defaults to a majority.
     default: ""
   sentinel-port:
-    description: Port of the first Sentinel, or auto. By default 26379, or the next free ports.
+    description: Port of the first Sentinel, or auto. Defaults to 26379, or the next free ports.
     default: ""
   primary-name:
-    description: Name by which clients ask the Sentinels for the primary. By default mymaster.
+    description: Name under which the Sentinels monitor the primary. Defaults to mymaster.
     default: ""
   sentinel-set:
-    description: Settings of the Sentinels as KEY=VALUE, one on each line.
+    description: Sentinel settings as KEY=VALUE, one per line.
     default: ""
   sentinel-auth:
-    description: With true, the Sentinels ask for the password, too. By default only the servers do.
+    description: Set to true to require the password on the Sentinels as well as on the servers.
     default: ""
 
 outputs:
   url:
-    description: The first node, or the primary of plain servers, as a URL without the password, such as redis://127.0.0.1:6379.
+    description: URL of the first cluster node or the primary, without the password, such as redis://127.0.0.1:6379.
     value: ${{ steps.cluster.outputs.url }}
   host:
     description: The host of that URL.
@@ -62,16 +62,16 @@ outputs:
     description: The port of that URL.
     value: ${{ steps.cluster.outputs.port }}
   nodes:
-    description: All servers as HOST:PORT, with commas between them. Without cluster mode, the primary is the first.
+    description: All servers as a comma-separated HOST:PORT list. Outside cluster mode, the primary comes first.
     value: ${{ steps.cluster.outputs.nodes }}
   replicas:
-    description: The replicas in the same form. Empty for a cluster.
+    description: The replicas in the same format. Empty for a cluster.
     value: ${{ steps.cluster.outputs.replicas }}
   sentinels:
-    description: The Sentinels in the same form. Empty without Sentinels.
+    description: The Sentinels in the same format. Empty without Sentinels.
     value: ${{ steps.cluster.outputs.sentinels }}
   primary-name:
-    description: The name by which clients ask the Sentinels for the primary. Empty without Sentinels.
+    description: The name under which the Sentinels monitor the primary. Empty without Sentinels.
     value: ${{ steps.cluster.outputs.primary-name }}
 
 runs:

@@ -376,7 +376,7 @@ class Cluster(Handle):
         return cast("RedisCluster", primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 
     async def status(self) -> Status:
-        """Query every node and return the cluster's status. This is read-only."""
+        """Query every node and return the cluster's status. This is read-only, and tolerates unresponsive nodes."""
         from valkey_bootstrap.operations.observe.status import read_status
 
         return await read_status(await self._current_deployment())
@@ -656,7 +656,7 @@ class Cluster(Handle):
         Settings that were changed at run time are kept. A cluster obtained from `attach` keeps its recorded nodes, and
         is left empty unless you pass `from_`.
 
-        If only data has changed, a reset takes a few milliseconds. If slots were migrated, the same servers are formed
+        If only data has changed, a reset takes milliseconds. If slots were migrated, the same servers are formed
         into a new cluster and get new node ids. If this call is interrupted, repeat it.
 
         Args:
@@ -739,7 +739,7 @@ class Cluster(Handle):
         """Perform a rolling restart of a managed cluster, one server at a time, so that it stays available.
 
         Replicas restart first. Each primary fails over to one of its replicas before it stops, and rejoins as a replica
-        of the new primary.
+        of the new primary. Without cluster mode, it then fails back.
 
         Args:
             nodes: the nodes to restart, as for `stop`. Defaults to all nodes. A node named here may be unresponsive.
@@ -805,7 +805,7 @@ class Cluster(Handle):
         """Replace the ACL users on all nodes of a managed cluster. The change needs no restart, and is persistent.
 
         Args:
-            acl: the contents of an ACL file. If it omits the cluster's own user, that user is left unchanged. If it
+            acl: the contents of an ACL file. If it omits the admin user, that user is left unchanged. If it
                 also omits `default`, the default user is disabled.
             user: the user that this tool and the replicas authenticate as from now on, with the cluster's password.
             timeout: seconds to wait for a server to start, and for replicas to reauthenticate.
@@ -961,7 +961,7 @@ class Cluster(Handle):
 
         data_sources = make_sources(sources, login)
         if data_sources is None:
-            raise UsageError("no source is given")
+            raise UsageError("no source was specified")
         options = LoadOptions(timeout, replace=replace, keep_going=keep_going, allow_eviction=allow_eviction)
         return await load(self._deployment, data_sources, Reporter(self.name, observer), options)
 
@@ -989,12 +989,23 @@ class Cluster(Handle):
         """Leave the slot of `key` mid-migration, so that clients get ASK and TRYAGAIN replies."""
         return await self._inject_fault("hold-slot", nodes, **options)
 
-    killed, frozen, cut_off = _fault_context(kill), _fault_context(freeze), _fault_context(cut)
-    partitioned, memory_full, slot_held = (
-        _fault_context(partition),
-        _fault_context(fill_memory),
-        _fault_context(hold_slot),
-    )
+    killed = _fault_context(kill)
+    """A context manager that calls `kill` with the same arguments, and `heal` on exit."""
+
+    frozen = _fault_context(freeze)
+    """A context manager that calls `freeze` with the same arguments, and `heal` on exit."""
+
+    cut_off = _fault_context(cut)
+    """A context manager that calls `cut` with the same arguments, and `heal` on exit."""
+
+    partitioned = _fault_context(partition)
+    """A context manager that calls `partition` with the same arguments, and `heal` on exit."""
+
+    memory_full = _fault_context(fill_memory)
+    """A context manager that calls `fill_memory` with the same arguments, and `heal` on exit."""
+
+    slot_held = _fault_context(hold_slot)
+    """A context manager that calls `hold_slot` with the same arguments, and `heal` on exit."""
 
     async def _inject_fault(
         self,
@@ -1010,8 +1021,8 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.maintain.faults import FaultRequest, inject_fault
 
         if self._shared:
-            hint = "leave out --valkey-shared, or take a cluster from `valkey_cluster_factory`"
-            raise UsageError("other workers use this cluster, too", code="fault-impossible", hint=hint)
+            hint = "omit --valkey-shared, or get a cluster from `valkey_cluster_factory`"
+            raise UsageError("this cluster is shared with other workers", code="fault-impossible", hint=hint)
         self._before_disruption()
         request = FaultRequest(kind, nodes, key, wait, timeout, promote)
         return await inject_fault(self._deployment, request, Reporter(self.name, observer))
@@ -1156,8 +1167,8 @@ def _fields_to_compare(
     if compare is None:
         return frozenset(fields) if spec is None else None
     if set(compare) - INPUT_FIELDS:
-        hint = "give a list of field names, such as ['nodes', 'replicas']"
-        raise UsageError(f"compare={compare!r} does not name fields of ClusterSpec", hint=hint)
+        hint = "pass a list of field names, such as ['nodes', 'replicas']"
+        raise UsageError(f"compare={compare!r} is not a list of ClusterSpec fields", hint=hint)
     return frozenset(compare)
 
 
@@ -1251,7 +1262,10 @@ async def form(
         timeout: seconds to wait for the cluster to become ready.
 
     Raises:
-        BootstrapError: see `operations.lifecycle.form_external.form`.
+        UsageError: an address or the number of replicas is invalid.
+        Conflict: a server holds data, or belongs to another cluster.
+        NodeFailed: a server does not respond, or rejected a command.
+        NotConverged: the cluster was not ready in time.
     """
     from valkey_bootstrap.operations.lifecycle.form_external import form as run
     from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
@@ -1291,7 +1305,7 @@ async def attach(
     from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
 
     if len(where) > 1 and not all(map(is_address, where)):
-        raise UsageError("give one name, or the addresses of some nodes", code="bad-address")
+        raise UsageError("pass one cluster name, or one or more node addresses", code="bad-address")
     refuse_database(where, "attach")
     query = ClusterQuery(tuple(map(url_to_address, where)))
     # The handle can delete data, so an address must not match a stopped cluster, which may be the wrong one.
@@ -1326,7 +1340,7 @@ async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: str | 
     from valkey_bootstrap.operations.lifecycle.delete import delete_by_name
 
     if is_url(name):
-        raise UsageError("`delete` takes the name of a cluster", hint="for a URL, call `attach`, and then its `delete`")
+        raise UsageError("`delete` takes a cluster name", hint="for a URL, call `attach`, then `delete` on the result")
     return await delete_by_name(name, await list_clusters(runtime, state_root=state_root, name=name))
 
 
@@ -1380,7 +1394,7 @@ def _to_fraction(number: float, code: str) -> Fraction:
     try:
         return Fraction(str(number))
     except ValueError as error:
-        raise UsageError(f"{number} is not a finite number", code=code, hint="such as 1 or 0.5") from error
+        raise UsageError(f"{number} is not a finite number", code=code, hint="use a number such as 1 or 0.5") from error
 
 
 async def _create(spec: ClusterSpec, observer: Observer | None, login: Login, **options: Any) -> CreateResult:

@@ -3,7 +3,7 @@
     import valkey_bootstrap
 
     with valkey_bootstrap.blocking.cluster(nodes=6, replicas=1) as cluster:
-        client = cluster.client()          # redis.cluster.RedisCluster
+        client = cluster.client()  # redis.cluster.RedisCluster
         client.set("key", "value")
         client.close()
 

@@ -113,7 +113,7 @@ def running_loop() -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()
     except RuntimeError:
         raise UsageError(
-            "this function needs an event loop of asyncio",
+            "this function needs an asyncio event loop",
             code="no-asyncio",
             hint="under trio, use the blocking functions in a thread, such as "
             "`await trio.to_thread.run_sync(valkey_bootstrap.blocking.create)`",

@@ -41,7 +41,7 @@ class BootstrapError(Exception):
     Args:
         message: one line, without a full stop.
         code: a stable identifier in kebab case; each class has a default.
-        hint: what to do next, preferably as a command or flag.
+        hint: what to do next. When it is read, flags are translated to Python arguments.
         nodes: node name -> what was observed on it. This may span several lines, such as the tail of a log.
     """
 
@@ -164,7 +164,7 @@ class PortTaken(Taken):
 
     def __init__(self, message: str, *, ports: Mapping[int, str], hint: str = "") -> None:
         pronoun = "it" if len(ports) == 1 else "them"
-        default_hint = f"free {pronoun}, and run the same command again"
+        default_hint = f"free {pronoun} and run the same command again"
         super().__init__(message, hint=hint or default_hint)
         self.ports = dict(ports)
 

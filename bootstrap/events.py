@@ -58,6 +58,7 @@ class Event:
 
 
 Observer = Callable[[Event], object]
+"""A function that is called with every event. Its return value is ignored."""
 
 
 @dataclass(frozen=True, slots=True)

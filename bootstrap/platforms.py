@@ -182,7 +182,7 @@ def default_engine_endpoint() -> str:
 def engine_permission_hint() -> str:
     if sys.platform == "win32":
         return "as an administrator, run `net localgroup docker-users USER /add`, then log in again"
-    return or_local_processes("let your user use Docker (`sudo usermod -aG docker $USER`, then log in again)")
+    return or_local_processes("give your user access to Docker (`sudo usermod -aG docker $USER`, then log in again)")
 
 
 def named_pipe_errors() -> tuple[type[Exception], ...]:
@@ -338,7 +338,7 @@ def find_executable(name: str) -> str | None:
 
 def not_executable_hint(path: str) -> str:
     if sys.platform == "win32":
-        return "put its interpreter before it, as in `valkey-bootstrap run -- python script.py`"
+        return "run it through its interpreter, as in `valkey-bootstrap run -- python script.py`"
     return f"make it executable: `chmod +x {path}`"
 
 

@@ -97,20 +97,20 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("valkey-bootstrap", "clusters for tests (valkey-bootstrap)")
     for name, description in (
         ("runtime", "where servers run: auto, docker or process"),
-        ("image", "the image of the containers"),
-        ("server", "the server binary of local processes"),
+        ("image", "the container image"),
+        ("server", "the server binary for local processes"),
         ("mode", "the mode of `valkey_cluster`: cluster, standalone or sentinel"),
-        ("config", "a file that describes `valkey_cluster`, in place of [tool.valkey-bootstrap] in pyproject.toml"),
+        ("config", "a config file for `valkey_cluster`, instead of [tool.valkey-bootstrap] in pyproject.toml"),
     ):
         group.addoption(f"--valkey-{name}", metavar=name.upper(), help=description)
         parser.addini(f"valkey_{name}", description)
     for name, description in (
-        ("shared", "one cluster for all workers of pytest-xdist: tests that use `valkey_clean_cluster` take turns"),
+        ("shared", "one cluster for all pytest-xdist workers: tests that use `valkey_clean_cluster` take turns"),
         ("skip", "skip tests if no server can be started, instead of failing them"),
     ):
         group.addoption(f"--valkey-{name}", action="store_true", default=None, help=description)
         parser.addini(f"valkey_{name}", description, type="bool", default=False)
-    parser.addini("valkey_timeout", "seconds until a cluster must be ready", default="60")
+    parser.addini("valkey_timeout", "seconds to wait for a cluster to be ready", default="60")
 
 
 def _get_option(config: pytest.Config, name: str) -> Any:
@@ -182,7 +182,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
         try:
             pool.close()
         except BootstrapError as error:
-            _warn(session.config, f"a cluster of this run was not deleted: {error.message}; {error.cli_hint}")
+            _warn(session.config, f"a cluster from this run was not deleted: {error.message}; {error.cli_hint}")
     for file in sorted(run.directory.glob("*.json")):
         record = json.loads(file.read_text())
         try:
@@ -190,7 +190,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
         except RuntimeUnavailable:
             pass  # The cluster was probably never created. Otherwise the next run deletes it.
         except BootstrapError as error:
-            _warn(session.config, f"a cluster of this run was not deleted: {error.message}; {error.cli_hint}")
+            _warn(session.config, f"a cluster from this run was not deleted: {error.message}; {error.cli_hint}")
     shutil.rmtree(run.directory, ignore_errors=True)
 
 
@@ -311,7 +311,7 @@ class Pool:
                     pass  # Another run is deleting the same cluster.
                 except BootstrapError as error:
                     _warn(
-                        self.config, f"a cluster of an earlier run was not deleted: {error.message}; {error.cli_hint}"
+                        self.config, f"a cluster from an earlier run was not deleted: {error.message}; {error.cli_hint}"
                     )
 
     @contextmanager
@@ -453,8 +453,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     for name, value in recorded.items():
         if funcargs.get(name, value) != value:
             pytest.fail(
-                f"`valkey_cluster` was created with another `{name}`, and all tests share it; override `{name}` in the "
-                "top conftest.py, or override `valkey_cluster` for the tests that need another cluster",
+                f"`valkey_cluster` was created with a different `{name}`, and all tests share it; override `{name}` in "
+                "the root conftest.py, or override `valkey_cluster` for tests that need a different cluster",
                 pytrace=False,
             )
 
@@ -535,8 +535,8 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
 
     run_ref = current_run_cluster()
     if run_ref is None:
-        hint = "start the tests with `valkey-bootstrap run -- pytest`; without it, use the fixture `valkey_cluster`"
-        raise UsageError("`valkey_run_cluster` needs the cluster of `run`", code="no-such-cluster", hint=hint)
+        hint = "start the tests with `valkey-bootstrap run -- pytest`; otherwise use the `valkey_cluster` fixture"
+        raise UsageError("`valkey_run_cluster` needs a cluster started by `run`", code="no-such-cluster", hint=hint)
     cluster = blocking.attach(run_ref.name, runtime=run_ref.runtime, state_root=run_ref.state_root)
     cluster._async_cluster._resets_to_record = True  # noqa: SLF001
     _get_pool(request.config).run_cluster = cluster
@@ -545,7 +545,7 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker, and the warning for tests under `valkey-bootstrap run`."""
-    config.addinivalue_line("markers", "valkey_cluster(**fields): describe the `valkey_cluster` of this test")
+    config.addinivalue_line("markers", "valkey_cluster(**fields): configure `valkey_cluster` for this test")
     _warn_of_other_clusters(config)
 
 
@@ -571,8 +571,8 @@ def _warn_of_ignored_marker(item: pytest.Item, pool: Pool) -> None:
     parameter = item.callspec.params.get("valkey_cluster") if hasattr(item, "callspec") else None
     uses_fixture = getattr(item, "funcargs", {}).get("valkey_cluster") is pool.fixture_values.get("valkey_cluster")
     if fields and not (uses_fixture and parameter == fields):
-        advice = "put it on a function, class or module that uses the plugin's fixture `valkey_cluster`"
-        _warn(item.config, f"the marker `valkey_cluster` has no effect here; {advice}", item.nodeid)
+        advice = "put it on a function, class or module that uses the plugin's `valkey_cluster` fixture"
+        _warn(item.config, f"the `valkey_cluster` marker has no effect here; {advice}", item.nodeid)
 
 
 def _warn_of_other_clusters(config: pytest.Config) -> None:
@@ -591,8 +591,8 @@ def _warn_of_other_clusters(config: pytest.Config) -> None:
             return
         warned.add((test, target.name))
         message = (
-            f'this test breaks the cluster "{target.name}", but VALKEY_URL leads to "{run_ref.name}", the cluster of'
-            " `run`; to break that one, use the fixture `valkey_run_cluster`"
+            f'this test disrupts the cluster "{target.name}", but VALKEY_URL points to "{run_ref.name}", started by'
+            " `run`; to target that one, use the `valkey_run_cluster` fixture"
         )
         _warn(config, message, test)
 

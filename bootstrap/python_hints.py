@@ -15,7 +15,7 @@ _PHRASES = {
     "with --tls-ca FILE": "with login=Credentials(tls=True, ca_file=FILE)",
     "uses TLS, add --tls": "uses TLS, add login=Credentials(tls=True)",
     "add --tls-key-password-file FILE": "add key_password=",
-    "write it on the first line of a file, and give --tls-key-password-file FILE": "pass Certificates(passphrase=...)",
+    "write it on the first line of a file, and pass --tls-key-password-file FILE": "pass Certificates(passphrase=...)",
     "--from-password-file and --from-user": "Credentials(password, user) as from_login= (in load: login=)",
     "--from-tls-ca": "Credentials(tls=True, ca_file=FILE) as from_login= (in load: login=)",
     "--set or --config": "--set",

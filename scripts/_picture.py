@@ -1,4 +1,4 @@
-"""Runs the main command, and draws its output as docs/terminal.svg. Called by scripts/picture.
+"""Runs the main command, and draws its output as docs/assets/terminal.svg. Called by scripts/picture.
 
 The servers are local processes, so that the picture needs no engine. They are deleted afterwards.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import subprocess
 import tempfile
 
@@ -15,6 +16,8 @@ from rich.console import Console
 from rich.text import Text
 
 COMMAND = "valkey-bootstrap --nodes 6 --replicas 1"
+TIMING = re.compile(r" *\(?\d+\.\ds\)?")
+"""Timings are omitted: they are those of a single run, and the README has the benchmarked figure."""
 
 
 def run(command: str, home: str) -> str:
@@ -34,10 +37,10 @@ def main() -> None:
             output = run(COMMAND, home)
         finally:
             run("valkey-bootstrap delete valkey", home)
-    text = Text.from_ansi(f"$ {COMMAND}\n{output.rstrip()}")
+    text = Text.from_ansi(f"$ {COMMAND}\n{TIMING.sub('', output).rstrip()}")
     console = Console(record=True, file=io.StringIO(), width=max(line.cell_len for line in text.split()))
     console.print(text)
-    console.save_svg("docs/terminal.svg", title="valkey-bootstrap", unique_id="terminal")
+    console.save_svg("docs/assets/terminal.svg", title="valkey-bootstrap", unique_id="terminal")
 
 
 if __name__ == "__main__":

@@ -35,7 +35,13 @@ def find_outdated_files(repository: str) -> dict[Path, str]:
         r"(?m)^<!-- until released -->\n(.+\n)*\n": "",  # the whole paragraph
     }
     updates = {}
-    for path in (README, SPEC, *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.yml"), *ROOT.glob("examples/*/*.yaml")):
+    for path in (
+        README,
+        SPEC,
+        *ROOT.glob("docs/**/*.md"),
+        *ROOT.glob("examples/*.yml"),
+        *ROOT.glob("examples/*/*.yaml"),
+    ):
         text = old = path.read_text()
         for pattern, new in changes.items():
             text = re.sub(pattern, new, text)

@@ -36,7 +36,7 @@ HEADINGS: Mapping[str, Mapping[str, str]] = {
         "form": "create.form",
         "delete": "delete.delete",
     },
-    "Look": {
+    "Inspect": {
         "list": "status.list_clusters",
         "status": "status.status",
         "wait": "status.wait",
@@ -50,7 +50,7 @@ HEADINGS: Mapping[str, Mapping[str, str]] = {
         "announce": "create.announce",
         "completion": "completion.completion",
     },
-    "Change": {
+    "Manage": {
         "stop": "lifecycle.stop",
         "start": "lifecycle.start",
         "restart": "lifecycle.restart",
@@ -70,7 +70,7 @@ HEADINGS: Mapping[str, Mapping[str, str]] = {
         "load": "data.load",
         "reset": "reset.reset",
     },
-    "Break": {
+    "Faults": {
         "kill": "faults.kill",
         "freeze": "faults.freeze",
         "cut": "faults.cut",
@@ -87,23 +87,22 @@ COMMAND_NAMES = frozenset({*COMMANDS, *ALIASES})
 
 _EXAMPLES = (
     (f"{PROGRAM} --nodes 6 --replicas 1", "create a cluster"),
-    (f"{PROGRAM} --nodes 6 --dry-run", "only print the plan"),
+    (f"{PROGRAM} --nodes 6 --dry-run", "preview the plan"),
     (f"{PROGRAM} cli GET key", "run a server command"),
     (f"{PROGRAM} top", "watch every node"),
     (f"{PROGRAM} run -- pytest", "run tests with a cluster"),
-    (f"{PROGRAM} scale --help", "explain a command"),
+    (f"{PROGRAM} scale --help", "show help for a command"),
 )
 _EPILOG = """\
-Flags without a command mean `create`. `ls` is short for `list`, `rm` for `delete`, and `top` for `status --watch`.
+Flags without a command imply `create`. `ls` is short for `list`, `rm` for `delete`, and `top` for `status --watch`.
 
-CLUSTER is the name of a cluster, or the HOST:PORT or URL of one of its nodes. Most commands do not need it if there is
+CLUSTER is the name of a cluster, or the HOST:PORT or URL of one of its nodes. You can usually omit it if there is
 only one cluster.
 
-NODE is the name of a node (valkey3), its index (3), the start of its id, or its HOST:PORT.
+NODE is a node's name (valkey3), its index (3), a prefix of its ID, or its HOST:PORT.
 
-Exit codes: 0 done, 1 unexpected error, 2 wrong usage or impossible numbers of nodes, 3 no container engine or server
-binary, 4 conflict with something that exists, 5 a node failed, 6 not ready in time, 7 not healthy, 130 and 143
-interrupted.
+Exit codes: 0 success, 1 unexpected error, 2 invalid usage or node count, 3 no container engine or server binary,
+4 conflict with an existing resource, 5 a node failed, 6 timed out, 7 not healthy, 130 and 143 interrupted.
 """
 
 
@@ -186,7 +185,7 @@ def _version(context: click.Context, parameter: click.Parameter, asked: bool) ->
     "--version", is_flag=True, is_eager=True, expose_value=False, help="Show the version and exit.", callback=_version
 )
 def cli() -> None:
-    """Create, check and change Valkey clusters."""
+    """Create, inspect and manage Valkey clusters."""
 
 
 def run_cli(argv: Sequence[str] | None) -> int:

@@ -76,7 +76,7 @@ class CliContext:
         }
         if flags.pop("as_json", False):
             if is_from_command_line("format") and values["format"] != "json":
-                raise UsageError(f"--json and --output {values['format']} cannot be combined", hint="give only one")
+                raise UsageError(f"--json and --output {values['format']} cannot be combined", hint="pass only one")
             values["format"] = "json"
         self.output = OutputOptions(**values, state_root=state_root)
         self.stdout = style.stdout(self.output.color)
@@ -87,7 +87,7 @@ class CliContext:
         config = flags.get("config")
         if config is not None and config.overridden:
             ignored = listing([f"`{path}`" for path in config.overridden])
-            show_warning(self.output, f"only the last --config counts, not {ignored}: run one command for each file")
+            show_warning(self.output, f"only the last --config is used, not {ignored}: run the command once per file")
 
     def run(self, work: Callable[[], Awaitable[T]], *, abort_hint: str = "") -> T:
         """Run `work`, and restore the terminal afterwards. A second Ctrl-C prints `abort_hint`."""
@@ -244,7 +244,7 @@ class ClusterCliContext(CliContext):
         run_info = current_run_cluster()
         if self._warn_on_other_cluster and run_info is not None and not run_info.is_same(deployment):
             self._warn_on_other_cluster = False
-            message = f'"{deployment.name}" is not the cluster of `run`; for that one use -c {run_info.name}'
+            message = f'"{deployment.name}" is not the `run` cluster; to target that one, use -c {run_info.name}'
             self.reporter(deployment).warn(message)
 
 
@@ -283,7 +283,7 @@ def pop_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
     clusters = tuple(dict.fromkeys(args))
     if "" in clusters:
         # Without this, `delete "$NAME"` would delete the only cluster if the variable is not set.
-        raise UsageError("the name of the cluster is empty", hint="leave it out, or check the variable that holds it")
+        raise UsageError("the cluster name is empty", hint="omit it, or check the variable that holds it")
     config: ConfigFile | None = flags.pop("config")
     if config is not None and not clusters:
         clusters = (_name_from_config(config, default),)
@@ -300,15 +300,15 @@ def _name_from_config(config: ConfigFile, env_name: str) -> str:
         return run_info.name if run_info else env_name or config_name
     # A cluster may have been created from this file under another name.
     if run_info is not None and run_info.name != config_name:
-        raise _name_conflict_error(config, config_name, f'`run` has the cluster "{run_info.name}"')
+        raise _name_conflict_error(config, config_name, f'`run` is using the cluster "{run_info.name}"')
     if env_name not in ("", config_name):
-        raise _name_conflict_error(config, config_name, f'{options.env_var("name")} names "{env_name}"')
+        raise _name_conflict_error(config, config_name, f'{options.env_var("name")} is set to "{env_name}"')
     return config_name
 
 
 def _name_conflict_error(config: ConfigFile, name: str, other: str) -> UsageError:
-    hint = f"say which one: {with_option(raw_args(), '-c', 'NAME')}"
-    return UsageError(f'`{config.path}` names the cluster "{name}", but {other}', code="which-cluster", hint=hint)
+    hint = f"specify one: {with_option(raw_args(), '-c', 'NAME')}"
+    return UsageError(f'`{config.path}` specifies the cluster "{name}", but {other}', code="which-cluster", hint=hint)
 
 
 def is_existing_cluster(name: str, flags: Mapping[str, Any]) -> bool:
@@ -338,7 +338,7 @@ def pop_optional_nodes(flags: dict[str, Any]) -> tuple[str, ...]:
 
 def reject_multiple_clusters(names: Sequence[str]) -> None:
     if len(set(names)) > 1:
-        raise UsageError(f"one cluster is expected, and {len(names)} are named: {listing(names)}", hint="name one")
+        raise UsageError(f"expected one cluster, got {len(names)}: {listing(names)}", hint="specify only one")
 
 
 def reject_positional_count(args: Sequence[str], nodes: object) -> None:
@@ -346,7 +346,7 @@ def reject_positional_count(args: Sequence[str], nodes: object) -> None:
     number = next((arg for arg in args if arg.isdecimal()), "")
     if number and nodes is None:
         suggestion = with_arg_replaced(raw_args(), number, "--nodes", number)
-        raise UsageError(f"a number of nodes needs its flag: --nodes {number}", hint=f"use {suggestion}")
+        raise UsageError(f"the node count must be passed as a flag: --nodes {number}", hint=f"use {suggestion}")
 
 
 def raw_args() -> tuple[str, ...]:

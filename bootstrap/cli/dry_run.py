@@ -132,5 +132,5 @@ def _restore_commands(plan: Plan, keys: Sequence[str], *, is_managed: bool) -> I
 
     for node in plan.nodes:
         for key in keys:
-            original = node.setting(key, DEFAULTS[key]) if is_managed else "<its value before>"
+            original = node.setting(key, DEFAULTS[key]) if is_managed else "<previous value>"
             yield _NodeCommand(node.name, f"CONFIG SET {key} {original}")

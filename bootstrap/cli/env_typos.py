@@ -35,4 +35,4 @@ def find_env_typos(names: Iterable[str]) -> Iterator[str]:
         if not name.startswith(PREFIX) or suffix in VARIABLES or suffix.startswith("SERVICE_"):
             continue
         for match in get_close_matches(suffix, _SUGGESTIONS, n=1, cutoff=_MIN_SIMILARITY):
-            yield f"the variable {name} has no effect: did you mean {PREFIX}{_SUGGESTIONS[match]}?"
+            yield f"environment variable {name} has no effect: did you mean {PREFIX}{_SUGGESTIONS[match]}?"

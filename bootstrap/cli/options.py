@@ -84,103 +84,103 @@ def spec_options(
     return combine(
         _option(
             "--nodes", field="nodes", metavar="N",
-            help="Number of nodes, primaries and replicas together. Sentinels do not count.  [default: 6 for a"
+            help="Total number of primaries and replicas, excluding Sentinels.  [default: 6 for a"
             " cluster]",
         ),
-        _option("--primaries", field="primaries", metavar="N", help="Number of primaries, in place of --nodes."),
+        _option("--primaries", field="primaries", metavar="N", help="Number of primaries, instead of --nodes."),
         _option(
             "--replicas", field="replicas", metavar="R",
-            help="Number of replicas of each primary.  [default: 1 from 6 nodes or --primaries 3 on, otherwise 0; 2"
+            help="Number of replicas per primary.  [default: 1 if --nodes is 6+ or --primaries is 3+, otherwise 0; 2"
             " with Sentinels]",
         ),
         mode_option,
         _option(*name_flags, "name", field="name", metavar="NAME", help=f"Name of the new cluster.  [default: {name}]"),
         _option(
             "--base-port", "--port", "base_port", field="base_port", metavar="PORT|auto",
-            help="Port of the first node. The other nodes get the ports after it. Fails if one of them is in use."
-            f" `auto` takes random free ports.  [default: {base_port}]",
+            help="Port of the first node. The other nodes use consecutive ports. Fails if any of them is in use."
+            f" `auto` picks random free ports.  [default: {base_port}]",
         ),
         _option(
             "--zones", field="zones", metavar="A,B,C",
-            help="Simulated availability zones. Nodes get them in turn. Replicas are placed in another zone than their"
+            help="Simulated availability zones, assigned round-robin. Replicas go in a different zone from their"
             " primary if possible.",
         ),
         runtime_option,
         _option(
             "--image", field="image", metavar="IMAGE",
-            help=f"Image of the containers.  [default: {DEFAULT_IMAGE}]",
+            help=f"Container image.  [default: {DEFAULT_IMAGE}]",
         ),
         _option(
             "--pull", field="pull", metavar="missing|always|never", help="When to pull the image.  [default: missing]"
         ),
         _option(
             "--announce", field="announce", metavar="STRATEGY",
-            help="Which address containers announce to clients: fixed-address (their own), gateway (that of their"
-            " network), host-name (see --announce-host) or client-address (127.0.0.1)."
-            "  [default: what fits the Docker Engine]",
+            help="Which address containers announce to clients: fixed-address (their own), gateway (their network's"
+            " gateway), host-name (see --announce-host) or client-address (127.0.0.1)."
+            "  [default: depends on the Docker Engine]",
         ),
         _option(
             "--announce-host", field="announce_host", metavar="NAME",
-            help="Host name that all nodes announce to clients. It must lead to the machine that runs the servers."
+            help="Hostname that all nodes announce to clients. It must resolve to the machine that runs the servers."
             " Local processes also need --bind.",
         ),
         _option(
             "--audience", field="audience", metavar="both|host|network",
             help="Where clients run: on this machine (host), in containers on the cluster's network (network), or both."
-            " Fails if they could not connect.  [default: both, if possible]",
+            " Fails if they would be unable to connect.  [default: both, if possible]",
         ),
         click.option(
             "--no-publish", is_flag=True, default=None, envvar=env_var("no_publish"),
-            help="Publish no ports on 127.0.0.1. Clients connect through the network of the containers.",
+            help="Do not publish ports on 127.0.0.1. Clients connect through the container network.",
         ),
         click.option(
             "--expose", metavar="ADDRESS", envvar=[env_var("expose"), env_var("publish")],
-            help="Let other machines connect to containers at this address of this machine. Needs a password, unless"
-            " you add --insecure.",
+            help="Let other machines connect to containers on this host address. Requires a password, unless"
+            " you pass --insecure.",
         ),
         _option(
             "--bind", field="bind", metavar="ADDRESS",
-            help="Let other machines connect to local processes at this address of this machine; 0.0.0.0 means all."
-            " This opens the ports of the cluster bus, too. Needs a password, unless you add --insecure.",
+            help="Let other machines connect to local processes on this host address; 0.0.0.0 means all."
+            " Also opens the cluster bus ports. Requires a password, unless you pass --insecure.",
         ),
         click.option(
             "--insecure", is_flag=True, default=None, envvar=env_var("insecure"),
-            help="Allow other machines to connect without a password. This flag alone opens no port.",
+            help="Allow other machines to connect without a password. This flag alone does not open any ports.",
         ),
         click.option(
             "--ephemeral", is_flag=True, default=None, envvar=env_var("ephemeral"),
-            help="Create no volumes. The data of a node is lost when its container is removed.",
+            help="Do not create volumes. A node's data is lost when its container is removed.",
         ),
         password_option,
         click.option(
             "--generate-password", is_flag=True, envvar=env_var("generate_password"),
-            help="Generate a password, and keep it in a file that only you can read.",
+            help="Generate a password and store it in a file that only you can read.",
         ),
         _option(
             "--user", field="user", metavar="NAME",
-            help="User name for the password. With another name than `default`, the user `default` is disabled."
+            help="Username for authentication. Any name other than `default` disables the `default` user."
             "  [default: default]",
         ),
         click.option(
             "--acl-file", type=click.Path(dir_okay=False, path_type=Path), envvar=env_var("acl_file"),
-            metavar="FILE", help="ACL file with the users of all servers. Unless it says so, `default` is not open.",
+            metavar="FILE", help="ACL file for all servers. Anonymous access is disabled unless the file allows it.",
         ),
         click.option(
             "--tls", is_flag=True, default=None, envvar=env_var("tls"),
-            help="Encrypt all connections. Certificates are created, unless you give your own with the next three"
-            " flags.",
+            help="Encrypt all connections with TLS. Certificates are generated unless you pass your own with the"
+            " next three flags.",
         ),
         *_certificate_options(
-            "CA certificates that nodes and clients trust", "certificate for all nodes", "private key of --tls-cert"
+            "CA certificates that nodes and clients trust", "certificate for all nodes", "private key for --tls-cert"
         ),
-        _option("--memory", field="memory", metavar="SIZE", help="Memory limit of each container, such as 256m."),
+        _option("--memory", field="memory", metavar="SIZE", help="Memory limit per container, such as 256m."),
         _option(
             "--server", field="server", metavar="PATH",
             help="Server binary for local processes.  [default: an installed valkey-server or redis-server]",
         ),
         click.option(
             "--module", "modules", multiple=True, type=_CommaList(), envvar=env_var("module"), metavar="PATH",
-            help="Path of a module that every node loads. For containers, this is a path inside the image. Quote the"
+            help="Path to a module that every node loads. For containers, this is a path inside the image. Quote the"
             " path together with its arguments: 'PATH ARGUMENT ...'. Repeatable.",
         ),
         click.option(
@@ -189,10 +189,10 @@ def spec_options(
         ),
         click.option(
             "--from", "from_", multiple=True, type=_CommaList(), envvar=env_var("from"), metavar="SOURCE",
-            help="Data for the new cluster: a folder of `save`, a dump.rdb, HOST:PORT or the URL of a running server"
-            " or cluster, a file of commands, or - for standard input. Repeatable.",
+            help="Seed data: a backup directory from `save`, an RDB file, the HOST:PORT or URL of a running server"
+            " or cluster, a command file, or - for standard input. Repeatable.",
         ),
-        eviction_option("Let the servers evict keys if the data of --from exceeds maxmemory, also at every `reset`."),
+        eviction_option("Allow key eviction if the seed data exceeds maxmemory, including on every `reset`."),
         source_auth_options,
         sentinel_options,
         _option(
@@ -207,8 +207,8 @@ def spec_options(
         click.option(
             "--config", type=_ConfigPath(), multiple=True, envvar=f"{PREFIX}_CONFIG", metavar="FILE",
             callback=_read_config_file,
-            help="TOML file with values for these flags, or a valkey.conf. Flags and variables override it."
-            "  [default: the table tool.valkey-bootstrap in pyproject.toml]",
+            help="TOML file with values for these flags, or a valkey.conf. Flags and environment variables override it."
+            "  [default: the tool.valkey-bootstrap table in pyproject.toml]",
         ),
     )  # fmt: skip
 
@@ -218,7 +218,7 @@ def mode_option(function: F) -> F:
         "--mode",
         field="mode",
         metavar="cluster|standalone|sentinel",
-        help="A cluster; one plain primary, with --replicas if you like (standalone); or such a primary under Sentinels"
+        help="A sharded cluster, one primary with optional replicas (standalone), or a primary monitored by Sentinels"
         " (sentinel).  [default: cluster]",
     )(function)
 
@@ -232,24 +232,24 @@ def sentinel_options(function: F) -> F:
         ),
         _option(
             "--quorum", field="quorum", metavar="N",
-            help="Number of Sentinels that must miss the primary before a failover.  [default: the majority]",
+            help="Number of Sentinels that must agree that the primary is down.  [default: a majority]",
         ),
         _option(
             "--sentinel-port", field="sentinel_port", metavar="PORT|auto",
             help="Port of the first Sentinel, as in --base-port."
-            f"  [default: {DEFAULT_SENTINEL_PORT}, or the next free ports; auto if --base-port is]",
+            f"  [default: {DEFAULT_SENTINEL_PORT}, or the next free ports; auto if --base-port is auto]",
         ),
         _option(
             "--primary-name", "--master-name", field="primary_name", metavar="NAME",
-            help=f"Name by which clients ask the Sentinels for the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
+            help=f"Name under which the Sentinels monitor the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
         ),
         click.option(
             "--sentinel-set", "sentinel_settings", multiple=True, type=_CommaList(), envvar=env_var("sentinel_set"),
-            metavar="KEY=VALUE", help="Setting of the Sentinels, such as down-after-milliseconds=1000. Repeatable.",
+            metavar="KEY=VALUE", help="Sentinel setting, such as down-after-milliseconds=1000. Repeatable.",
         ),
         click.option(
             "--sentinel-auth", is_flag=True, default=None, envvar=env_var("sentinel_auth"),
-            help="Let the Sentinels ask for the password, too. Without this flag, only the servers do.",
+            help="Require the password on the Sentinels as well as on the servers.",
         ),
     )(function)  # fmt: skip
 
@@ -267,7 +267,7 @@ def state_root_option(function: F) -> F:
         "--state-root",
         field="state_root",
         metavar="DIR",
-        help="Folder with the files of the clusters.  [default: the user's state folder]",
+        help="Directory where cluster state is stored.  [default: the user's state directory]",
     )(function)
 
 
@@ -277,8 +277,8 @@ def runtime_option(function: F) -> F:
         "--runtime",
         field="runtime",
         metavar="auto|docker|process",
-        help="Run the servers in containers (docker) or as local processes (process). `auto` uses containers if there"
-        " is a Docker Engine.  [default: auto]",
+        help="Run the servers in containers (docker) or as local processes (process). `auto` uses containers if a"
+        " Docker Engine is available.  [default: auto]",
     )(function)
 
 
@@ -330,7 +330,7 @@ def cluster_option(function: F, help_text: str = _CLUSTER_HELP) -> F:
         # The environment variable is ignored here: scripts that set it for `create` must not get a different cluster.
         click.option(
             "--config", type=_ConfigPath(), multiple=True, metavar="FILE", callback=_read_config_file,
-            help="Take the cluster that this configuration file describes.",
+            help="Select the cluster described by this configuration file.",
         ),
     )(function)  # fmt: skip
 
@@ -345,7 +345,7 @@ def node_arguments(metavar: str) -> Callable[[F], F]:
     """Accept nodes as positional arguments and through ``--node``. `pop_nodes` reads both."""
     return combine(
         click.argument("node_words", nargs=-1, metavar=metavar, shell_complete=complete_nodes),
-        node_option("Name a NODE by this flag instead."),
+        node_option("Alternative to the NODE argument."),
     )
 
 
@@ -363,7 +363,7 @@ def password_option(function: F) -> F:
     return click.option(
         "--password-file", type=click.Path(dir_okay=False, path_type=Path), envvar=env_var("password_file"),
         metavar="FILE",
-        help="File with the password of the cluster on its first line. Without this flag, the variable"
+        help="File with the cluster password on its first line. Without this flag, the environment variable"
         f" {PREFIX}_PASSWORD is used if it is set.",
     )(function)  # fmt: skip
 
@@ -378,7 +378,7 @@ def _certificate_options(ca: str, certificate: str, key: str) -> Iterator[Callab
     yield click.option(
         "--tls-key-password-file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
         envvar=env_var("tls_key_password_file"),
-        help="File with the passphrase of --tls-key on its first line, if it has one.",
+        help="File with the passphrase for an encrypted --tls-key on its first line.",
     )  # fmt: skip
 
 
@@ -386,13 +386,13 @@ def auth_options(function: F) -> F:
     """Add the authentication and TLS flags for running servers. Managed clusters do not need them."""
     return combine(
         password_option,
-        _option("--user", field="user", metavar="NAME", help="User name for the password.  [default: default]"),
+        _option("--user", field="user", metavar="NAME", help="Username for authentication.  [default: default]"),
         click.option(
             "--tls", is_flag=True, envvar=env_var("tls"),
             help="Connect with TLS. Not needed for servers that this tool started.",
         ),
         *_certificate_options(
-            "CA certificates to trust", "client certificate, if the servers ask for one", "private key of --tls-cert"
+            "CA certificates to trust", "client certificate for mutual TLS", "private key for --tls-cert"
         ),
     )(function)  # fmt: skip
 
@@ -401,15 +401,15 @@ def source_auth_options(function: F) -> F:
     """Add the authentication and TLS flags for servers that data is loaded from."""
     file: dict[str, Any] = {"type": click.Path(dir_okay=False, path_type=Path), "metavar": "FILE"}
     return combine(
-        _option("--from-user", field="from_user", metavar="NAME", help="User name for a source that is a server."),
-        _option("--from-password-file", field="from_password_file", help="File with that server's password.", **file),
-        _option("--from-tls-ca", field="from_tls_ca", help="CA certificates, if that server needs TLS.", **file),
-        _option("--from-tls-cert", field="from_tls_cert", help="Client certificate, if it asks for one.", **file),
-        _option("--from-tls-key", field="from_tls_key", help="Private key of that certificate.", **file),
+        _option("--from-user", field="from_user", metavar="NAME", help="Username for the source server."),
+        _option("--from-password-file", field="from_password_file", help="File with the source's password.", **file),
+        _option("--from-tls-ca", field="from_tls_ca", help="CA certificates, if the source uses TLS.", **file),
+        _option("--from-tls-cert", field="from_tls_cert", help="Client certificate for the source.", **file),
+        _option("--from-tls-key", field="from_tls_key", help="Private key for --from-tls-cert.", **file),
     )(function)
 
 
-def eviction_option(help_text: str = "Let the servers evict keys if the data exceeds maxmemory.") -> Callable[[F], F]:
+def eviction_option(help_text: str = "Allow key eviction if the data exceeds maxmemory.") -> Callable[[F], F]:
     """Add ``--allow-eviction`` to a command that loads data."""
     return _option("--allow-eviction", field="allow_eviction", is_flag=True, default=None, help=help_text)
 
@@ -422,7 +422,7 @@ def timeout_option(help_text: str = "Give up after this many seconds.") -> Calla
     )  # fmt: skip
 
 
-def output_options(*outputs: str, quiet: str = "Print only the addresses of the nodes.") -> Callable[[F], F]:
+def output_options(*outputs: str, quiet: str = "Print only the node addresses.") -> Callable[[F], F]:
     """Add the flags for progress and result, which `CliContext` turns into `OutputOptions`.
 
     Args:
@@ -437,11 +437,11 @@ def output_options(*outputs: str, quiet: str = "Print only the addresses of the 
         ),
         click.option(
             "--color", type=click.Choice(("auto", "always", "never")), default="auto", envvar=f"{PREFIX}_COLOR",
-            help="When to use colours. `auto` follows NO_COLOR and FORCE_COLOR.",
+            help="When to use color. `auto` respects NO_COLOR and FORCE_COLOR.",
         ),
         click.option(
             "--verbose", "-v", count=True,
-            help="Show details: notes, timings, and tracebacks of errors. -vv also logs every event.",
+            help="Show details: notes, timings, and error tracebacks. -vv also logs every event.",
         ),
     )  # fmt: skip
     if not outputs:
@@ -449,11 +449,11 @@ def output_options(*outputs: str, quiet: str = "Print only the addresses of the 
     has_choice = len(outputs) > 1
     format_option = click.option(
         "--output", "-o", "format", type=click.Choice(outputs), default="text", hidden=not has_choice,
-        help="Format of the result.",
+        help="Output format.",
     )  # fmt: skip
     if not has_choice:
         return combine(format_option, shared)
-    json_option = click.option("--json", "as_json", is_flag=True, help="The same as --output json.")
+    json_option = click.option("--json", "as_json", is_flag=True, help="Shorthand for --output json.")
     return combine(format_option, json_option, shared)
 
 
@@ -554,7 +554,7 @@ def pop_certificates(flags: dict[str, Any]) -> Certificates | None:
     missing = [name for name, file in files.items() if file is None]
     if missing:
         flags_missing = " and ".join(f"--{name.replace('_', '-')}" for name in missing)
-        raise UsageError(f"{flags_missing} is missing", code="bad-certificates", hint="give all three, or none of them")
+        raise UsageError(f"missing {flags_missing}", code="bad-certificates", hint="pass all three or none of them")
     flags["tls"] = True
     ca, certificate, key = map(_read_pem_file, files.values())
     return Certificates(ca, certificate, key, passphrase)
@@ -625,7 +625,7 @@ def _read_pem_file(file: Path) -> str:
     text = read_text(file, code="bad-certificates")
     if "-----BEGIN " not in text:
         hint = "pass a file that has a line such as `-----BEGIN CERTIFICATE-----`"
-        raise UsageError(f"`{file}` is not PEM text", code="bad-certificates", hint=hint)
+        raise UsageError(f"`{file}` is not in PEM format", code="bad-certificates", hint=hint)
     return text
 
 

@@ -89,9 +89,9 @@ def _plan_details(plan: Plan) -> Iterable[str]:
     yield from (f"published: {text}" for text in _published_port_lines(plan))
     if plan.sentinels:
         primary_name = plan.spec.discovery.primary_name
-        yield f"sentinels: they watch the primary as {primary_name}, with a quorum of {effective_quorum(plan.spec)}"
+        yield f"sentinels: monitor the primary as {primary_name}, with a quorum of {effective_quorum(plan.spec)}"
     if plan.spec.user:
-        yield f"login: clients and nodes log in as {plan.spec.user}"
+        yield f"login: clients and nodes authenticate as {plan.spec.user}"
     yield from (f"note: {text}" for text in plan.notes)
     yield from (f"assumed: {text}" for text in plan.assumptions)
 
@@ -130,7 +130,8 @@ def _resource_lines(plan: Plan) -> Iterable[str]:
     by_kind: dict[str, list[PlannedResource]] = {}
     for resource in plan.creations:
         if resource.name not in names or resource.kind == "folder":
-            by_kind.setdefault(resource.kind, []).append(resource)
+            label = "directory" if resource.kind == "folder" else resource.kind  # JSON keeps the released spelling
+            by_kind.setdefault(label, []).append(resource)
     for kind, resources in by_kind.items():
         if len(resources) == 1:
             yield f"{kind} {resources[0].name}: {resources[0].detail}"
@@ -278,7 +279,7 @@ def _advice_lines(status: Status) -> Iterable[str]:
         yield from status.faults
         yield f"Undo it: `valkey-bootstrap heal {status.name}`"
     elif status.stopped and not status.unfinished:
-        yield f"Start what is stopped: `valkey-bootstrap start {status.name}`"
+        yield f"Start the stopped nodes: `valkey-bootstrap start {status.name}`"
 
 
 def format_stopped(status: Status) -> str:

@@ -117,7 +117,7 @@ class Screen:
         rows = [self._style.paint(line.text[: canvas.width], **line.styles) for line in screen_lines(sample, canvas)]
         rows += [""] * (canvas.height - len(rows))
         key = "q" if self._keyboard.is_captured else "Ctrl-C"
-        rows.append(f"{time.strftime('%H:%M:%S')}  {key} ends"[: canvas.width])
+        rows.append(f"{time.strftime('%H:%M:%S')}  {key} to quit"[: canvas.width])
         # Only rows that have changed are sent, which matters on slow connections.
         resized = size != self._size
         updates = [

@@ -84,7 +84,7 @@ def incident_line(incident: Incident) -> str:
 
 
 def _servers_line(sample: Sample) -> StyledLine:
-    versions = listing(sorted(sample.versions)) or "none answers"
+    versions = listing(sorted(sample.versions)) or "none responding"
     return StyledLine(f"{plural(len(sample.status.nodes), 'node')}, {versions}")
 
 

@@ -37,9 +37,9 @@ _SERVER_COMMANDS = {"DBSIZE", "DEL", "FLUSHALL", "GET", "KEYS", "MONITOR", "PING
 
 _CLIENT_FLAG_HINTS: Mapping[str, str] = {
     # A flag of valkey-cli -> what to do in `cli`.
-    "-p": "pass the address as --node HOST:PORT, or leave it out",
+    "-p": "pass the address as --node HOST:PORT, or omit it",
     "-u": "pass the URL without a flag",
-    "-a": "leave it out if this tool created the cluster; otherwise use --password-file FILE",
+    "-a": "omit it if this tool created the cluster; otherwise use --password-file FILE",
     "--scan": "use `valkey-bootstrap cli KEYS '*'`",
 }
 
@@ -52,12 +52,12 @@ def explain_click_error(error: click.ClickException, argv: Sequence[str], comman
     if isinstance(error, click.NoSuchOption):
         if error.option_name == "--password":
             hint = f"set {PASSWORD_VARIABLE}, or use --password-file FILE or, for a new cluster, --generate-password"
-            return UsageError("there is no flag --password, since other users can see command lines", hint=hint)
+            return UsageError("there is no --password flag, because other users can see command lines", hint=hint)
         if argv[0] == "cli" and error.option_name in _CLIENT_FLAG_HINTS:
-            return UsageError(f"`cli` has no flag {error.option_name}", hint=_CLIENT_FLAG_HINTS[error.option_name])
+            return UsageError(f"`cli` has no {error.option_name} flag", hint=_CLIENT_FLAG_HINTS[error.option_name])
         suggestion = _command_for_flag(argv, error.option_name)
         if suggestion:
-            return UsageError(f"`{argv[0]}` has no flag {error.option_name}", hint=f"use {suggestion}")
+            return UsageError(f"`{argv[0]}` has no {error.option_name} flag", hint=f"use {suggestion}")
     context = getattr(error, "ctx", None)
     hint = f"see `{context.command_path} --help`" if context is not None else ""
     return UsageError(error.format_message().rstrip("."), hint=hint)
@@ -82,7 +82,7 @@ def misplaced_command_error(argv: Sequence[str], commands: Collection[str]) -> U
         return None
     index = argv.index(command)
     suggestion = format_command_hint(command, *argv[:index], *argv[index + 1 :])
-    return UsageError(f"`{command}` comes before its flags", hint=f"use {suggestion}")
+    return UsageError(f"`{command}` must come before its flags", hint=f"use {suggestion}")
 
 
 def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> UsageError:
@@ -104,7 +104,7 @@ def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> Usa
         hint = f"did you mean {format_command_hint(matches[0], *rest)}?"
     else:
         hint = "see `valkey-bootstrap --help`"
-    return UsageError(f"there is no command {name!r}", hint=hint)
+    return UsageError(f"unknown command {name!r}", hint=hint)
 
 
 def _server_command_hint(name: str, args: list[str]) -> str:
@@ -125,7 +125,7 @@ def _synonym_hint(name: str, args: Sequence[str]) -> str:
         args = [arg for arg in args if arg not in ("--yes", "-y")]  # `reset` does not ask
     command = format_command_hint(*_SYNONYMS[name], *args)
     if name == "down":
-        return f"use {command}, or `stop` in its place to keep the data"
+        return f"use {command}, or `stop` instead to keep the data"
     if name == "repair":
         return f"{command} prints the repairs; {format_command_hint('heal', *args)} undoes injected faults"
     return f"use {command}"
@@ -145,8 +145,8 @@ def misplaced_options_error(
     suggestion = format_command_hint(
         *argv[: len(argv) - len(server_args)], *server_args[position:], *server_args[:position]
     )
-    hint = f"use {suggestion}, or put `--` before the command to send it as it is"
-    return UsageError(f"{server_args[position]} belongs before the command that is sent", hint=hint)
+    hint = f"use {suggestion}, or put `--` before the command to send it as is"
+    return UsageError(f"{server_args[position]} must come before the server command", hint=hint)
 
 
 _VALKEY_CLI_COMMANDS: Mapping[str, tuple[str, ...]] = {
@@ -205,11 +205,11 @@ def valkey_cli_syntax_error(argv: Sequence[str], commands: Collection[str]) -> U
     rest = [arg for previous, arg in pairwise(["", *rest]) if not {previous, arg} & _PASSWORD_FLAGS]
     if not _VALKEY_CLI_COMMANDS[name]:
         return UsageError(
-            f"there is no command {name!r}",
-            hint=f"here use {format_command_hint(*_translate_data_command(name, rest))}",
+            f"unknown command {name!r}",
+            hint=f"use {format_command_hint(*_translate_data_command(name, rest))}",
         )
     command = format_command_hint(*_VALKEY_CLI_COMMANDS[name], *_translate_arguments(name, rest))
-    return UsageError("this is a command line for `valkey-cli --cluster`", hint=f"here use {command}")
+    return UsageError("this is `valkey-cli --cluster` syntax", hint=f"use {command}")
 
 
 def _translate_arguments(subcommand: str, argv: Sequence[str]) -> list[str]:
@@ -257,8 +257,8 @@ def _translate_data_command(subcommand: str, args: Sequence[str]) -> list[str]:
         positionals = positionals[1:]
     if subcommand == "backup":
         if positionals and is_address(positionals[0]):
-            return ["save", *cluster, "-c", *positionals, "FOLDER"]
-        return ["save", *cluster, *(positionals or ["FOLDER"])]
+            return ["save", *cluster, "-c", *positionals, "DIR"]
+        return ["save", *cluster, *(positionals or ["DIR"])]
     command = ["load", *cluster, *(positionals or ["SOURCE"])]
     if "--cluster-replace" in args:
         command.append("--replace")

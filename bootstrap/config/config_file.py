@@ -112,7 +112,7 @@ class ConfigFile:
         if not ignored:
             return self
         spelled = [self.spellings[name] for name in ignored]
-        warning = f"these fields of `{self.path}` have no effect here: {listing(spelled, 20)}"
+        warning = f"these fields in `{self.path}` have no effect here: {listing(spelled, 20)}"
         return replace(self.without(*ignored), warnings=(*self.warnings, warning))
 
     def as_arguments(self, overrides: Mapping[str, object]) -> dict[str, Any]:
@@ -155,15 +155,15 @@ def _project_table(file: Path, document: Mapping[str, Any]) -> dict[str, Any]:
                 table["server"] = str(file.absolute().parent / server)
             return table
         case _:
-            hint = f"add the line {TABLE}, and below it fields such as nodes = 3"
-            raise UsageError(f"`{file}` has no table {TABLE}", code="bad-config", hint=hint)
+            hint = f"add a {TABLE} table with fields such as nodes = 3"
+            raise UsageError(f"`{file}` has no {TABLE} table", code="bad-config", hint=hint)
 
 
 def _parse_url_variables(file: Path, value: Any) -> tuple[str, ...]:
     names = value if isinstance(value, list) else [value]
     if not all(isinstance(name, str) for name in names):
         hint = 'write url_env = "REDIS_URL"'
-        raise UsageError(f"`url_env` in `{file}` is neither a name nor a list of names", code="bad-config", hint=hint)
+        raise UsageError(f"`url_env` in `{file}` must be a name or a list of names", code="bad-config", hint=hint)
     return tuple(names)
 
 
@@ -171,7 +171,7 @@ def _parse_sources(file: Path, value: Any) -> tuple[str, ...]:
     sources = value if isinstance(value, list) else [value]
     if not all(isinstance(source, str) and source and "\0" not in source for source in sources):
         hint = 'write from = "seed.txt", or from = ["dump.rdb", "seed.txt"]'
-        raise UsageError(f"`from` in `{file}` is neither a path nor a list of paths", code="bad-config", hint=hint)
+        raise UsageError(f"`from` in `{file}` must be a path or a list of paths", code="bad-config", hint=hint)
     # A pipe has no parent directory.
     config_dir = Path(os.path.realpath(file)).parent if file.is_file() else Path.cwd()
     return tuple(_resolve_source(source, config_dir) for source in sources)

@@ -48,26 +48,26 @@ def read_text(file: Path, *, code: str) -> str:
     except OSError as error:
         raise UsageError(f"`{file}` cannot be read: {error.strerror}", code=code) from error
     if len(content) > _MAX_BYTES:
-        raise UsageError(f"`{file}` is larger than {MAX_MEGABYTES} MB: it is probably another file", code=code)
+        raise UsageError(f"`{file}` is larger than {MAX_MEGABYTES} MB: it is probably the wrong file", code=code)
     encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     try:
         return io.TextIOWrapper(io.BytesIO(content), encoding).read()
     except UnicodeDecodeError as error:
         hint = ""
         if code == "bad-certificates":
-            hint = "convert it to PEM, which is text: see `openssl pkcs12` and `openssl x509`"
-        raise UsageError(f"`{file}` is not text in UTF-8", code=code, hint=hint) from error
+            hint = "convert it to PEM format: see `openssl pkcs12` and `openssl x509`"
+        raise UsageError(f"`{file}` is not UTF-8 text", code=code, hint=hint) from error
 
 
 def read_first_line(file: Path) -> str:
     """Return the password on the first line of a file."""
     if len(file.parts) == 1 and not os.path.lexists(file):
         # Do not echo the argument: it may be the password itself.
-        hint = "give the path of a file that has the password on its first line, not the password"
-        raise UsageError("the file with the password does not exist", code="bad-password-file", hint=hint)
+        hint = "pass the path to a file with the password on its first line, not the password itself"
+        raise UsageError("the password file does not exist", code="bad-password-file", hint=hint)
     lines = read_text(file, code="bad-password-file").splitlines()
     if not lines or not lines[0]:
-        raise UsageError(f"`{file}` holds no password", code="bad-password-file", hint="put it on the first line")
+        raise UsageError(f"`{file}` contains no password", code="bad-password-file", hint="put it on the first line")
     return lines[0]
 
 
@@ -86,7 +86,7 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
         first_line = next((line for _, line in _numbered_lines(text)), "")
         if _SERVER_SETTING.match(first_line):
             return _parse_server_config(file, text)
-        raise UsageError(f"`{file}` is not TOML: {error}", code="bad-config") from error
+        raise UsageError(f"`{file}` is not valid TOML: {error}", code="bad-config") from error
     return fields, ()
 
 
@@ -132,7 +132,7 @@ def _parse_directives(file: Path, text: str, parents: tuple[str, ...] = ()) -> I
         except ValueError as error:
             raise UsageError(f"{location}: a quotation mark is missing", code="bad-config") from error
         if "\0" in line:
-            raise UsageError(f"{location}: this is not text", code="bad-config")
+            raise UsageError(f"{location}: unexpected binary data", code="bad-config")
         if name.lower() == "include":
             chain = (*parents, os.path.realpath(file))
             for included in _included_files(file.parent, " ".join(values)):

@@ -26,7 +26,7 @@ def find_project_config(start: Path, warn: Callable[[str], None]) -> ConfigFile 
         if _has_table(file):
             if _is_trusted(file):
                 return ConfigFile.read(file)
-            warn(f"`{file}` is ignored, since it belongs to another user")
+            warn(f"`{file}` is ignored because it is owned by another user")
         if any(os.path.lexists(directory / marker) for marker in _REPOSITORY_MARKERS):
             break
     return None
@@ -61,7 +61,7 @@ def refuse_insecure(config: ConfigFile, flag: str) -> None:
     """Raise `UsageError` if a file that the user did not name with `flag` would open ports without a password."""
     if config.fields.get("insecure", False) is not False:
         raise UsageError(
-            f"{config.label} sets `insecure`, which is only accepted from a file that you name",
+            f"{config.label} sets `insecure`, which is only accepted from a file that you pass explicitly",
             code="bad-config",
             hint=f"to let other machines connect without a password, pass {flag} {shlex.quote(str(config.path))}",
         )

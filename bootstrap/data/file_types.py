@@ -31,23 +31,23 @@ _GZIP_MAGIC = b"\x1f\x8b"
 _PREFIX_BYTES = 1 << 16
 _MAX_COPY_BYTES = 4 * CHUNK_SIZE
 
-_UNPACK_HINT = "unpack it first, or send it through a pipe to the source `-`; only gzip is unpacked here"
+_UNPACK_HINT = "unpack it first, or pipe the unpacked data to the source `-`; only gzip is unpacked automatically"
 _UNSUPPORTED_TYPES = (
     # (signature, description, hint)
-    (re.escape(_GZIP_MAGIC), "packed with gzip twice", "unpack it once"),
+    (re.escape(_GZIP_MAGIC), "compressed with gzip twice", "decompress it once"),
     (rb"PK\x03\x04", "a zip archive", _UNPACK_HINT),
     (rb"BZh\d1AY&SY", "compressed with bzip2", _UNPACK_HINT),
     (rb"\xfd7zXZ\x00", "compressed with xz", _UNPACK_HINT),
     (rb"\x28\xb5\x2f\xfd", "compressed with zstd", _UNPACK_HINT),
     (rb"\x04\x22\x4d\x18", "compressed with lz4", _UNPACK_HINT),
-    (rb".{257}ustar[ \x00]", "a tar archive", "unpack it, and name its folder"),
-    (rb"file \S+ seq \d+ type [bih]", "the list of a server's append-only files", AOF_HINT),
+    (rb".{257}ustar[ \x00]", "a tar archive", "extract it and pass the directory"),
+    (rb"file \S+ seq \d+ type [bih]", "an AOF manifest", AOF_HINT),
     (
         rb"#!lua\b",
-        "a Lua program",
-        r'write it as one line of a file of commands, with \n between its lines: FUNCTION LOAD "#!lua name=...\n..."',
+        "a Lua script",
+        r'write it on one line in a command file, with \n for line breaks: FUNCTION LOAD "#!lua name=...\n..."',
     ),
-    (rb"\s*(\{|\[(?![\w:]*\]:))", "JSON", "turn it into commands, one on each line, such as: SET key value"),
+    (rb"\s*(\{|\[(?![\w:]*\]:))", "JSON", "convert it to commands, one per line, such as: SET key value"),
 )
 
 
@@ -79,7 +79,7 @@ def may_have_commands(source: str) -> bool:
 def open_standard_input() -> Snapshot | Script:
     name = "standard input"
     if sys.stdin is None or sys.stdin.isatty():
-        raise source_error(name, "has no data", "send some through a pipe, or name a file instead of `-`")
+        raise source_error(name, "has no data", "pipe data in, or pass a file instead of `-`")
     return open_stream(name, sys.stdin.buffer, always_copy=True)
 
 
@@ -126,7 +126,7 @@ def _decompress_gzip(name: str, file: IO[bytes]) -> Iterator[bytes]:
         with gzip.GzipFile(fileobj=file, mode="rb") as gzip_file:
             yield from _read_chunks(gzip_file)
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise source_error(name, "is cut off or damaged: gzip cannot unpack it", "copy it again") from error
+        raise source_error(name, "is truncated or damaged: gzip cannot decompress it", "copy it again") from error
 
 
 def _utf16_to_utf8(name: str, file: IO[bytes]) -> Iterator[bytes]:
@@ -162,6 +162,6 @@ def write_chunk(name: str, copy: IO[bytes], chunk: bytes) -> None:
 
 def temp_file_error(name: str, error: OSError) -> UsageError:
     # If there is no writable temporary directory, the error came from `gettempdir` itself.
-    directory = "a temporary folder" if error.errno == errno.ENOENT else f"`{gettempdir()}`"
+    directory = "a temporary directory" if error.errno == errno.ENOENT else f"`{gettempdir()}`"
     reason = f"cannot be copied to {directory}: {error.strerror}"
-    return source_error(name, reason, "free some space there, or name another folder in the variable TMPDIR")
+    return source_error(name, reason, "free some space there, or set TMPDIR to another directory")

@@ -12,7 +12,7 @@ from valkey_bootstrap.errors import UsageError
 CHUNK_SIZE = 1 << 22
 """The number of bytes processed at a time."""
 
-AOF_HINT = "start a server on the append-only files, and load its HOST:PORT"
+AOF_HINT = "start a server from the AOF, then load its HOST:PORT"
 
 
 class MappedFile:

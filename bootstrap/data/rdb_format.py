@@ -207,9 +207,9 @@ def min_rdb_version(kind: int) -> int:
 
 
 UNSUPPORTED_RECORDS = {
-    ValueType.MODULE_PRE_GA: "a module's value from a release candidate of Redis 4.0",
-    Opcode.FUNCTION_PRE_GA: "a function from a release candidate of Redis 7.0",
-    Opcode.SLOT_IMPORT_OR_KEY_METADATA: "metadata of a module for a key",
+    ValueType.MODULE_PRE_GA: "a module value from a Redis 4.0 release candidate",
+    Opcode.FUNCTION_PRE_GA: "a function from a Redis 7.0 release candidate",
+    Opcode.SLOT_IMPORT_OR_KEY_METADATA: "module metadata for a key",
 }
 """Descriptions of records whose length only the server that wrote them can determine."""
 
@@ -217,7 +217,7 @@ UNSUPPORTED_RECORDS = {
 def describe_record(kind: int, *, is_valkey: bool) -> str:
     """Describe a record whose layout is unknown, for an error message."""
     server = "Valkey" if is_valkey else "Redis"
-    return UNSUPPORTED_RECORDS.get(kind, f"data of {server}'s type {kind}")
+    return UNSUPPORTED_RECORDS.get(kind, f"{server} data of type {kind}")
 
 
 VECTOR_SET = "vectorset"

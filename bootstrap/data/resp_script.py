@@ -46,13 +46,13 @@ class RespScript(Script):
             header = _BULK_HEADER.match(content, pos)
             end = header.end() + int(header[1]) if header else len(content) + 1
             if header is None and pos < len(content):
-                raise self.source_error(f"has no `$LENGTH` in line {last + 1}, which the protocol needs there")
+                raise self.source_error(f"has no `$LENGTH` on line {last + 1}, where RESP requires one")
             if header is None or end > len(content):
-                raise self.source_error(f"is cut off: it ends within the command of line {number}", "write it again")
+                raise self.source_error(f"is truncated: it ends inside the command on line {number}", "regenerate it")
             line_end = _LINE_END.match(content, end)
             if line_end is None:
-                hint = "lengths count bytes, not characters; and no program may change the ends of the lines"
-                raise self.source_error(f"has a length in line {last + 1} that is not that of its word", hint)
+                hint = "count lengths in bytes, not characters, and do not convert line endings"
+                raise self.source_error(f"has a length on line {last + 1} that does not match its argument", hint)
             arg = content[header.end() : end]
             args.append(arg)
             last += 2 + arg.count(b"\n")

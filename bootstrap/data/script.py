@@ -165,9 +165,9 @@ class Script(MappedFile):
             listed = ", ".join(map(str, numbers[:_MAX_LISTED_LINES]))
             if len(numbers) > _MAX_LISTED_LINES:
                 listed += " and more"
-            yield f"`{self.name}`, {'line' if len(numbers) == 1 else 'lines'} {listed}: taken as data: {warning}"
+            yield f"`{self.name}`, {'line' if len(numbers) == 1 else 'lines'} {listed}: treated as data: {warning}"
         if re.search(r"\.\d+\.(base|incr)\.aof", self.name):
-            yield f"`{self.name}` is only one of a server's append-only files; to get all, {AOF_HINT}"
+            yield f"`{self.name}` is only one file of a multi-part AOF; to get all the data, {AOF_HINT}"
 
 
 def _record_size(summary: ScriptSummary, line: ScriptLine, size: int) -> None:

@@ -17,9 +17,9 @@ _QUOTED = re.compile(rb'"(?:[^"\\]++|\\.)*+"|' + rb"'[^']*+'")
 _SUSPICIOUS_PATTERNS = {
     # A pattern outside quotes -> why it is probably not meant as data.
     rb"(?i)(?<!\sGET)\s#(\s|$)|\s\s#|\s#[a-z]+\s+[a-z]": "`#` and what follows: a comment needs its own line",
-    rb";(\s|$)": "a `;`: a command ends with its line, and without one",
-    "\\s(\u201c|\u201e|\u2018)".encode(): "typographic quotation marks: only \" and ' hold words together",
-    "\N{NO-BREAK SPACE}".encode(): "a no-break space: it does not separate words",
+    rb";(\s|$)": "a `;`: commands end with a newline, not a semicolon",
+    "\\s(\u201c|\u201e|\u2018)".encode(): "curly quotes: only \" and ' quote an argument",
+    "\N{NO-BREAK SPACE}".encode(): "a non-breaking space: it does not separate arguments",
 }
 
 
@@ -41,23 +41,23 @@ def explain_misplaced_quote(number: int, text: bytes) -> ScriptProblem:
     unquoted = _QUOTED.sub(b"x", text)
     is_open = b'"' in unquoted or b"'" in unquoted
     if is_open and _LUA_COMMAND.match(text):
-        hint = r"write it on one line, in double quotation marks, with \n between its lines"
-        return ScriptProblem(f"has a Lua script over several lines, from line {number} on", hint)
-    hint = """write a value with quotation marks in the other kind: '{"a": 1}'"""
+        hint = r"write it on one line, in double quotes, with \n for line breaks"
+        return ScriptProblem(f"has a multi-line Lua script starting on line {number}", hint)
+    hint = """wrap a value that contains quotes in the other kind of quote: '{"a": 1}'"""
     if is_open:
-        hint += r"; a command ends with its line, so write \n for a new line in double quotation marks"
+        hint += r"; a command cannot span lines, so write a newline as \n inside double quotes"
     elif text.endswith((b'";', b"';")):
-        hint = "remove the `;` at the end: commands end without one"
-    return ScriptProblem(f"has a misplaced quotation mark in line {number}", hint)
+        hint = "remove the trailing `;`: commands do not end with a semicolon"
+    return ScriptProblem(f"has a misplaced quote on line {number}", hint)
 
 
 def check_command_name(number: int, command: bytes) -> ScriptProblem | None:
     """Return a problem if a line does not begin with a command name. Whether the server knows it is checked later."""
     if _PROMPT.fullmatch(command):
-        hint = "keep only the commands: remove that from each line, and remove the replies"
-        return ScriptProblem(f"has the prompt `{command.decode()}` in line {number}", hint)
+        hint = "keep only the commands: remove the prompts and the replies"
+        return ScriptProblem(f"has the prompt `{command.decode()}` on line {number}", hint)
     if not _COMMAND.fullmatch(command):
-        return ScriptProblem(f"is no snapshot, and its line {number} is no command", _invalid_command_hint(command))
+        return ScriptProblem(f"is not a snapshot, and line {number} is not a command", _invalid_command_hint(command))
     return None
 
 
@@ -65,20 +65,23 @@ def check_supported(number: int, command: bytes, *, is_resp: bool) -> ScriptProb
     """Return a problem if a command changes the state of the connection on which a file is loaded."""
     if _TRANSACTION_COMMAND.fullmatch(command):
         reason = "but loading does not support transactions"
-        hint = "remove MULTI and EXEC, which keeps the order; or pipe the file into `valkey-bootstrap cli`"
+        hint = (
+            "remove MULTI and EXEC (command order is preserved); or pipe the file into `valkey-bootstrap cli` "
+            "(in a cluster, the keys of a transaction must share a slot)"
+        )
         if is_resp:
-            hint = f"remove MULTI and EXEC; if this is an append-only file, {AOF_HINT}"
+            hint = f"remove MULTI and EXEC; if this is an AOF, {AOF_HINT}"
     elif _CONNECTION_COMMAND.fullmatch(command):
-        reason = "which would change the connection that loads the file"
+        reason = "which would change the state of the connection that loads the file"
         hint = "remove this line"
     else:
         return None
-    return ScriptProblem(f"has {command.decode()} in line {number}, {reason}", hint)
+    return ScriptProblem(f"has {command.decode()} on line {number}, {reason}", hint)
 
 
 def _invalid_command_hint(command: bytes) -> str:
     if command.startswith((b"//", b"--", b"/*")):
-        return "begin a comment with `#`"
+        return "start comments with `#`"
     if command.endswith(b";"):
-        return "remove the `;`: commands end without one"
-    return "give a snapshot (dump.rdb), a folder of `save`, HOST:PORT, or one command on each line"
+        return "remove the `;`: commands do not end with a semicolon"
+    return "pass a snapshot (dump.rdb), a directory written by `save`, HOST:PORT, or a file with one command per line"

@@ -128,12 +128,12 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         super().__init__(name, file)
         header = self.content[:HEADER_BYTES]
         if header.startswith(COMPRESSED_MAGIC):
-            hint = "let its server save with `rdbcompression yes`, or give HOST:PORT of that server"
-            raise self._unsupported_error("is compressed as a whole, which this tool cannot unpack", hint)
+            hint = "save it again with `rdbcompression yes`, or pass the server's HOST:PORT"
+            raise self._unsupported_error("uses whole-file compression, which this tool cannot read", hint)
         self.rdb_version = parse_rdb_version(header)
         if not self.rdb_version:
             self.close()
-            raise self.source_error("is no snapshot of a server")
+            raise self.source_error("is not an RDB snapshot")
         self.only_database = only_database
         self.functions: set[bytes] = set()
         self.is_aof_base = False
@@ -153,8 +153,8 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         """Return the error for a file that cannot be read beyond `pos`."""
         if self.is_intact():
             return self.source_error(f"is damaged at byte {pos}", "copy it again")
-        reason = "its checksum is wrong" if self._checksum_bytes else "its end is missing"
-        return self.source_error(f"is cut off or damaged: {reason}", "copy it again, after the server has saved")
+        reason = "checksum mismatch" if self._checksum_bytes else "unexpected end of file"
+        return self.source_error(f"is truncated or damaged: {reason}", "copy it again once the server finishes saving")
 
     def is_intact(self) -> bool:
         """Return whether the file ends with the EOF opcode and a valid checksum. This does not parse any keys."""
@@ -304,7 +304,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         end = pos + 1 + self._checksum_bytes
         self.trailing_bytes = len(self.content) - end
         if re.match(rb"\*\d+\r\n\$|#TS:\d", self.content[end : end + HEADER_BYTES * 2]):
-            raise self.source_error("is an append-only file: a snapshot with commands behind it", AOF_HINT)
+            raise self.source_error("is an AOF: an RDB preamble followed by commands", AOF_HINT)
 
     def _skip(self, pos: int, layout: RecordLayout) -> int:
         """Skip the fields of a layout, and return the position after them."""

@@ -73,7 +73,7 @@ def _cluster_findings(evidence: Evidence) -> list[Finding]:
     findings += settings.check_tls_settings(evidence)
     if evidence.cluster and evidence.resume_command and is_unformed(evidence.views):
         # All other faults of these servers are consequences of this one.
-        message = "the creation of this cluster was interrupted"
+        message = "cluster creation was interrupted"
         return [*findings, Finding("", "unfinished", message, needs=(CompleteFormation("finish it"),))]
     two_clusters = membership.check_separate_clusters(evidence, report)
     if two_clusters:
@@ -155,5 +155,5 @@ def _merge_duplicates(findings: Iterable[Finding]) -> Iterator[Finding]:
         lines = tuple(dict.fromkeys(line for finding in group for line in finding.evidence))
         omitted = len(lines) - MAX_EVIDENCE_LINES
         if omitted > 1:
-            lines = (*lines[:MAX_EVIDENCE_LINES], f"and {omitted} more like that")
+            lines = (*lines[:MAX_EVIDENCE_LINES], f"and {omitted} more like this")
         yield replace(group[0], evidence=lines)

@@ -295,7 +295,7 @@ class Evidence:
         """The suffix for advice that changes a setting permanently; see `config_command`."""
         if self.cluster:
             return ""
-        return ", and change the configuration file, too"
+        return ", and update the configuration file to match"
 
     def cli_command(self, subcommand: str, *args: str, seed_node: str = "") -> str:
         """Return a `valkey-bootstrap` command line for this cluster, in backticks.
@@ -331,7 +331,7 @@ class Evidence:
     def restart_action(self, node: str, effect: str) -> Restart:
         """Return the action that restarts a managed server. `effect` describes what the restart achieves."""
         if self.persistence_disabled:
-            effect += ", but deletes the keys that no running replica has"
+            effect += ", but deletes any keys that are not on a running replica"
         return Restart(f"restart it, which {effect}", node)
 
     def restart_if_managed(self, finding: Finding, effect: str) -> Finding:

@@ -47,7 +47,7 @@ async def gather_evidence(
         if probes:
             phase.done_title = f"Tested {plural(len(probes), 'connection')}"
     skipped = (
-        f"from inside {origin.node}: its server does not run" for origin in origins if origin not in usable_origins
+        f"from inside {origin.node}: its server is not running" for origin in origins if origin not in usable_origins
     )
     return replace(evidence, probes=probes, skipped_checks=(*evidence.skipped_checks, *skipped))
 
@@ -55,7 +55,7 @@ async def gather_evidence(
 async def gather_reports(clients: Clients, initial: EvidenceT, reporter: Reporter, *, quick: bool) -> EvidenceT:
     """Query the nodes. With `quick`, the many nodes of a cluster are queried for details only if there is a fault."""
     nodes = plural(len(initial.nodes), "node")
-    with reporter.phase("ask", f"Asking {nodes}", f"Asked {nodes}"):
+    with reporter.phase("ask", f"Querying {nodes}", f"Queried {nodes}"):
         evidence = await _poll_until_settled(clients, initial)
         unlinked = evidence.unlinked_replicas
         if evidence.cluster_mode:
@@ -89,7 +89,10 @@ async def _poll_until_settled(clients: Clients, initial: EvidenceT) -> EvidenceT
     if health.read_only:
         return replace(
             evidence,
-            skipped_checks=(f"to write: {initial.watcher} may not write on any primary", *initial.skipped_checks),
+            skipped_checks=(
+                f"writes: {initial.watcher} has no write permission on any primary",
+                *initial.skipped_checks,
+            ),
         )
     return evidence
 
@@ -131,4 +134,4 @@ def _describe_refused_commands(details: Mapping[str, NodeDetails]) -> Iterator[s
             reason, _, _ = reply.partition(", with args beginning with")
             refusals.setdefault((command, reason), []).append(name)
     for (command, reply), names in refusals.items():
-        yield f"`{command}`, which {listing(names, 3)} refused: {reply}"
+        yield f"`{command}`, which {listing(names, 3)} rejected: {reply}"

@@ -127,7 +127,7 @@ class Planner(Generic[EvidenceT]):
     def _refer_to_doctor(self, requests: Sequence[RequestedAction[object]]) -> None:
         """Point to the doctor. Role changes depend on all findings, so the plan for a single finding omits them."""
         if requests:
-            self.steps.add(f"see which commands repair it: {self._evidence.doctor_command}", requests)
+            self.steps.add(f"get the repair commands: {self._evidence.doctor_command}", requests)
 
     def _stop_early(self, reason: str) -> None:
         positions = range(len(self.steps.findings))
@@ -135,7 +135,7 @@ class Planner(Generic[EvidenceT]):
         remaining = [position for position in positions if position not in covered] or [max(covered)]
         rerun = "run the doctor again"
         if not self._evidence.supports_commands:
-            rerun += f", with all addresses: {self._evidence.doctor_command}"
+            rerun += f" with all addresses: {self._evidence.doctor_command}"
         self.steps.add(f"{reason}{STEP_SEPARATOR}{rerun}", (RequestedAction(None, position) for position in remaining))
 
     def _add_manual_steps(self, phase: Turn, *, only_cause: str = "") -> None:
@@ -177,7 +177,7 @@ class Planner(Generic[EvidenceT]):
         requests = [request for request in self.steps.requests_for(Configure) if request not in self._deferred_settings]
         if self._evidence.cluster and requests and not self._may_set(requests):
             self.steps.add_command(
-                f"for now {self._evidence.call_command('CONFIG SET', *_config_set_args(requests))}", requests
+                f"for now, {self._evidence.call_command('CONFIG SET', *_config_set_args(requests))}", requests
             )
             self._deferred_settings += requests
         else:
@@ -240,7 +240,7 @@ class Planner(Generic[EvidenceT]):
             requests = [RequestedAction(Wait("wait until the cluster is healthy"), changes[0].finding)]
         if not self._evidence.supports_commands:
             for group in group_requests(requests, lambda action: action.advice):
-                self.steps.add(f"{group[0].action.advice}, and run the doctor again", group)
+                self.steps.add(f"{group[0].action.advice}, then run the doctor again", group)
         elif requests:
             self.steps.add_command(self._evidence.cluster_command("wait"), requests)
 

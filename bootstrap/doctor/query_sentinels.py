@@ -52,7 +52,7 @@ async def with_sentinel_access(clients: Clients, evidence: ReplicationEvidence) 
     )
     skipped = evidence.skipped_checks
     if access and not any(entry.missing_rules for entry in access.values()):
-        skipped += ("the permissions of the Sentinels: `CLIENT LIST` and `ACL DRYRUN` did not show them",)
+        skipped += ("Sentinel permissions: `CLIENT LIST` and `ACL DRYRUN` did not show them",)
     return replace(evidence, sentinel_ids=ids, sentinel_access=access, skipped_checks=skipped)
 
 

@@ -162,7 +162,7 @@ class ReplicationEvidence(Evidence):
     def rewrite_config_or(self, sentinel: str, fallback: str | Wait) -> RepairAction:
         """Return the action that restarts a Sentinel with a new config file, or `fallback` for an external one."""
         if self.cluster:
-            return Restart("restart it, which writes its configuration anew", sentinel)
+            return Restart("restart it to regenerate its configuration", sentinel)
         return fallback if isinstance(fallback, Wait) else ManualAction(fallback)
 
     @property
@@ -173,10 +173,10 @@ class ReplicationEvidence(Evidence):
             return ()
         scope = "both the servers and the Sentinels"
         if not sentinels:
-            scope = "the servers, and none for the Sentinels"
+            scope = "the servers, but not for the Sentinels"
         if not servers:
-            scope = "the Sentinels, and none for the servers"
-        return (f'Clients need a password for {scope}. A mistake with that of the Sentinels reads "No master found"',)
+            scope = "the Sentinels, but not for the servers"
+        return (f'Clients need a password for {scope}. A Sentinel password mismatch shows up as "No master found"',)
 
     def requires_password(self, *, sentinels: bool) -> bool | None:
         """Return whether the Sentinels (or the servers) require a password, or None if that is unknown or mixed."""

@@ -49,11 +49,11 @@ def compose_warnings(spec: ClusterSpec) -> Iterator[str]:
 
 def _omission_reason(key: str, value: str) -> str:
     if is_secret_name(key) or re.search(URL_CREDENTIALS, value):
-        return "it is secret; add it under `command:`, with a variable of Compose as its value"
+        return "it is a secret; add it under `command:`, with a Compose variable as its value"
     if key.startswith("tls-"):
         return "the file does not enable TLS"
     if not value.isprintable():
-        return "its value has characters that do not print"
+        return "its value has non-printable characters"
     return ""
 
 
@@ -64,7 +64,7 @@ def _render_single_container(spec: ClusterSpec, audience: Audience) -> Iterator[
     plan = build_plan(spec, Site.assumed(spec))
     yield "# docker compose up --detach --wait"
     if audience == "host":
-        yield f"# Programs on this machine {_connect_hint(plan, LOOPBACK)}. Another service does the same if it has"
+        yield f"# Clients on this machine {_connect_hint(plan, LOOPBACK)}. So can any other service that has"
         yield f"#   network_mode: service:{spec.name}"
         yield "# Such a service cannot have `ports:`. For a web application, export with --audience network."
     else:
@@ -152,7 +152,7 @@ def _render_per_node(spec: ClusterSpec, audience: Audience) -> Iterator[str]:
     nodes = build_plan(spec, Site.assumed(spec)).nodes
     yield "# docker compose run --rm form"
     if audience == "host":
-        yield f"# Programs on this machine connect to {nodes[0].addresses.host}."
+        yield f"# Clients on this machine connect to {nodes[0].addresses.host}."
     else:
         yield f"# Other services connect to {_service_address(nodes[0])}."
     yield "services:"

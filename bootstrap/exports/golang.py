@@ -13,7 +13,7 @@ from valkey_bootstrap.exports.text import (
 _PANIC_ON_ERROR = ("if err != nil {", "\tpanic(err)", "}")
 
 _VERIFY_ONLY_CA = (
-    "// The certificate has no host names, so the default verification is replaced by one of the CA.",
+    "// The certificate has no hostnames, so skip the default verification and check only the CA.",
     "encryption.InsecureSkipVerify = true",
     "encryption.VerifyConnection = func(state tls.ConnectionState) error {",
     "\toptions := x509.VerifyOptions{Roots: encryption.RootCAs, Intermediates: x509.NewCertPool()}",
@@ -141,7 +141,7 @@ def _tls_lines(access: ClientAccess) -> list[str]:
             *_PANIC_ON_ERROR,
             "trusted := x509.NewCertPool()",
             "if !trusted.AppendCertsFromPEM(authorities) {",
-            '\tpanic("the file with the authorities contains no certificate")',
+            '\tpanic("the CA file contains no certificates")',
             "}",
             "encryption := &tls.Config{RootCAs: trusted}",
         ]

@@ -38,7 +38,7 @@ def render_node_redis(access: ClientAccess) -> list[str]:
         f'const {{ {client.imported} }} = require("redis");',
         "",
         *client.lines,
-        "// Without a listener, a lost connection ends the program.",
+        "// Without a listener, a lost connection crashes the process.",
         'client.on("error", (error) => console.error(error.message ?? error));',
         *_main_function(setup=["await client.connect();"], teardown="client.isOpen && client.destroy()"),
     ]

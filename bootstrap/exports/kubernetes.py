@@ -95,17 +95,17 @@ def _validate_options(spec: ClusterSpec, options: KubernetesOptions) -> None:
         raise UsageError(message, code="only-for-clusters")
     if client_auth(spec.settings) == "yes":
         message = f"{CLIENT_AUTH_SETTING}=yes would reject the probes and the Job in Kubernetes"
-        raise SpecError([Problem("settings", message, f"use {CLIENT_AUTH_SETTING}=optional, or leave it out")])
+        raise SpecError([Problem("settings", message, f"use {CLIENT_AUTH_SETTING}=optional, or omit it")])
     if not spec.name[0].isalpha():
-        raise UsageError(f"Kubernetes takes no Service called {spec.name!r}", hint="begin the name with a letter")
+        raise UsageError(f"{spec.name!r} is not a valid Kubernetes Service name", hint="start the name with a letter")
     if max(replica_counts(spec)) >= len(ascii_lowercase):
-        raise UsageError("a shard has at most 26 nodes here, from a to z", hint="use fewer --replicas")
+        raise UsageError("this format allows at most 26 nodes per shard, a to z", hint="use fewer --replicas")
     if not re.fullmatch(r"[1-9]\d*[MGT]i?", options.storage):
-        raise UsageError(f"--storage {options.storage!r} is not a size", hint="write it as in Kubernetes: 500Mi, 10Gi")
+        raise UsageError(f"--storage {options.storage!r} is not a size", hint="use a Kubernetes quantity: 500Mi, 10Gi")
     # Some of these characters end a line in YAML.
     for flag in (*options.flags, *spec.settings.values(), *spec.modules):
         if not flag.isprintable():
-            raise UsageError(f"{flag!r} cannot be written in the file", hint="leave out characters that do not print")
+            raise UsageError(f"{flag!r} cannot be written to the file", hint="remove non-printable characters")
 
 
 def _memory_quantity(spec: ClusterSpec) -> str:

@@ -151,7 +151,7 @@ def _relaxed_verification(library: ClientLibrary, access: ClientAccess) -> list[
         ]
     return [
         "# By default, Python 3.13 and newer reject these certificates. This library has no option for that,",
-        "# so the whole process goes back to the verification of Python 3.12.",
+        "# so the whole process reverts to Python 3.12's verification rules.",
         "if sys.version_info >= (3, 13):",
         "    create_strict_context = ssl.create_default_context",
         "",
@@ -172,7 +172,7 @@ def _glide_tls_arguments(access: ClientAccess) -> list[str]:
     ]
     if not access.credentials.check_hostname:
         arguments += [
-            "# The certificate has no host names. GLIDE cannot verify only the CA, so it verifies nothing.",
+            "# The certificate has no hostnames. GLIDE cannot verify only the CA, so it verifies nothing.",
             "use_insecure_tls=True,",
         ]
     return arguments
@@ -181,7 +181,7 @@ def _glide_tls_arguments(access: ClientAccess) -> list[str]:
 def _require_glide_support(access: ClientAccess) -> None:
     hint = "use another library, such as valkey-py or iovalkey"
     if access.discovery.mode == "sentinel":
-        raise UsageError("GLIDE cannot ask Sentinels for the primary", code="no-such-client", hint=hint)
+        raise UsageError("GLIDE does not support Sentinel", code="no-such-client", hint=hint)
     if access.discovery.has_slots and access.mutual_tls and not access.credentials.check_hostname:
         message = "GLIDE cannot use mutual TLS with a cluster whose certificate has no subjectAltName"
         raise UsageError(message, code="no-such-client", hint=hint)

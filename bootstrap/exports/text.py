@@ -48,7 +48,7 @@ def required_files_comment(access: ClientAccess, comment_prefix: str) -> list[st
     else:
         advice = "These files are on the machine where the cluster was created: copy or mount them"
     return [
-        f"{comment_prefix} {advice} where this program runs,",
-        f"{comment_prefix} and correct the path below if it is another one there.",
+        f"{comment_prefix} {advice} where this code runs,",
+        f"{comment_prefix} and adjust the path below if needed.",
         *(f"{comment_prefix}   {_escape_for_comment(file)}" for file in access.files),
     ]

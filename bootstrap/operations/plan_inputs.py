@@ -66,7 +66,7 @@ def require_matching_spec(spec: ClusterSpec, record: Record, explicit_fields: fr
     if not differing:
         return
     details = "; ".join(_describe_difference(SPEC_FLAGS[name], old, new) for name, (old, new) in differing.items())
-    hint = f"start it as it is: `valkey-bootstrap start {record.name}`; or create another one with --name"
+    hint = f"start it unchanged: `valkey-bootstrap start {record.name}`; or create another one with --name"
     command = _change_command(spec, record, differing)
     if command:
         hint = f"change it: `{command}`; or {hint}"

@@ -80,8 +80,10 @@ async def serve_cluster(
             # servers of both would write to the same files.
             await stack.enter_async_context(runtime.claim(f"{spec.name}.serve"))
         except Conflict as error:
-            message = f'another `serve` runs the cluster "{spec.name}", perhaps in a container with the same volume'
-            hint = "end it first, or give this cluster another name or volume"
+            message = (
+                f'another `serve` is running the cluster "{spec.name}", perhaps in a container with the same volume'
+            )
+            hint = "stop it first, or use a different cluster name or volume"
             raise Conflict(message, code="busy", hint=hint) from error
         reporter = Reporter(spec.name, observer)
         async with runtime.claim(spec.name):
@@ -157,7 +159,7 @@ def _warn_of_ignored_topology(spec: ClusterSpec, record: Record, fields: frozens
     if differing:
         flags = " and ".join(SPEC_FLAGS[name] for name in differing)
         nodes = plural(record.spec["nodes"], "node")
-        reporter.warn(f"the cluster keeps its {nodes}: {flags} counted only when it was created")
+        reporter.warn(f"the cluster keeps its {nodes}: {flags} only applied when it was created")
 
 
 async def _reconfigure(
@@ -178,7 +180,7 @@ async def _reconfigure(
         require_matching_spec(spec, replace(record, spec=identity_fields(new)), options.given)
     except Conflict as error:
         error.cli_hint = (
-            f"use the old values; or delete the cluster with its data: `valkey-bootstrap delete {spec.name}`"
+            f"use the old values; or delete the cluster and its data: `valkey-bootstrap delete {spec.name}`"
         )
         raise
     await _check_setting_risks(cluster, new, reporter, options.timeout)
@@ -288,9 +290,9 @@ async def _running_record(name: str, runtime: Runtime) -> Record:
             raise NodeFailed(f'the cluster "{name}" was deleted', code="removed")
         if not (record.running or _awaits_heal(record)):
             raise NodeFailed(
-                f'all servers of "{name}" have ended',
+                f'all servers of "{name}" have exited',
                 code="not-running",
-                hint="run the same command again, or start the container again",
+                hint="run the same command again, or restart the container",
             )
 
 

@@ -23,7 +23,7 @@ from valkey_bootstrap.planning.subnets import network_name
 _FIRST_FILTERING_ENGINE = 28
 """Engines before this version let routed packets through to every published port (moby/moby#45610)."""
 
-_AUDIENCES = {"host": "programs on this machine", "network": "containers on the cluster's network"}
+_AUDIENCES = {"host": "clients on this machine", "network": "containers on the cluster's network"}
 _LOCATIONS = {
     "local": "Docker runs on this machine",
     "desktop": "Docker runs in a virtual machine",
@@ -89,10 +89,10 @@ def _is_exposed(announcement: Announcement, engine: Engine) -> bool:
 
 def _audience_hint(spec: ClusterSpec, engine: Engine) -> str:
     if spec.announce != "auto":
-        return "leave out --announce"
+        return "omit --announce"
     if engine.place in ("local", "nested", "dind"):
-        return "leave out --audience"
-    hint = "leave out --audience, and give containers the address map of `valkey-bootstrap export --audience network`"
+        return "omit --audience"
+    hint = "omit --audience, and give containers the address map from `valkey-bootstrap export --audience network`"
     if engine.place == "desktop":
         hint += f"; or add `{LOOPBACK} myhost.local` to /etc/hosts, and use --announce-host myhost.local"
     return hint
@@ -120,7 +120,7 @@ def _dev_container_announcement(spec: ClusterSpec) -> Announcement:
         flag = f"--announce {spec.announce}"
     else:
         return Announcement("fixed-address", reason, attached=True)
-    raise RuntimeUnavailable(f"{flag} is not possible: {reason}", code="inside-desktop", hint=f"leave out {flag}")
+    raise RuntimeUnavailable(f"{flag} is not possible: {reason}", code="inside-desktop", hint=f"omit {flag}")
 
 
 def _exposed_announcement(address: str, site: Site, engine: Engine) -> Announcement:
@@ -128,14 +128,14 @@ def _exposed_announcement(address: str, site: Site, engine: Engine) -> Announcem
         raise UsageError(
             f"--expose is not possible: {_LOCATIONS[engine.place]}",
             code="publish-impossible",
-            hint="leave out --expose",
+            hint="omit --expose",
         )
     resolved = site.names.get(address)
     if resolved is None or resolved.whose != "own":
         raise UsageError(
             f"{address} is not an address of this machine",
             code="publish-impossible",
-            hint="`ip -4 address` lists the addresses of this machine",
+            hint="`ip -4 address` lists this machine's addresses",
         )
     return Announcement("client-address", "chosen with --expose", address=address)
 
@@ -143,8 +143,8 @@ def _exposed_announcement(address: str, site: Site, engine: Engine) -> Announcem
 def _requested_announcement(strategy: Strategy, spec: ClusterSpec, engine: Engine) -> Announcement:
     reason = _unsupported_reason(strategy, spec, engine)
     if reason:
-        raise UsageError(f"--announce {strategy} {reason}", code="announce-impossible", hint="leave out --announce")
-    assert strategy != "host-name", "a name is demanded with it"
+        raise UsageError(f"--announce {strategy} {reason}", code="announce-impossible", hint="omit --announce")
+    assert strategy != "host-name", "host-name requires a name"
     routed = strategy != "fixed-address" or engine.place == "local"
     return Announcement(strategy, "chosen with --announce", routed=routed)
 
@@ -156,7 +156,7 @@ def _auto_announcement(spec: ClusterSpec, site: Site, engine: Engine) -> Announc
         return Announcement("gateway", "this command runs in a container")
     if engine.place == "remote":
         raise UsageError(
-            "Docker runs on another machine: the cluster needs ports that are open to the network there",
+            "Docker runs on another machine: the cluster's ports would have to be open to its network",
             code="remote-engine",
             hint=f"open them with --announce-host {engine.machine or 'NAME'}, or use Docker on this machine",
         )
@@ -164,7 +164,7 @@ def _auto_announcement(spec: ClusterSpec, site: Site, engine: Engine) -> Announc
     reason = _LOCATIONS[engine.place]
     if not spec.publish:
         raise UsageError(
-            f"--no-publish is not possible: {reason}", code="announce-impossible", hint="leave out --no-publish"
+            f"--no-publish is not possible: {reason}", code="announce-impossible", hint="omit --no-publish"
         )
     if engine.place == "dind":
         return _host_name_announcement(engine.machine, site, engine, reason)
@@ -220,7 +220,7 @@ def _unsupported_reason(strategy: Strategy, spec: ClusterSpec, engine: Engine) -
     if not possible:
         return f"is not possible: {_LOCATIONS[engine.place]}"
     if (strategy == "client-address" or network_only) and not spec.publish:
-        return "needs published ports, and --no-publish forbids them"
+        return "needs published ports, which --no-publish disables"
     return ""
 
 
@@ -233,7 +233,7 @@ def _host_name_announcement(name: str, site: Site, engine: Engine, reason: str) 
     _require_engine_host(name, resolved, engine)
     if looks_like_ipv4(name) and engine.place not in ("remote", "dind"):
         raise UsageError(
-            f"--announce-host needs a name, and {name} is an address",
+            f"--announce-host needs a hostname, but {name} is an IP address",
             code="announce-host-address",
             hint=f"add `{name} myhost.local` to /etc/hosts, and use --announce-host myhost.local",
         )
@@ -322,7 +322,7 @@ def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine:
     warnings = []
     needed = neighbours_needed(spec.nodes)
     if announcement.strategy in ("fixed-address", "client-address") and 0 < engine.neighbours < needed:
-        table = f"{spec.nodes} nodes need {needed} entries in the kernel's neighbour table"
+        table = f"{spec.nodes} nodes need {needed} entries in the kernel's neighbor table"
         remedy = "raise net.ipv4.neigh.default.gc_thresh3"
         if spec.expose is None:
             remedy = f"use --announce gateway, or {remedy}"
@@ -347,4 +347,4 @@ def _open_ports_warning(announcement: Announcement, spec: ClusterSpec, engine: E
         warning += " without encryption (use --tls)"
     if not announcement.name or engine.place in ("nested", "remote"):
         return warning
-    return f"{warning}; to keep them on this machine, let {announcement.name} resolve to {LOOPBACK} in /etc/hosts"
+    return f"{warning}; to keep them on this machine, map {announcement.name} to {LOOPBACK} in /etc/hosts"

@@ -43,13 +43,13 @@ def plan_resources(
     spec: ClusterSpec, network: Network | None, nodes: Sequence[PlannedNode]
 ) -> tuple[PlannedResource, ...]:
     if network is None:
-        directory = PlannedResource("folder", spec.name, "configuration, data and logs of the servers")
+        directory = PlannedResource("folder", spec.name, "server configuration, data and logs")
         return (directory, *(PlannedResource("server", node.name, _server_detail(node)) for node in nodes))
     infra_names = {node.container.infra.name for node in nodes if node.container and node.container.infra}
     return (
         PlannedResource("network", network.name, f"{network.subnet}, gateway {network.gateway}"),
         *(
-            PlannedResource("volume", node.container.volume, f"data of {node.name}")
+            PlannedResource("volume", node.container.volume, f"data for {node.name}")
             for node in nodes
             if node.container and node.container.volume
         ),
@@ -98,7 +98,7 @@ def setting_warnings(spec: ClusterSpec, site: Site) -> tuple[str, ...]:
     )
     warnings += shared_socket_warnings(spec, spec.settings, local=site.runtime != "docker")
     if spec.zones and not site.server.has("availability-zone"):
-        warnings += (f"zones only decide where replicas go: {site.server} has no `availability-zone` setting",)
+        warnings += (f"zones only affect replica placement: {site.server} has no `availability-zone` setting",)
     return warnings
 
 

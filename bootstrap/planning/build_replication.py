@@ -90,7 +90,7 @@ def _check_sentinel_options(spec: ClusterSpec) -> None:
     require_utf8_values(spec.sentinel_settings)
     if spec.sentinel_auth and spec.user is None:
         hint = "add --generate-password or --password-file"
-        raise SpecError([Problem("sentinel_auth", "Sentinels ask for the servers' password, but there is none", hint)])
+        raise SpecError([Problem("sentinel_auth", "Sentinels use the servers' password, but none is set", hint)])
 
 
 def _make_initial_choices(spec: ClusterSpec, site: Site, messages: _PlanMessages) -> RetainedChoices:
@@ -213,7 +213,7 @@ def _describe_node_counts(spec: ClusterSpec) -> str:
     if spec.sentinel_count:
         parts.append(plural(spec.sentinel_count, "Sentinel"))
     if len(parts) == 1:
-        return "1 plain server"
+        return "1 standalone server"
     return f"{plural(spec.nodes + spec.sentinel_count, 'node')} = {' + '.join(parts)}"
 
 

@@ -162,7 +162,7 @@ def _check_maxmemory(change: ConfigChange) -> Risk | None:
         return None
     too_small = f"maxmemory is less than the {megabytes(usage.used_bytes)} that {change.node} uses"
     if not _evictable_keys(change, usage):
-        return Risk(f"{too_small}: it will refuse writes")
+        return Risk(f"{too_small}: it will reject writes")
     if change.stopped:
         return Risk(f"{too_small}: it will evict keys when it starts")
     # The command reports the number of evicted keys afterwards.
@@ -174,19 +174,19 @@ def _insufficient_memory_risk(change: ConfigChange, limit: int, needed: int) -> 
     suggested = _suggest_memory_settings(change, limit, needed)
     usage = change.usage
     if usage is None:
-        message = f"maxmemory of {megabytes(limit)} is less than an empty server needs: it can hold no key"
+        message = f"maxmemory of {megabytes(limit)} is less than an empty server needs: it cannot hold any keys"
         # The readiness check of a new cluster writes a key.
         return Risk(message, fatal=change.new, suggested=suggested)
     too_small = f"maxmemory of {megabytes(limit)} is less than the {megabytes(needed)} that {change.node} needs"
     too_small += " without keys"
     if usage.backlog_bytes > MEGABYTE:
-        too_small += ", with its backlog for replicas"
+        too_small += ", including its replication backlog"
     evictable = _evictable_keys(change, usage)
     if evictable == usage.keys > 0:
         return Risk(f"{too_small}: it would evict every key", fatal=True, suggested=suggested)
     if evictable:
-        return Risk(f"{too_small}: it will evict every key with an expiry time, and refuse writes", suggested=suggested)
-    return Risk(f"{too_small}: it will refuse writes", suggested=suggested)
+        return Risk(f"{too_small}: it will evict every key with a TTL and reject writes", suggested=suggested)
+    return Risk(f"{too_small}: it will reject writes", suggested=suggested)
 
 
 def _suggest_memory_settings(change: ConfigChange, limit: int, needed: int) -> dict[str, str]:
@@ -235,7 +235,7 @@ def _check_database_count(change: ConfigChange) -> Risk | None:
     if not removed:
         return None
     return Risk(
-        f"{change.node} has keys in {listing(removed)}, which would be gone",
+        f"{change.node} has keys in {listing(removed)}, which would be lost",
         fatal=True,
         suggested={change.databases_setting: str(max(change.usage.databases) + 1)},
         advice="move them to another database, or delete them",
@@ -286,10 +286,10 @@ def _check_maxclients(change: ConfigChange) -> Risk | None:
         return None
     consumers = [kind for kind, count in internal.items() if count]
     if used > internal_total:
-        consumers.append("present clients")
+        consumers.append("connected clients")
     reason = f"it needs {_OWN_CONNECTIONS} connections"
     if consumers:
-        reason = f"{' and '.join(consumers)} take {used}, and it needs {_OWN_CONNECTIONS} more"
+        reason = f"{' and '.join(consumers)} use {used}, and it needs {_OWN_CONNECTIONS} more"
     return Risk(
         f"maxclients {limit} would lock this tool out: {reason}",
         fatal=True,
@@ -300,7 +300,7 @@ def _check_maxclients(change: ConfigChange) -> Risk | None:
 def _check_node_timeout(change: ConfigChange) -> Risk | None:
     timeout = change.number("cluster-node-timeout")
     if 0 < timeout < _MIN_NODE_TIMEOUT:
-        message = f"cluster-node-timeout {timeout} is in milliseconds: nodes will take each other for dead"
+        message = f"cluster-node-timeout {timeout} is in milliseconds: nodes will mark each other as failed"
         return Risk(message, suggested={"cluster-node-timeout": str(timeout * 1000)})
     return None
 
@@ -308,7 +308,7 @@ def _check_node_timeout(change: ConfigChange) -> Risk | None:
 def _check_repl_timeout(change: ConfigChange) -> Risk | None:
     period = change.number("repl-ping-replica-period")
     if change.replicas and 0 < change.number("repl-timeout") <= period:
-        return Risk(f"repl-timeout is not above the {period} s between two pings: idle replicas will lose their link")
+        return Risk(f"repl-timeout does not exceed the {period} s ping interval: idle replicas will disconnect")
     return None
 
 
@@ -316,20 +316,20 @@ def _check_min_replicas(change: ConfigChange) -> Risk | None:
     needed = change.number("min-replicas-to-write")
     if needed > change.replicas:
         replicas = plural(change.replicas, "replica")
-        return Risk(f"min-replicas-to-write {needed} makes a primary with {replicas} refuse all writes")
+        return Risk(f"min-replicas-to-write {needed} makes a primary with {replicas} reject all writes")
     return None
 
 
 def _check_replica_priority(change: ConfigChange) -> Risk | None:
     if change.replicas and change.value("replica-priority") == "0":
-        return Risk("no automatic failover: Sentinels promote no replica with replica-priority 0")
+        return Risk("no automatic failover: Sentinel never promotes a replica with replica-priority 0")
     return None
 
 
 def _check_output_buffer(change: ConfigChange) -> Risk | None:
     match limits_by_class(change.value(BUFFER_LIMITS)).get("normal", "").split():
         case [_, hard_limit, *_] if hard_limit.isdecimal() and 0 < int(hard_limit) < MEGABYTE:
-            return Risk(f"{BUFFER_LIMITS} of {megabytes(int(hard_limit))} disconnects clients with long replies")
+            return Risk(f"{BUFFER_LIMITS} of {megabytes(int(hard_limit))} disconnects clients with large replies")
         case _:
             return None
 
@@ -341,7 +341,7 @@ def _check_persistence(change: ConfigChange) -> Risk | None:
     if change.new:
         return None
     if persistence_disabled(change.settings):
-        return Risk("these servers save nothing from now on: they lose their keys when they stop")
+        return Risk("persistence is now disabled: these servers lose their keys when they stop")
     if not aof_enabled(change.settings):
         return Risk("without appendonly, a server that crashes loses the writes since its last snapshot")
     return None
@@ -401,17 +401,17 @@ RISK_RULES = (
     RiskRule(("databases",), KEYS, _check_selected_databases, NON_CLUSTER),
     RiskRule(("replica-ignore-maxmemory",), KEYS, _check_replica_eviction),
     RiskRule(("repl-diskless-load",), KEYS,
-        _warn_if("repl-diskless-load", "flush-before-load", "empties a replica before its new copy has arrived")),
+        _warn_if("repl-diskless-load", "flush-before-load", "empties a replica before its full sync has finished")),
     RiskRule(("replica-read-only",), KEYS,
-        _warn_if("replica-read-only", "no", "lets a demoted primary acknowledge writes that are lost"), NON_CLUSTER),
+        _warn_if("replica-read-only", "no", "lets a demoted primary acknowledge writes that get lost"), NON_CLUSTER),
 
     RiskRule(("maxclients",), ACCESS, _check_maxclients),
-    RiskRule(("maxmemory-clients",), ACCESS, _if_tiny("maxmemory-clients", "disconnects clients with long requests")),
+    RiskRule(("maxmemory-clients",), ACCESS, _if_tiny("maxmemory-clients", "disconnects clients with large requests")),
     RiskRule((BUFFER_LIMITS,), ACCESS, _check_output_buffer),
     RiskRule(("min-replicas-to-write",), ACCESS, _check_min_replicas),
     RiskRule(("cluster-node-timeout",), ACCESS, _check_node_timeout, CLUSTER),
     RiskRule(("cluster-link-sendbuf-limit",), ACCESS,
-        _if_tiny("cluster-link-sendbuf-limit", "can cut the links between the nodes"), CLUSTER),
+        _if_tiny("cluster-link-sendbuf-limit", "can drop cluster bus links"), CLUSTER),
     RiskRule(("repl-timeout", "repl-ping-replica-period"), ACCESS, _check_repl_timeout),
     RiskRule(("replica-priority",), ACCESS, _check_replica_priority, SENTINEL),
     RiskRule(("replica-announced",), ACCESS,
@@ -419,7 +419,7 @@ RISK_RULES = (
 
     RiskRule(("appendonly", "save", "shutdown-on-sigterm"), DISK, _check_persistence),
     RiskRule(("shutdown-on-sigterm",), DISK,
-        _warn_if("shutdown-on-sigterm", "force", "lets a server stop although it cannot save its keys")),
+        _warn_if("shutdown-on-sigterm", "force", "lets a server stop even if it cannot save its keys")),
     RiskRule(("shutdown-on-sigterm",), DISK,
         _warn_if("shutdown-on-sigterm", "safe", "keeps `stop` from stopping primaries"), CLUSTER),
     RiskRule(("aof-load-truncated",), DISK,

@@ -39,7 +39,7 @@ def memory_bytes(text: str) -> int:
     """Convert a size such as ``256m`` to bytes; units are powers of 1024. Raises `ValueError` if it is malformed."""
     match = re.fullmatch(_MEMORY, text.strip())
     if match is None:
-        raise ValueError(f"{text!r} is no amount of memory")
+        raise ValueError(f"{text!r} is not a valid memory size")
     return int(match["number"]) * _MEMORY_UNITS[match["unit"].lower()]
 
 
@@ -100,11 +100,9 @@ def zone_problems(zones: object) -> Iterator[Problem]:
         return
     for zone in zones:
         if not matches_pattern(LABEL_PATTERN, zone):
-            yield Problem("zones", f"{zone!r} is not a zone's name", "use letters, digits, dots, hyphens, underscores")
+            yield Problem("zones", f"{zone!r} is not a valid zone", "use letters, digits, dots, hyphens, underscores")
     if len(set(map(str, zones))) != len(zones):
-        yield Problem(
-            "zones", "the same zone is named twice", "name each zone once: nodes are assigned to them in turn"
-        )
+        yield Problem("zones", "the same zone is listed twice", "list each zone once: nodes are assigned round-robin")
 
 
 def module_problems(modules: object) -> Iterator[Problem]:
@@ -113,8 +111,8 @@ def module_problems(modules: object) -> Iterator[Problem]:
         return
     for module in modules:
         if not _has_absolute_path(module):
-            hint = "use a path that begins with a slash, such as `--module $PWD/module.so`"
-            yield Problem("modules", f"{module!r} does not begin with the full path of a module", hint)
+            hint = "use an absolute path, such as `--module $PWD/module.so`"
+            yield Problem("modules", f"{module!r} does not start with an absolute module path", hint)
 
 
 def _has_absolute_path(module: object) -> bool:
@@ -154,10 +152,12 @@ def setting_problems(name: str, settings: object, reserved: Mapping[str, str]) -
         return
     for key, value in settings.items():
         if not matches_pattern(_SETTING, key):
-            yield Problem(name, f"{key!r} is not the name of a server setting", "use KEY=VALUE, as in valkey.conf")
+            yield Problem(name, f"{key!r} is not a valid setting name", "use KEY=VALUE, as in valkey.conf")
         elif key in reserved:
-            yield Problem(name, f"{key} is reserved: {reserved[key]}", f"leave out {key}")
+            yield Problem(name, f"{key} is reserved: {reserved[key]}", f"omit {key}")
         elif not isinstance(value, str):
-            yield Problem(name, f"the value of {key} is a {type(value).__name__}", "use text, a number or a boolean")
+            yield Problem(
+                name, f"the value of {key} is a {type(value).__name__}", "use a string, a number or a boolean"
+            )
         elif _has_control_characters(value):
-            yield Problem(name, f"the value of {key} must be text of one line", "leave out control characters")
+            yield Problem(name, f"the value of {key} must be a single line", "remove control characters")

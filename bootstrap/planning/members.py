@@ -57,16 +57,16 @@ def check_members(cluster: str, nodes: Sequence[PlannedNode]) -> None:
         "no primary": not names,
         "a replica without a primary": any(node.primary not in {None, *names} for node in nodes),
         "a replica with slots": any(node.slots and node.primary for node in nodes),
-        "two nodes with one index": len({node.index for node in nodes}) < len(nodes),
-        "two nodes with one port": len({node.port for node in nodes}) < len(nodes),
+        "two nodes with the same index": len({node.index for node in nodes}) < len(nodes),
+        "two nodes with the same port": len({node.port for node in nodes}) < len(nodes),
         "a slot with two owners": slot_math.count(slot_math.union(ranges)) < slot_math.count(ranges),
     }
     if any(defects.values()):
         summary = listing([defect for defect, present in defects.items() if present])
         raise Conflict(
-            f'the record of the cluster "{cluster}" is damaged: it has {summary}',
+            f'the record for cluster "{cluster}" is damaged: it has {summary}',
             code="bad-record",
-            hint=f"save the data that you need, then delete the cluster: `valkey-bootstrap delete {cluster}`",
+            hint=f"back up any data you need, then delete the cluster: `valkey-bootstrap delete {cluster}`",
         )
 
 

@@ -49,7 +49,7 @@ RESERVED_SENTINEL_SETTINGS: Mapping[str, str] = {
     "monitor": "use --primary-name and --quorum",
     "quorum": "use --quorum",
     "port": "use --sentinel-port",
-    **dict.fromkeys(("auth-pass", "auth-user"), "Sentinels get the login of --password-file and --user"),
+    **dict.fromkeys(("auth-pass", "auth-user"), "Sentinels get their credentials from --password-file and --user"),
     **dict.fromkeys(("requirepass", "sentinel-pass", "sentinel-user"), "use --sentinel-auth"),
 }
 """Settings that ``--sentinel-set`` rejects, each with the reason. It also rejects everything that ``--set`` does."""
@@ -94,7 +94,7 @@ class ModeInfo:
     @property
     def serving(self) -> str:
         """Like `served`, but phrased to follow the deployment's name."""
-        return "serves all slots" if self.has_slots else "takes writes"
+        return "serves all slots" if self.has_slots else "accepts writes"
 
     def as_dict(self) -> dict[str, Any]:
         """Return the mode fields for the JSON form of a plan or a status."""

@@ -51,7 +51,7 @@ def slot_shares(owned: Mapping[str, int], weights: Mapping[str, Fraction]) -> di
     total = sum(all_weights.values(), Fraction(0))
     if total <= 0 or min(all_weights.values()) < 0:
         raise UsageError(
-            "weights cannot be negative, and at least one must be more than 0",
+            "weights cannot be negative, and at least one must be greater than 0",
             code="bad-weight",
             hint="use numbers such as 1 or 0.5",
         )
@@ -88,7 +88,7 @@ def moves_to_counts(layout: Layout, desired: Mapping[str, int]) -> tuple[SlotMov
     A primary with too many slots gives up its highest ones, so that the remaining ones stay contiguous.
     """
     if sum(desired.values()) != layout.slots:
-        raise ValueError(f"{sum(desired.values())} slots are wanted, and there are {layout.slots}")
+        raise ValueError(f"{sum(desired.values())} slots were requested, but there are {layout.slots}")
     surplus = {shard.primary: count(shard.slots) - desired.get(shard.primary, 0) for shard in layout.shards}
     outgoing = {
         shard.primary: sorted(expand(shard.slots))[-surplus[shard.primary] :]
@@ -112,9 +112,9 @@ def reshard(layout: Layout, sources: Sequence[str], targets: Sequence[str], slot
     if not 0 < slot_count <= available:
         hint = f"use a --count from 1 to {available}"
         if not available:
-            hint = "name primaries that own slots with --from"
+            hint = "specify primaries that own slots with --from"
         raise UsageError(
-            f"{plural(slot_count, 'slot')} cannot be moved: the primaries to take them from own {available}",
+            f"{plural(slot_count, 'slot')} cannot be moved: the source primaries own {available}",
             code="bad-slots",
             hint=hint,
         )
@@ -148,13 +148,13 @@ def move_slots(layout: Layout, slots: Iterable[int], target: str) -> tuple[SlotM
 def _check_names(owned: Mapping[str, object], sources: Sequence[str], targets: Sequence[str]) -> None:
     _check_primaries((*sources, *targets), owned)
     if not targets:
-        raise UsageError("no primary is named that gets the slots", code="no-target", hint="name one with --to")
+        raise UsageError("no target primary was specified", code="no-target", hint="specify one with --to")
     both = [name for name in sources if name in targets]
     if both:
         raise UsageError(
-            f"{listing(both)} cannot both give and get slots",
+            f"{listing(both)} cannot be both source and target",
             code="same-node",
-            hint="name different primaries with --from and --to",
+            hint="specify different primaries with --from and --to",
         )
 
 

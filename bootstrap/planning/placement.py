@@ -37,8 +37,9 @@ class _Solution(NamedTuple):
 _EXHAUSTIVE_LIMIT = 8
 """For up to this number of nodes, every arrangement is tried."""
 
-# The rules of docs/placement.md as a single cost. Each pair of nodes that share a zone or a host adds a penalty that
-# depends on their roles. Each rule outweighs all later ones, because 1000 nodes form fewer than _MAX_PAIRS pairs.
+# The rules of docs/internals/placement.md as a single cost. Each pair of nodes that share a zone or a host adds a
+# penalty that depends on their roles. Each rule outweighs all later ones, because 1000 nodes form fewer than
+# _MAX_PAIRS pairs.
 _MAX_PAIRS = 2**20
 _ZONE_COST = 1
 _HOST_COST = _MAX_PAIRS**2

@@ -12,7 +12,7 @@ from valkey_bootstrap.planning.spec import BUS_OFFSET, MAX_DATA_PORT, MAX_PORT, 
 from valkey_bootstrap.planning.text import listing, plural
 
 DEFAULT_BASE_PORT = 6379
-TIME_WAIT_HOLDER = "a connection that has ended"
+TIME_WAIT_HOLDER = "a closed connection (TIME_WAIT)"
 """The holder reported for a port in TIME-WAIT: no process uses it, and it becomes free within a minute."""
 _MIN_RANDOM_PORT = 10000
 
@@ -50,7 +50,7 @@ def choose_block(spec: ClusterSpec, site: Site, use: PortUse = "all") -> PortBlo
     ports = block_ports(spec.base_port, spec.nodes, use)
     taken = without_time_wait(_in_use(ports, site.taken_ports))
     if taken:
-        raise port_taken_error(taken, hint="choose another --base-port, or leave it out to take the next free block")
+        raise port_taken_error(taken, hint="choose another --base-port, or omit it to use the next free block")
     return PortBlock(spec.base_port, warning=_ephemeral_warning(ports, site))
 
 
@@ -66,7 +66,7 @@ def choose_data_block(
     # A user may deliberately reuse the ports of a stopped cluster, but is unlikely to think of its bus ports.
     taken = _in_use(ports, _reserved_bus_ports(site)) | without_time_wait(_in_use(ports, site.taken_ports))
     if taken:
-        raise port_taken_error(taken, hint=f"choose another {flag}, or leave it out to take the next free block")
+        raise port_taken_error(taken, hint=f"choose another {flag}, or omit it to use the next free block")
     return PortBlock(requested, warning=_ephemeral_warning(ports, site, flag))
 
 
@@ -92,7 +92,7 @@ def next_ports(site: Site, used: Collection[int], count: int, use: PortUse, *, b
             ports.append(port)
             avoided.update(needed)
     if len(ports) < count:
-        raise _no_free_ports_error(f"{plural(count, 'more node')} from port {base} on", use)
+        raise _no_free_ports_error(f"{plural(count, 'more node')} starting at port {base}", use)
     return tuple(ports)
 
 
@@ -162,7 +162,7 @@ def _ephemeral_warning(ports: Iterable[int], site: Site, flag: str = "--base-por
     low, high = site.ephemeral_ports
     if any(low <= port <= high for port in ports):
         return (
-            f"other programs may take these ports while the cluster is stopped: outgoing connections use {low}-{high} "
+            f"other processes may take these ports while the cluster is stopped: outgoing connections use {low}-{high} "
             f"(use a lower {flag})"
         )
     return ""

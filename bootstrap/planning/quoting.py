@@ -30,7 +30,7 @@ def split_args(line: bytes) -> list[bytes]:
     while offset < len(text):
         match = _ARGUMENT.match(text, offset)
         if not match:
-            raise ValueError("misplaced quotation mark")
+            raise ValueError("misplaced quote")
         args.append(_unquote(match))
         offset = match.end()
     return args

@@ -28,12 +28,12 @@ RESERVED_SETTINGS: Mapping[str, str] = {
     **dict.fromkeys(_MANAGED_SETTINGS, _MANAGED_REASON),
     "port": f"{_MANAGED_REASON}; use --base-port",
     "availability-zone": f"{_MANAGED_REASON}; use --zones",
-    **dict.fromkeys(("replicaof", "slaveof"), "valkey-bootstrap attaches the replicas"),
+    **dict.fromkeys(("replicaof", "slaveof"), "valkey-bootstrap configures replication"),
     **dict.fromkeys(_AUTH_SETTINGS, "use --password-file, --user or --acl-file"),
     **dict.fromkeys(_TLS_SETTINGS, "use --tls"),
-    CLIENT_AUTH_SETTING: f"choose it when you create a cluster, with --tls --set {CLIENT_AUTH_SETTING}=VALUE",
-    "cluster-protocol": "valkey-bootstrap forms clusters by gossip, and nodes of another protocol join in other steps",
-    "rename-command": "valkey-bootstrap needs the commands under their own names",
+    CLIENT_AUTH_SETTING: f"set it when you create a cluster, with --tls --set {CLIENT_AUTH_SETTING}=VALUE",
+    "cluster-protocol": "valkey-bootstrap forms clusters by gossip, and other protocols join nodes differently",
+    "rename-command": "valkey-bootstrap needs the commands under their original names",
 }
 """Server settings that this tool manages, each with the reason why users cannot change it."""
 
@@ -46,7 +46,7 @@ WARNED_SETTINGS: Mapping[str, str] = {
     "enable-debug-command": "lets clients crash and stop the server (DEBUG)",
     "enable-module-command": "lets clients load code into the server (MODULE LOAD)",
     "enable-protected-configs": "lets clients write files anywhere (CONFIG SET dir)",
-    "unixsocket": "lets programs on the same machine connect through this socket",
+    "unixsocket": "lets processes on the same machine connect through this socket",
 }
 """Server settings that ``--set`` accepts with a warning, each with the reason."""
 

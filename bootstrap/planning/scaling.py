@@ -136,7 +136,7 @@ def without_nodes(current: PlacedLayout, leaving: Sequence[str], *, replicas: in
 def _last_primary_error(layout: Layout, leaving: Sequence[str]) -> Conflict:
     successors = [name for shard in layout.shards if shard.slots for name in shard.nodes if name not in leaving]
     if successors:
-        hint = f"make a replica the primary first: `valkey-bootstrap failover {successors[0]}`"
+        hint = f"promote a replica first: `valkey-bootstrap failover {successors[0]}`"
     else:
         hint = "remove fewer nodes, or the whole cluster with `valkey-bootstrap delete CLUSTER`"
     message = f"without {listing(leaving)} the cluster would have no primary with slots"
@@ -329,7 +329,7 @@ def _require_slot_owners(names: Sequence[str], shards: Collection[str], current:
         if shard and shard.primary != name:
             role = f"a replica of {shard.primary}"
         raise UsageError(
-            f"{name} cannot get replicas: it is {role}",
+            f"{name} cannot have replicas: it is {role}",
             code="not-a-primary",
             hint=f"choose from the primaries: {listing(list(shards), 12)}",
         )

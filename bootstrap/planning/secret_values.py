@@ -92,7 +92,7 @@ class SecretValues:
             raise UsageError(
                 f"the value of {match[0]} in the cluster's settings is not stored on this machine for this user",
                 code="password-missing",
-                hint="give `valkey-bootstrap create` the --set and --module flags that the cluster was created with",
+                hint="run `valkey-bootstrap create` with the cluster's original --set and --module flags",
             )
         return self.values[number - 1]
 

@@ -19,7 +19,7 @@ def describe_open_sentinels(spec: ClusterSpec, announcement: Announcement | None
     if not host or Address(host, 1).loopback:
         return ""
     target = "their ports" if host == ALL_INTERFACES else host
-    return f"the Sentinels have no password: anyone who reaches {target} can reconfigure or stop them"
+    return f"the Sentinels have no password: anyone who can reach {target} can reconfigure or stop them"
 
 
 def sentinel_auth_command(name: str) -> str:
@@ -31,4 +31,4 @@ def open_sentinel_warnings(spec: ClusterSpec, announcement: Announcement | None)
     danger = describe_open_sentinels(spec, announcement)
     if not danger:
         return ()
-    return (f"{danger}; pass --sentinel-auth at creation, or afterwards run {sentinel_auth_command(spec.name)}",)
+    return (f"{danger}; pass --sentinel-auth at creation, or later run {sentinel_auth_command(spec.name)}",)

@@ -103,7 +103,7 @@ def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes
 
     `secret` holds the lines that must not appear in a plan, such as those with passwords.
     """
-    lines = [f"# {node.name}: valkey-bootstrap writes this file at every start, and your changes are lost"]
+    lines = [f"# {node.name}: valkey-bootstrap rewrites this file on every start, so manual edits are lost"]
     modules = [("loadmodule", *args) for args in node.modules]
     lines += [" ".join((key, *map(quote_arg, values))) for key, *values in (*node.settings, *modules, *secret)]
     # Earlier versions recorded values with bytes that are not UTF-8.

@@ -167,7 +167,7 @@ class Site:
         spec = spec or ClusterSpec()
         major, minor, _ = ASSUMED_SERVER
         assumed = f"Valkey {major}.{minor}"
-        free = "no port is taken and no cluster of this name exists"
+        free = "all ports are free and no cluster with this name exists"
         if spec.runtime == "process" or spec.server is not None or spec.bind is not None:
             return cls(
                 runtime="process",
@@ -187,10 +187,10 @@ class Site:
             hosts=(Host("localhost"),),
             server=server,
             assumptions=(
-                "servers are containers of a local Docker Engine on Linux",
-                f"the server of {image} is {server}",
+                "servers are containers on a local Docker Engine on Linux",
+                f"the server in {image} is {server}",
                 *module_assumptions(image),
-                *(f"{name} leads to this machine" for name in names),
+                *(f"{name} resolves to this machine" for name in names),
                 free,
             ),
             engine=Engine("local", ASSUMED_ENGINE, neighbours=ASSUMED_NEIGHBOURS),
@@ -203,7 +203,7 @@ def module_assumptions(image: str) -> tuple[str, ...]:
     server = server_from_tag(image)
     if "valkey-bundle" not in image and not (server and server.brings_modules):
         return ()
-    return (f"all nodes load the modules of {image}; once it is downloaded, `--dry-run --survey` lists them",)
+    return (f"all nodes load the modules in {image}; once it is pulled, `--dry-run --survey` lists them",)
 
 
 def parse_version(text: str) -> Version:

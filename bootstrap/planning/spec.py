@@ -164,10 +164,10 @@ class ClusterSpec:
             next free block, and ``"auto"`` a random free block. With an explicit number, it is an error if any port of
             the block is in use. Bus ports are 10000 higher.
         server: the path of the server binary for local processes; ``None`` searches for one.
-        image: the image that containers run; ``None`` means `DEFAULT_IMAGE`.
+        image: the image that containers run; ``None`` means the default Valkey image.
         pull: when the image is pulled: if it is ``missing``, ``always`` or ``never``.
-        announce: how containers announce themselves to clients (see `planning.addressing`); ``auto`` chooses based on
-            the engine and the audience.
+        announce: how containers announce themselves to clients: ``fixed-address``, ``gateway``, ``host-name`` or
+            ``client-address``; ``auto`` chooses based on the engine and the audience.
         announce_host: a host name that resolves to this machine; every node announces it (``host-name``). Local
             processes announce it only if `bind` is set.
         audience: the clients that must be able to use the cluster: applications on this machine (``host``), containers
@@ -365,8 +365,8 @@ def primary_index(spec: ClusterSpec, ref: str) -> int | None:
 
 def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
     if not is_cluster_name(spec.name):
-        hint = "use 1 to 40 lower-case letters, digits and hyphens, such as `valkey`"
-        yield Problem("name", f"{spec.name!r} is not a name", hint)
+        hint = "use 1 to 40 lowercase letters, digits and hyphens, such as `valkey`"
+        yield Problem("name", f"{spec.name!r} is not a valid name", hint)
     yield from _count_problems("nodes", spec.nodes, 1, MAX_NODES)
     if spec.replicas is not None:
         yield from _count_problems("replicas", spec.replicas, 0, MAX_NODES - 1)
@@ -379,7 +379,7 @@ def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
     yield from _container_problems(spec)
     yield from zone_problems(spec.zones)
     if spec.user is not None and not matches_pattern(USER_PATTERN, spec.user):
-        yield Problem("user", f"{spec.user!r} is not the name of a user", "use letters, digits, and . _ @ -")
+        yield Problem("user", f"{spec.user!r} is not a valid username", "use letters, digits, and . _ @ -")
     yield from module_problems(spec.modules)
     yield from setting_problems("settings", spec.settings, RESERVED_AT_CREATION)
     yield from _sentinel_problems(spec)
@@ -390,16 +390,16 @@ def _sentinel_problems(spec: ClusterSpec) -> Iterator[Problem]:
         for name in SENTINEL_FIELDS:
             value = getattr(spec, name)
             if not (value is None or value is False or value == {}):
-                yield Problem(name, "is only for Sentinels", f"add --mode sentinel, or leave out {SPEC_FLAGS[name]}")
+                yield Problem(name, "applies only to Sentinels", f"add --mode sentinel, or omit {SPEC_FLAGS[name]}")
         return
     if spec.sentinels is not None and not is_between(spec.sentinels, 1, MAX_SENTINELS):
-        yield Problem("sentinels", f"{spec.sentinels!r} is not a number of Sentinels", f"use 1 to {MAX_SENTINELS}")
+        yield Problem("sentinels", f"{spec.sentinels!r} is not a valid Sentinel count", f"use 1 to {MAX_SENTINELS}")
     elif spec.quorum is not None and not is_between(spec.quorum, 1, spec.sentinel_count):
         sentinels = plural(spec.sentinel_count, "Sentinel")
-        yield Problem("quorum", f"{spec.quorum!r} is no quorum of {sentinels}", f"use 1 to {spec.sentinel_count}")
+        yield Problem("quorum", f"{spec.quorum!r} is out of range for {sentinels}", f"use 1 to {spec.sentinel_count}")
     yield from first_port_problems("sentinel_port", spec.sentinel_port)
     if spec.primary_name is not None and not matches_pattern(LABEL_PATTERN, spec.primary_name):
-        yield Problem("primary_name", f"{spec.primary_name!r} is not a name", "use letters, digits, and . _ -")
+        yield Problem("primary_name", f"{spec.primary_name!r} is not a valid name", "use letters, digits, and . _ -")
     reserved = {**RESERVED_SETTINGS, **RESERVED_SENTINEL_SETTINGS}
     yield from setting_problems("sentinel_settings", spec.sentinel_settings, reserved)
 
@@ -411,9 +411,9 @@ def _container_problems(spec: ClusterSpec) -> Iterator[Problem]:
     for name in BOOLEAN_FIELDS:
         value = getattr(spec, name)
         if not isinstance(value, bool):
-            yield Problem(name, f"{value!r} is neither true nor false", "use true or false")
+            yield Problem(name, f"{value!r} is not a boolean", "use true or false")
     if spec.image is not None and not matches_pattern(IMAGE_PATTERN, spec.image):
-        yield Problem("image", f"{spec.image!r} is not the name of an image", f"use a name such as {DEFAULT_IMAGE}")
+        yield Problem("image", f"{spec.image!r} is not a valid image name", f"use a name such as {DEFAULT_IMAGE}")
     if spec.memory is not None and not is_memory_limit(spec.memory):
         yield Problem("memory", f"{spec.memory!r} is not a valid memory limit", "use 16m or more, such as 256m")
     yield from _announce_host_problems(spec)
@@ -427,11 +427,11 @@ def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
     if flag:
         if spec.runtime == "process":
             alternatives = {"--announce-host": "add --bind ADDRESS", "--expose": "use --bind ADDRESS"}
-            hint = f"{alternatives.get(flag, f'leave out {flag}')}, or use --runtime docker"
+            hint = f"{alternatives.get(flag, f'omit {flag}')}, or use --runtime docker"
             yield Problem("runtime", f"process cannot be combined with {flag}", hint)
         for name in ("server", "bind"):
             if getattr(spec, name) is not None:
-                yield Problem(name, f"cannot be combined with {flag}", f"leave out --{name} or {flag}")
+                yield Problem(name, f"cannot be combined with {flag}", f"omit --{name} or {flag}")
     if spec.server is not None and spec.runtime == "docker":
         yield Problem("server", "containers run an image, not a server binary", "use --image")
     if spec.bind is not None:
@@ -457,21 +457,21 @@ def _announce_host_problems(spec: ClusterSpec) -> Iterator[Problem]:
             yield Problem("announce", "host-name needs the name to announce", "use --announce-host NAME")
         return
     if not matches_pattern(HOST_PATTERN, name):
-        yield Problem("announce_host", f"{name!r} is not a host name", "use a name such as myhost.local")
+        yield Problem("announce_host", f"{name!r} is not a valid hostname", "use a name such as myhost.local")
     elif len(name) > MAX_ANNOUNCED_LENGTH:
         yield Problem(
             "announce_host",
-            f"{name!r} has {len(name)} characters, and servers announce at most {MAX_ANNOUNCED_LENGTH}",
-            "use a shorter name for this machine, or leave it out",
+            f"{name!r} has {len(name)} characters, but servers can announce at most {MAX_ANNOUNCED_LENGTH}",
+            "use a shorter name for this machine, or omit it",
         )
     elif spec.bind is None and not is_reachable_from_containers(name):
         hint = "use a name that resolves to this machine, such as myhost.local"
         yield Problem("announce_host", f"containers cannot reach this machine as {name}", hint)
     if spec.announce not in ("auto", "host-name"):
-        hint = "leave out --announce or --announce-host"
+        hint = "omit --announce or --announce-host"
         yield Problem("announce_host", f"cannot be combined with --announce {spec.announce}", hint)
     if not spec.publish:
-        yield Problem("publish", "--announce-host needs published ports", "leave out --no-publish")
+        yield Problem("publish", "--announce-host needs published ports", "omit --no-publish")
 
 
 def _expose_problems(spec: ClusterSpec) -> Iterator[Problem]:
@@ -482,9 +482,9 @@ def _expose_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("expose", f"{spec.expose!r} is not an address on a local network", hint)
     elif spec.announce not in ("auto", "client-address") or spec.announce_host is not None:
         other = "--announce" if spec.announce_host is None else "--announce-host"
-        yield Problem("expose", f"cannot be combined with {other}", f"leave out --expose or {other}")
+        yield Problem("expose", f"cannot be combined with {other}", f"omit --expose or {other}")
     elif not spec.publish:
-        yield Problem("expose", "cannot be combined with --no-publish", "leave out --expose or --no-publish")
+        yield Problem("expose", "cannot be combined with --no-publish", "omit --expose or --no-publish")
 
 
 def _bind_problems(address: object, runtime: RuntimeKind) -> Iterator[Problem]:
@@ -492,17 +492,19 @@ def _bind_problems(address: object, runtime: RuntimeKind) -> Iterator[Problem]:
         hint = "use an address of this machine, such as 192.168.1.5, or 0.0.0.0 for all of them"
         yield Problem("bind", f"{address!r} is not an IPv4 address", hint)
     if runtime == "docker":
-        yield Problem("bind", "is for local processes", "use --expose ADDRESS for containers, or --runtime process")
+        yield Problem(
+            "bind", "is only for local processes", "use --expose ADDRESS for containers, or --runtime process"
+        )
 
 
 def _count_problems(name: str, value: object, low: int, high: int) -> Iterator[Problem]:
     hint = f"use {low} to {high}"
     if not isinstance(value, int) or isinstance(value, bool):
-        yield Problem(name, f"{value!r} is not a whole number", hint)
+        yield Problem(name, f"{value!r} is not an integer", hint)
     elif value < low:
         yield Problem(name, f"{value} is less than {low}", hint)
     elif value > high:
-        limit = f"a cluster has at most {MAX_NODES} nodes, primaries and replicas together"
+        limit = f"a cluster has at most {MAX_NODES} nodes, primaries and replicas combined"
         yield Problem(name, f"{value} is too many: {limit}", hint)
 
 
@@ -515,7 +517,7 @@ def _topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem(
             "nodes",
             f"{spec.nodes} is too few for a primary with {plural(replicas, 'replica')}: that takes {shard_size} nodes",
-            f"counts that work: {valid_counts}",
+            f"valid node counts: {valid_counts}",
         )
         return
     if primaries < spec.min_primaries:
@@ -540,7 +542,7 @@ def _extra_replica_problems(spec: ClusterSpec) -> Iterator[Problem]:
     for ref in spec.extra_replica_of:
         if primary_index(spec, ref) is None:
             hint = f"primaries are {node_name(spec.name, 0)} to {node_name(spec.name, primaries - 1)}"
-            yield Problem("extra_replica_of", f"{ref!r} is not a primary of this plan", hint)
+            yield Problem("extra_replica_of", f"{ref!r} is not a primary in this plan", hint)
 
 
 def _port_problems(spec: ClusterSpec) -> Iterator[Problem]:
@@ -552,18 +554,20 @@ def _port_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("base_port", f"{port} is not a port", f"use 1 to {highest}")
     elif port > highest:
         nodes = plural(spec.nodes, "node")
-        message = f"{port} is too high for {nodes}: each also needs the port {BUS_OFFSET} above its own"
+        message = f"{port} is too high for {nodes}: each also needs a bus port at PORT + {BUS_OFFSET}"
         yield Problem("base_port", message, f"use 1 to {highest}")
 
 
 def _replication_topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
     if spec.nodes != spec.replicas_each + 1:
-        message = f"one primary with {plural(spec.replicas_each, 'replica')} is not {plural(spec.nodes, 'server')}"
-        yield Problem("nodes", message, "leave out --nodes or --replicas")
+        message = (
+            f"one primary with {plural(spec.replicas_each, 'replica')} does not make {plural(spec.nodes, 'server')}"
+        )
+        yield Problem("nodes", message, "omit --nodes or --replicas")
     if spec.extra_replica_of:
-        yield Problem("extra_replica_of", "is only for clusters", "use --replicas")
+        yield Problem("extra_replica_of", "applies only to clusters", "use --replicas")
     if spec.min_primaries > 1:
-        yield Problem("min_primaries", f"--mode {spec.mode} has one primary", "leave out --min-primaries")
+        yield Problem("min_primaries", f"--mode {spec.mode} has one primary", "omit --min-primaries")
 
 
 def _replication_port_problems(spec: ClusterSpec) -> Iterator[Problem]:
@@ -578,7 +582,7 @@ def _replication_port_problems(spec: ClusterSpec) -> Iterator[Problem]:
             yield Problem(name, f"{first} leaves no room for {plural(count, 'port')}", f"use 1 to {highest}")
         elif not used.isdisjoint(ports):
             shared = min(used.intersection(ports))
-            yield Problem(name, f"a server has the port {shared}", f"use {max(used) + 1}, or leave it out")
+            yield Problem(name, f"a server already uses port {shared}", f"use {max(used) + 1}, or omit it")
         used.update(ports)
 
 

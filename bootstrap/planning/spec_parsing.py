@@ -49,13 +49,13 @@ def expand_primaries(raw: Mapping[str, object]) -> dict[str, Any]:
         return values
     primaries = _parse_field("primaries", values.pop("primaries"))
     if not is_between(primaries, 1, MAX_NODES):
-        raise SpecError([Problem("primaries", f"{primaries!r} is not a number of primaries", f"use 1 to {MAX_NODES}")])
+        raise SpecError([Problem("primaries", f"{primaries!r} is not a valid primary count", f"use 1 to {MAX_NODES}")])
     if values.get("mode") in get_args(ReplicationMode):
         if primaries > 1:
-            raise SpecError([Problem("primaries", f"--mode {values['mode']} has one primary", "leave it out")])
+            raise SpecError([Problem("primaries", f"--mode {values['mode']} has one primary", "omit it")])
         return values
     if "nodes" in values:
-        raise SpecError([Problem("primaries", "cannot be combined with --nodes", "leave out one of them")])
+        raise SpecError([Problem("primaries", "cannot be combined with --nodes", "omit one of them")])
     if values.get("replicas") is None:
         # As with --nodes, there are replicas by default only if they can take over automatically.
         values["replicas"] = 1 if primaries >= _PRIMARIES_FOR_FAILOVER else 0
@@ -128,7 +128,7 @@ def _file_field_hint(name: str) -> str:
     if name in _FIELDS_OF_FLAGS:
         return f"in a file, write `{_FIELDS_OF_FLAGS[name]}`"
     if name in _FLAGS_WITHOUT_FIELD:
-        return f"this cannot be in a file: pass the flag, as in `valkey-bootstrap --{name.replace('_', '-')} ...`"
+        return f"this cannot be set in a file: pass the flag, as in `valkey-bootstrap --{name.replace('_', '-')} ...`"
     return _unknown_field_hint(name)
 
 
@@ -141,7 +141,7 @@ def _unknown_field_hint(name: str) -> str:
 
     if _is_secret_field(name):
         return (
-            "secrets cannot be in this file: pass them with flags, as in `valkey-bootstrap --generate-password`, or"
+            "secrets cannot be set in this file: pass them with flags, as in `valkey-bootstrap --generate-password`, or"
             " with the pytest fixture `valkey_cluster_login`"
         )
     if name in ("seed", "load", "data"):

@@ -49,7 +49,7 @@ class Network:
         size = subnet.num_addresses // 2 - _RESERVED_ADDRESSES
         if not 0 <= index < size:
             raise Conflict(
-                f"the network {self.name} has no address for node {index}: it has room for the nodes 0 to {size - 1}",
+                f"the network {self.name} has no address for node {index}: it has room for nodes 0 to {size - 1}",
                 code="network-full",
                 hint="remove a node first, or create a larger cluster with another name",
             )
@@ -87,7 +87,7 @@ def choose_network(cluster: str, nodes: int, taken: Sequence[str]) -> Network:
             if not any(subnet.overlaps(other) for other in occupied):
                 return make_network(cluster, subnet)
     raise Conflict(
-        f"no subnet for {nodes} nodes is free in {POOL} and {FALLBACK_POOL}",
+        f"no free subnet for {nodes} nodes in {POOL} or {FALLBACK_POOL}",
         code="no-free-subnet",
         hint="remove unused networks: `docker network prune`",
     )

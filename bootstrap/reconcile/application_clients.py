@@ -52,7 +52,7 @@ class _RoleFinder(_SentinelFinder):
             with suppress(redis.ConnectionError, redis.TimeoutError):
                 if _is_primary(node.role()):
                     return _address_of(node)
-        raise redis.sentinel.MasterNotFoundError(f"no server of {service_name!r} is a primary")
+        raise redis.sentinel.MasterNotFoundError(f"no primary found for {service_name!r}")
 
 
 class _AsyncSentinelFinder(_AddressMapping, redis.asyncio.sentinel.Sentinel):
@@ -73,7 +73,7 @@ class _AsyncRoleFinder(_AsyncSentinelFinder):
             with suppress(redis.ConnectionError, redis.TimeoutError):
                 if _is_primary(await node.role()):
                     return _address_of(node)
-        raise redis.asyncio.sentinel.MasterNotFoundError(f"no server of {service_name!r} is a primary")
+        raise redis.asyncio.sentinel.MasterNotFoundError(f"no primary found for {service_name!r}")
 
 
 def _is_primary(role: Sequence[object]) -> bool:

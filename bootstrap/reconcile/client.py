@@ -257,10 +257,10 @@ class NodeConnection(NodeClient, StreamingClient):
         header = _SNAPSHOT_HEADER.fullmatch(line)
         if header is None:
             reason = line.decode(errors="replace").removeprefix("-").partition(", with args")[0]
-            hint = "the user needs the permissions +psync and +replconf, and a replica its primary"
+            hint = "grant the user +psync and +replconf; for a replica, check the link to its primary"
             is_transient = reason.startswith(("NOMASTERLINK", "NOPRIMARYLINK", "LOADING", "BUSY"))
             error_type = Unreachable if is_transient else SnapshotRefused
-            raise error_type(f"{self.address} sends no snapshot: {reason}", code="refused", hint=hint)
+            raise error_type(f"{self.address} did not send a snapshot: {reason}", code="refused", hint=hint)
         return header
 
     async def _exchange(
@@ -322,7 +322,7 @@ class NodeConnection(NodeClient, StreamingClient):
         await stream.send([("PING",)], seconds)
         reply = await stream.receive(seconds)
         if reply != "PONG" and not isinstance(reply, ServerError):
-            raise Unreachable(f"{self.address} is no Valkey server, so it does not get the password")
+            raise Unreachable(f"{self.address} is not a Valkey server, so the password was not sent")
         user = self._credentials.username
         password = self._credentials.password or ""
         command = ("AUTH", user, password) if user else ("AUTH", password)
@@ -335,10 +335,10 @@ class NodeConnection(NodeClient, StreamingClient):
         reason = escape_control_chars(str(reply))
         if reason.startswith(_AUTH_ERRORS):
             _code, _, reason = reason.partition(" ")
-        return Unreachable(f"{self.address} refuses the login: {mid_sentence(reason)}", code="login-failed")
+        return Unreachable(f"{self.address} rejects the credentials: {mid_sentence(reason)}", code="login-failed")
 
     def _reply_timeout_error(self) -> Unreachable:
-        return Unreachable(f"{self.address} does not answer in time", code="no-answer")
+        return Unreachable(f"{self.address} does not respond in time", code="no-answer")
 
     async def _diagnose_timeout(self, *, connected: bool) -> Unreachable:
         if self._credentials.tls:
@@ -346,41 +346,43 @@ class NodeConnection(NodeClient, StreamingClient):
             if probe_result != "not connected":
                 await self._verify_peer()
             if probe_result == "answered":
-                return Unreachable(f"{self.address} answers in plain text, not in TLS", code="tls")
+                return Unreachable(f"{self.address} responds in plaintext, not TLS", code="tls")
             # The kernel accepts connections for a frozen server, which then never completes the handshake.
             connected = connected or probe_result == "connected"
         if not connected:
             # Packets are being dropped, or the host is down.
-            return Unreachable(f"{self.address} accepts no connection in time", code="no-connection")
+            return Unreachable(f"{self.address} does not accept the connection in time", code="no-connection")
         return self._reply_timeout_error()
 
     def _connection_error(self, error: Exception, last_reply: Reply) -> Unreachable:
         # A server that refuses a client sends the reason, and then closes the connection.
         refusal = last_reply.text if isinstance(last_reply, ServerError) else ""
         if refusal.startswith("DENIED"):
-            message = f"{self.address} is in protected mode: it accepts only clients on its own machine"
+            message = f"{self.address} is in protected mode: it accepts only local clients"
             return Unreachable(message, code="protected")
         if "max number of clients" in refusal:
-            return Unreachable(f"{self.address} accepts no more clients: `maxclients` is reached", code="full")
+            return Unreachable(f"{self.address} has reached its client limit (`maxclients`)", code="full")
         unreachable = Unreachable(f"{self.address} cannot be reached: {_describe_error(error)}")
         return self._tls_error(error) or unreachable
 
     def _tls_error(self, error: Exception) -> Unreachable | None:
         if isinstance(error, ssl.SSLCertVerificationError):
             reason = mid_sentence(error.verify_message)
-            return Unreachable(f"{self.address} shows a certificate that is not accepted: {reason}", code="certificate")
+            return Unreachable(
+                f"{self.address} presents a certificate that fails verification: {reason}", code="certificate"
+            )
         cert_required = isinstance(error, ssl.SSLError) and "CERTIFICATE_REQUIRED" in str(error.reason)
         cert_missing = self._credentials.tls and not self._credentials.certificate
         if cert_required or (cert_missing and isinstance(error, ConnectionResetError)):
             # The server sends a TLS alert and closes the connection. The client may see either event first.
             message = (
-                f"{self.address} closes the connection: it may require a client certificate (--tls-cert, --tls-key)"
+                f"{self.address} closed the connection: it may require a client certificate (--tls-cert, --tls-key)"
             )
             return Unreachable(message)
         if isinstance(error, ssl.SSLError) and _CLIENT_CERTIFICATE_ALERT.search(str(error.reason)):
             return Unreachable(f"{self.address} rejects the client certificate `{self._credentials.certificate}`")
         if isinstance(error, ssl.SSLError):
-            return Unreachable(f"{self.address} does not answer in TLS", code="tls")
+            return Unreachable(f"{self.address} does not respond over TLS", code="tls")
         return None
 
 

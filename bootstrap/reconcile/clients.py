@@ -212,7 +212,7 @@ def _reply_errors(command: Command, reply: Reply) -> Iterator[ServerError]:
 def _rejection_message(command: Command, error: ServerError) -> str:
     # The code of a function library has many lines. The first one names the library.
     first_line, _, _ = " ".join(mask_command(command)).partition("\n")
-    return f"refused `{first_line}`: {error.text}"
+    return f"rejected `{first_line}`: {error.text}"
 
 
 def _failure_code(failed: Mapping[str, str], unreachable: Mapping[str, BootstrapError]) -> str:

@@ -282,7 +282,7 @@ def deleted_error(cluster: str, spec: ClusterSpec | None = None) -> NodeFailed:
     if spec is not None:
         shape = f"--nodes {spec.nodes}" if spec.mode == "cluster" else f"--mode {spec.mode}"
         hint += f": `valkey-bootstrap create {cluster} {shape} --replicas {spec.replicas_each}`"
-    return NodeFailed(f'the cluster "{cluster}" was deleted meanwhile', code="removed", hint=hint)
+    return NodeFailed(f'the cluster "{cluster}" was deleted in the meantime', code="removed", hint=hint)
 
 
 def external_deployment(name: str, access: Access, nodes: tuple[Node, ...]) -> Deployment:
@@ -343,12 +343,12 @@ def resolve_node(ref: str | int, nodes: Sequence[Node], ids: Mapping[str, str] |
     matches = _matching_nodes(text, nodes, ids or {})
     if not matches:
         names = listing([node.name for node in nodes], 12)
-        raise UsageError(f"no node {text!r}", code="no-such-node", hint=f"nodes: {names}")
+        raise UsageError(f"node {text!r} not found", code="no-such-node", hint=f"nodes: {names}")
     if len(matches) > 1:
         raise UsageError(
-            f"{text!r} fits several nodes: {listing([node.name for node in matches])}",
+            f"{text!r} matches several nodes: {listing([node.name for node in matches])}",
             code="ambiguous-node",
-            hint="give more characters of the node id",
+            hint="specify more characters of the node ID",
         )
     return matches[0]
 

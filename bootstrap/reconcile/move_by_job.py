@@ -56,8 +56,8 @@ async def _query_with_retries(clients: Clients, node: str, command: Command, on_
             if not isinstance(reply, ServerError):
                 return reply
             if not reply.text.startswith(("BUSY", "LOADING")):
-                raise migration_error(f"{node} refused `{' '.join(command)}`: {reply}", node, reply.text)
-            on_progress(0, f"{node} answers {reply}")
+                raise migration_error(f"{node} rejected `{' '.join(command)}`: {reply}", node, reply.text)
+            on_progress(0, f"{node} responds with {reply}")
         except Unreachable as error:
             if error.code not in TIMEOUT_CODES:
                 raise
@@ -127,7 +127,7 @@ class JobFormatter:
         state = job.state.replace("-", " ").replace("_", " ")
         message = f"{plural(count(job.slots), 'slot')}, {state}"
         if job.state == "waiting-to-snapshot":
-            message += ", while another child process of the server saves data"
+            message += ", while another child process is saving data"
         elif "snapshot" in job.state:
             seconds = now - seen.since
             if seconds > 1:
@@ -212,7 +212,7 @@ class AtomicMigrator:
                 f"{waiting[-1]} does not show {move.target} as the owner of the {plural(move.count, 'slot')} that"
                 f" {move.source} has sent",
                 waiting[-1],
-                "shows another owner",
+                "shows a different owner",
             )
 
     async def _shows_new_owner(self, node: str, move: SlotMove) -> bool:

@@ -263,10 +263,10 @@ class KeyMigrator:
             if counts == before:
                 stuck = slots_text(counts)
                 raise migration_error(
-                    f"{self.endpoints.source.name} still has keys of {stuck}, but does not list them:"
-                    " they have expired, and are not deleted",
+                    f"{self.endpoints.source.name} still has keys in {stuck}, but does not list them:"
+                    " they have expired but have not been deleted",
                     self.endpoints.source.name,
-                    f"still has keys of {stuck}",
+                    f"still has keys in {stuck}",
                 )
 
     async def _sweep(self, counts: Mapping[int, int]) -> None:
@@ -341,7 +341,7 @@ class KeyMigrator:
                 return
             error = reply
         raise migration_error(
-            f"{sender.name} could not send keys of slot {slot} to {target.name}: {error}", sender.name, error.text
+            f"{sender.name} could not send keys in slot {slot} to {target.name}: {error}", sender.name, error.text
         )
 
 
@@ -382,7 +382,7 @@ async def _drain_stray_slot(endpoints: MigrationEndpoints, slot: int, on_progres
         if not count:
             return
         if count == before:
-            message = f"{node.name} still has keys of slot {slot}, which {endpoints.target.name} owns"
+            message = f"{node.name} still has keys in slot {slot}, which {endpoints.target.name} owns"
             raise migration_error(message, node.name, f"{count} keys")
         before = count
         sent = await _send_stray_keys(endpoints, slot)
@@ -398,7 +398,7 @@ async def _send_stray_keys(endpoints: MigrationEndpoints, slot: int) -> int:
         with_timeout(migrate_command(endpoints.target_address, endpoints.credentials, keys), SLOW_MIGRATE_SECONDS)
     )
     if isinstance(reply, ServerError) and "BUSYKEY" not in reply.text:
-        message = f"{node.name} could not send keys of slot {slot} to {owner.name}: {reply}"
+        message = f"{node.name} could not send keys in slot {slot} to {owner.name}: {reply}"
         raise migration_error(message, node.name, reply.text)
     # Clients may have changed the keys that the owner already had, so the copies at this node are deleted.
     exists_replies = await owner.run_checked([("EXISTS", key) for key in keys])

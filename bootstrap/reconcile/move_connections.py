@@ -57,7 +57,7 @@ class MigrationConnection:
     def check_reply(self, command: RawCommand, reply: Reply) -> None:
         if isinstance(reply, ServerError):
             command_line = " ".join(arg if isinstance(arg, str) else "KEY" for arg in command)
-            raise migration_error(f"{self.name} refused `{command_line}`: {reply.text}", self.name, reply.text)
+            raise migration_error(f"{self.name} rejected `{command_line}`: {reply.text}", self.name, reply.text)
 
 
 @dataclass(frozen=True, slots=True)

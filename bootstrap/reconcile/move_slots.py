@@ -171,7 +171,7 @@ def same_server_hint(cluster: Deployment) -> str:
     """Return a hint on how to run the same server version on all nodes, or "" for external servers."""
     if cluster.runtime is None:
         return ""
-    return f"first give all nodes the same server: `valkey-bootstrap restart {cluster.name}`"
+    return f"first run the same server binary on all nodes: `valkey-bootstrap restart {cluster.name}`"
 
 
 async def _job_capable_nodes(clients: Clients, nodes: Mapping[str, NodeView]) -> set[str]:
@@ -196,7 +196,7 @@ def _require_views(views: Views, names: Collection[str]) -> dict[str, NodeView]:
 def _absence_reason(view: View | None) -> str:
     if isinstance(view, PollFailure):
         return view.reason
-    return "is not a node of a cluster"
+    return "is not a cluster node"
 
 
 async def finish_pending_moves(
@@ -291,7 +291,7 @@ class _MigrationProgress:
 def _track_progress(phase: PhaseReporter, seconds: float, retry_hint: str) -> Iterator[_MigrationProgress]:
     """Raise `NotConverged` if the block makes no progress for `seconds`. Add a resume hint to its errors."""
     progress = _MigrationProgress(phase, seconds)
-    resume_hint = f"{retry_hint}: it finishes the move; `valkey-bootstrap doctor` says what is wrong"
+    resume_hint = f"{retry_hint}, which finishes the migration; run `valkey-bootstrap doctor` to see what is wrong"
     try:
         with progress.scope:
             yield progress
@@ -304,5 +304,5 @@ def _track_progress(phase: PhaseReporter, seconds: float, retry_hint: str) -> It
         message = f"no slot or key has moved for {seconds:g} s"
         if progress.text:
             message += f": {progress.text}"
-        hint = f"let clients write less, and {retry_hint}" if progress.is_blocked_by_writes else resume_hint
+        hint = f"reduce the write load and {retry_hint}" if progress.is_blocked_by_writes else resume_hint
         raise NotConverged(message, hint=hint)

@@ -210,7 +210,7 @@ class Credentials:
                 raise UsageError(
                     f"the client certificate `{self.certificate}` cannot be used: {error.strerror or error}",
                     code="bad-certificates",
-                    hint="give PEM files that belong together: --tls-cert FILE --tls-key FILE; if the key has a"
+                    hint="pass a matching pair of PEM files: --tls-cert FILE --tls-key FILE; if the key has a"
                     " passphrase, add --tls-key-password-file FILE",
                 ) from error
         return context
@@ -258,8 +258,8 @@ def auth_kwargs(credentials: Credentials) -> dict[str, Any]:
 
 def not_pem_error(description: str) -> UsageError:
     """Return the error for a certificate that was passed in a non-PEM format, or as a file path."""
-    hint = "give the content of a PEM file, which contains `-----BEGIN CERTIFICATE-----`"
-    return UsageError(f"the {description} is not PEM text", code="bad-certificates", hint=hint)
+    hint = "pass the contents of a PEM file, including `-----BEGIN CERTIFICATE-----`"
+    return UsageError(f"the {description} is not in PEM format", code="bad-certificates", hint=hint)
 
 
 class StreamingClient(Protocol):
@@ -388,13 +388,13 @@ def parse_poll(replies: Sequence[Reply]) -> View:
     try:
         return make_view({**info, **cluster_info}, state, str(nodes), slots, functions)
     except ValueError as error:
-        return PollFailure(f"its replies cannot be read: {error}", "garbage")
+        return PollFailure(f"its replies cannot be parsed: {error}", "garbage")
 
 
 def failure_from_reply(error: ServerError) -> PollFailure:
     """Return the view of a node that replied to a poll with an error."""
     if error.text.startswith(("NOAUTH", "WRONGPASS")):
-        return PollFailure(f"refuses the login: {error.text}", "login")
+        return PollFailure(f"rejects the credentials: {error.text}", "login")
     if error.text.startswith("NOPERM"):
-        return PollFailure(f"refuses a command: {error.text}", "forbidden")
+        return PollFailure(f"rejects a command: {error.text}", "forbidden")
     return PollFailure.busy(error.text)

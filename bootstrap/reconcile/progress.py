@@ -62,7 +62,7 @@ def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[RoundCallback]:
         PhaseLabels("slots", "Assigning 16384 slots", "Assigned 16384 slots"): ("coverage",),
         PhaseLabels("meet", f"Connecting {nodes}", f"Connected {nodes}"): ("unknown", "link"),
         PhaseLabels("replicas", f"Syncing {replicas}", f"Synced {replicas}"): ("belief", "replication"),
-        PhaseLabels("agree", "Waiting for every node to say ok", "Every node reports ok"): (
+        PhaseLabels("agree", "Waiting for every node to report ok", "Every node reports ok"): (
             ("state", "flag", "stranger", "open", "address", "hidden")
         ),
     }

@@ -38,7 +38,7 @@ async def check_modules(plan: Plan, clients: Clients) -> None:
             f"{node} {reason}" if len(failed) == 1 else f"{len(failed)} nodes have not loaded all modules",
             code="module-missing",
             nodes=failed,
-            hint=f"restart the servers, which loads them again: `valkey-bootstrap restart {plan.name}`",
+            hint=f"restart the servers to reload the modules: `valkey-bootstrap restart {plan.name}`",
         )
 
 
@@ -95,7 +95,7 @@ async def verify_container_network(plan: Plan, layout: Layout, clients: Clients)
         for target, address in targets:
             written, reply, _ = await clients.run(source, *network_probe_commands(key, address))
             if isinstance(written, ServerError):
-                raise NodeFailed(f"{source} refused SET: {written}", code="proof-failed", nodes={source: str(written)})
+                raise NodeFailed(f"{source} rejected SET: {written}", code="proof-failed", nodes={source: str(written)})
             if not (isinstance(reply, ServerError) and "Target instance replied" in reply.text):
                 failed[target] = f"cannot be reached at {address} from {source}: {reply}"
     if failed:
@@ -103,7 +103,7 @@ async def verify_container_network(plan: Plan, layout: Layout, clients: Clients)
             f"other containers cannot reach {plural(len(failed), 'node')} at the announced address",
             code="proof-failed",
             nodes=failed,
-            hint="check the firewall of this machine, and that the announced name leads to it inside containers, too",
+            hint="check this machine's firewall, and that the announced hostname also resolves to it in containers",
         )
 
 
@@ -155,7 +155,7 @@ async def _verify_write(commands: Sequence[Command], address: Address, connect: 
     replies = await run_with_retries(commands, address, connect)
     for command, reply in zip(commands, replies, strict=True):
         if isinstance(reply, ServerError):
-            raise NodeFailed(f"{address} refused {command[0]}: {reply.text}", code="proof-failed")
+            raise NodeFailed(f"{address} rejected {command[0]}: {reply.text}", code="proof-failed")
     _written, value, _deleted = replies
     if value != "1":
         raise NodeFailed(f"{address} returned {value!r} for a key that was just written", code="proof-failed")

@@ -34,7 +34,7 @@ async def repair_slots(
     try:
         repairs = plan_slot_repairs(views, await _count_keys(clients, views))
     except ValueError as error:
-        raise NodeFailed(f"the list of half moved slots cannot be read: {error}", code="garbage") from error
+        raise NodeFailed(f"cannot parse the list of open slots: {error}", code="garbage") from error
     connector = MigrationConnector(deployment, responding_servers(views))
     closing = _group_repairs((step.node, step.owner, step.slot) for step in repairs if isinstance(step, MarkStable))
     claimed = _group_repairs((step.node, step.node, step.slot) for step in repairs if isinstance(step, ClaimSlot))
@@ -103,11 +103,11 @@ def stuck_error(stuck: Sequence[StuckSlot], cluster: str, down: Sequence[str], r
     for slot in stuck:
         reasons.setdefault(slot.node, []).append(slot.reason)
     first = stuck[0]
-    more = f"; {len(stuck) - 1} more slots are half moved" if len(stuck) > 1 else ""
+    more = f"; {len(stuck) - 1} more slots are partially migrated" if len(stuck) > 1 else ""
     hint = f"see what is wrong: `valkey-bootstrap doctor {cluster}`"
     if any(slot.needs_unresponsive for slot in stuck):
         remove = f"`valkey-bootstrap remove-node {' '.join(down)} --lose-data --fewer-replicas -c {cluster}`"
-        hint = f"start {listing(down)}, and {retry_hint}; or give up the keys there: {remove}"
+        hint = f"start {listing(down)} and {retry_hint}; or discard the keys stored there: {remove}"
     return NodeFailed(
         f"{first.node} {first.reason}{more}",
         code="open-slots",

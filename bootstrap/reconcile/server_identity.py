@@ -99,4 +99,4 @@ class _PeerVerifier:
             holders = await self._runtime.port_holders([address.port])
             holder = holders.get(address.port, holder)
         hint = f"free the port, then run `valkey-bootstrap start {self._record.name}`"
-        return ForeignServer(f"{address} is held by {holder}", hint=hint)
+        return ForeignServer(f"{address} is in use by {holder}", hint=hint)

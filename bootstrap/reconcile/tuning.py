@@ -172,7 +172,7 @@ async def external_override(
         )
     except RuntimeUnavailable as error:
         # Without a journal, killing this process would lose the original settings, so change none.
-        reporter.emit("note.made", message=f"{error.message}: this takes longer than usual")
+        reporter.emit("note.made", message=f"{error.message}: this will take longer than usual")
         return ConfigOverride({}, {name: {} for name in clients.names}, timing)
     return ConfigOverride(temporary, originals, timing, journal)
 
@@ -194,7 +194,7 @@ async def read_journals(clients: Clients) -> tuple[dict[str, str], list[JournalE
 
 def _warn_refused(names: Sequence[str], reporter: Reporter) -> None:
     if names:
-        reporter.warn(f"`CONFIG` is not allowed on {listing(names)}: this takes longer than usual")
+        reporter.warn(f"`CONFIG` is not allowed on {listing(names)}: this will take longer than usual")
 
 
 async def fetch_run_ids(clients: Clients) -> dict[str, str]:
@@ -301,8 +301,8 @@ class PingTuner:
         self._timing = SLOW_GOSSIP
         reason = "some nodes suspect others of having failed"
         if self._round_trip > SLOW_SECONDS:
-            reason = f"the servers are overloaded, the last answers took {self._round_trip:.2f} s"
-        self._reporter.emit("note.made", message=f"{reason}: continuing more slowly")
+            reason = f"the servers are overloaded (the last responses took {self._round_trip:.2f} s)"
+        self._reporter.emit("note.made", message=f"{reason}: slowing down")
         for key, value in ((NODE_TIMEOUT, SLOW_GOSSIP.timeout), (PING_INTERVAL, SLOW_GOSSIP.ping)):
             await self._set_config(
                 [name for name in self._clients.names if self._override.is_overridden(name, key)], key, value
@@ -334,7 +334,7 @@ async def restore_settings(override: ConfigOverride, clients: Clients, reporter:
         raise NodeFailed(
             f"temporary settings were not restored on {listing(list(failures))}",
             code="settings-not-restored",
-            hint="run the same command again: it restores them",
+            hint="run the same command again to restore them",
             nodes=failures,
         )
 
@@ -391,7 +391,7 @@ async def _restore(override: ConfigOverride, clients: Clients, reporter: Reporte
     """Restore the settings, and return the remaining failures by node. With `retry`, busy nodes are retried."""
     # After an error, an observer that raises must not abort the restore, so its exceptions are ignored.
     emit = reporter.emit if retry else reporter.emit_safely
-    failures = dict.fromkeys(clients.names, f"no answer within {RESTORE_SECONDS:g} s")
+    failures = dict.fromkeys(clients.names, f"no response within {RESTORE_SECONDS:g} s")
     with anyio.move_on_after(RESTORE_SECONDS):
         while True:
             failures, busy = await _restore_once(override, clients, emit)
@@ -422,7 +422,7 @@ async def _restore_once(override: ConfigOverride, clients: Clients, emit: Callab
         _, write_errors = await run_per_node(commands, lambda name: clients.run(name, *commands[name]))
         emit("settings.restored", nodes=len(commands))
         unrestored, read_errors = await _find_unrestored(override, clients)
-    failures = dict.fromkeys(read_errors, "cannot be asked")
+    failures = dict.fromkeys(read_errors, "cannot be queried")
     for name, values in unrestored.items():
         failures[name] = ", ".join(f"{key} is not {value}" for key, value in values.items())
     errors = [*read_errors.values(), *(error for name, error in write_errors.items() if name in unrestored)]
@@ -477,7 +477,7 @@ async def read_settings(name: str, clients: Clients, keys: Iterable[str]) -> dic
     replies = await clients.run(name, *(("CONFIG", "GET", key) for key in keys))
     refusals = [str(reply) for reply in replies if isinstance(reply, ServerError)]
     if any(message.startswith("BUSY") for message in refusals):
-        raise Unreachable(f"{name} answers {refusals[0]}", code="no-answer")
+        raise Unreachable(f"{name} responds with {refusals[0]}", code="no-answer")
     if refusals:
         return None
     # The reply for an unknown setting is an empty list.

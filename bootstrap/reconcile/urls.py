@@ -97,7 +97,7 @@ def parse_url(url: str) -> ServerUrl:
         address = Address.parse(host if has_port else f"{host}:{_DEFAULT_PORT}")
         db_index = int(database) if database else None
     except ValueError:
-        raise _invalid_url_error(scheme, "has no valid host, port or database") from None
+        raise _invalid_url_error(scheme, "has an invalid host, port or database") from None
     user, password = _split_userinfo(userinfo)
     credentials = Credentials(
         password=password or options.get("password"),
@@ -115,7 +115,7 @@ def parse_url(url: str) -> ServerUrl:
 
 def _invalid_url_error(scheme: str, reason: str) -> UsageError:
     # Do not echo the URL: if the `@` is missing, the credentials are parsed as the host.
-    return UsageError(f"`{scheme}://...` {reason}", code="bad-address", hint=f"write {URL_SYNTAX}")
+    return UsageError(f"`{scheme}://...` {reason}", code="bad-address", hint=f"use {URL_SYNTAX}")
 
 
 def _split_userinfo(userinfo: str) -> tuple[str, str]:
@@ -142,5 +142,5 @@ def refuse_database(refs: Iterable[str], command: str) -> None:
     """Raise `UsageError` if a URL selects a database, since `command` would silently use another one."""
     for url in map(parse_url, filter(is_url, refs)):
         if url.database:
-            hint = "leave the database out of the URL; `valkey-bootstrap cli` runs commands in any database"
+            hint = "omit the database from the URL; `valkey-bootstrap cli` runs commands in any database"
             raise UsageError(f"`{command}` cannot select database {url.database}", code="bad-address", hint=hint)

@@ -33,9 +33,9 @@ async def read_users(clients: Clients) -> dict[str, dict[str, AclRules]]:
 def _parse_users(node: str, reply: Reply) -> dict[str, AclRules]:
     if isinstance(reply, list) and all(str(line).startswith("user ") for line in reply):
         return parse_acl_list(reply)
-    reason = reply.text if isinstance(reply, ServerError) else "its reply is no list of users"
+    reason = reply.text if isinstance(reply, ServerError) else "its reply is not a list of users"
     raise NodeFailed(
-        f"{node} refused `ACL LIST`: {reason}", code="refused", hint="the user that logs in needs the permission +acl"
+        f"{node} rejected `ACL LIST`: {reason}", code="refused", hint="grant +acl to the user you authenticate as"
     )
 
 

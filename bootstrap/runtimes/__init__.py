@@ -70,7 +70,7 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Runt
     flag = next((name for name in ("server", "bind") if getattr(spec, name) is not None), "")
     if flag and not (await list_clusters("auto", state_root=spec.state_root, name=spec.name)).clusters:
         processes = runtime_for(spec, "process", owner=owner)
-        return RuntimeChoice(processes, f"servers run as local processes, because --{flag} was given")
+        return RuntimeChoice(processes, f"servers run as local processes because --{flag} was passed")
     needs_containers = container_only_flag(spec) or not platforms.has_local_processes()
     try:
         from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime

@@ -61,7 +61,7 @@ class Record:
         server_path: the path of the server binary, or the name of the image.
         server_modules: the paths of the modules that the image loads automatically.
         folder: the cluster's directory, or "" for containers.
-        owner: the process that owns the cluster (see `daemons.owner_info`). Empty if there is no owner.
+        owner: the process that owns the cluster. Empty if there is no owner.
         orphan: whether the owning process has exited.
         announcement: how the containers announce themselves to clients, or None for local processes.
         network: the container network, or None for local processes.

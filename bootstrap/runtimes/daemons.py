@@ -70,7 +70,7 @@ def spawn_server(server: str, arguments: Sequence[str], directory: Path) -> int:
         raise RuntimeUnavailable(
             f"cannot start {server}: {(error.strerror or str(error)).lower()}",
             code="server-not-started",
-            hint="see whether a limit on processes or memory is reached: `ulimit -a`",
+            hint="check your process and memory limits: `ulimit -a`",
         ) from error
     finally:
         os.close(log)

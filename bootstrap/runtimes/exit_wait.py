@@ -46,5 +46,5 @@ async def wait_for_exit(
     raise NodeFailed(
         f"{node} did not stop within {timeout:g} s",
         code="does-not-end",
-        hint=f"see what keeps it busy: `valkey-bootstrap logs {node}`",
+        hint=f"check what it is doing: `valkey-bootstrap logs {node}`",
     )

@@ -17,7 +17,7 @@ from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 if TYPE_CHECKING:
     from filelock import FileLock
 
-ROOT_HINT = "choose another folder with --state-root"
+ROOT_HINT = "choose another directory with --state-root"
 
 
 @asynccontextmanager
@@ -47,7 +47,7 @@ def _acquire(root: Path, file: str, name: str) -> tuple[FileLock, bool]:
         raise Conflict(
             f'another command is working on the cluster "{name}"',
             code="busy",
-            hint="run the same command again when the other one has ended",
+            hint="run the same command again when the other one finishes",
         ) from None
     except OSError as error:
         raise state_error(root, error) from error
@@ -74,7 +74,7 @@ def create_state_root(root: Path) -> bool:
         if root.is_dir():
             return False
         raise RuntimeUnavailable(
-            f"cannot store files in {root}: it is not a folder", code="state-root", hint=ROOT_HINT
+            f"cannot store files in {root}: it is not a directory", code="state-root", hint=ROOT_HINT
         ) from None
     except OSError as error:
         raise state_error(root, error) from error
@@ -93,7 +93,7 @@ def state_error(path: Path, error: OSError) -> RuntimeUnavailable:
         owner = existing.stat().st_uid
         user = platforms.user_id()
         if owner != user:
-            reason = f"{existing} belongs to user {owner}, and this is user {user}"
+            reason = f"{existing} is owned by user {owner}, but this command is running as user {user}"
             hint = (
                 f"{ROOT_HINT}; or make user {user} the owner of this one; or for a container: `docker run --user "
                 f"{owner}`, in Kubernetes `fsGroup: {user}`"

@@ -150,11 +150,13 @@ class ProcessRuntime:
         try:
             return find_server(self._requested_server)
         except RuntimeUnavailable as error:
-            error.message = f'the server of "{record.name}" is gone: {record.server} was at {record.server_path}'
-            error.cli_hint = "put it back, or install another one on the PATH"
+            error.message = (
+                f'the server binary for "{record.name}" is missing: {record.server} was at {record.server_path}'
+            )
+            error.cli_hint = "restore it, or install another one on the PATH"
             if record.discovery.has_slots:
                 error.cli_hint = (
-                    f"put it back, or name another one: `valkey-bootstrap upgrade {record.name} --server PATH`"
+                    f"restore it, or switch to another: `valkey-bootstrap upgrade {record.name} --server PATH`"
                 )
             raise
 
@@ -416,8 +418,8 @@ class ProcessRuntime:
             raise Conflict(
                 f"the record {directory / RECORD_FILE} cannot be read: {error}",
                 code="bad-record",
-                hint="use the version of valkey-bootstrap that wrote it, or, if no server runs there, move "
-                f"the folder away: `mv {shlex.quote(str(directory))} {shlex.quote(f'{directory}.old')}`",
+                hint="use the version of valkey-bootstrap that wrote it, or, if no server is running there, move "
+                f"the directory aside: `mv {shlex.quote(str(directory))} {shlex.quote(f'{directory}.old')}`",
             ) from error
         node_dirs = {directory / node.name: node.name for node in record.nodes}
         record = replace(
@@ -436,7 +438,7 @@ class ProcessRuntime:
             shutil.rmtree(leftover)
         if cluster_dir.exists():
             raise Conflict(
-                f"the folder {cluster_dir} exists, and valkey-bootstrap did not create it",
+                f"the directory {cluster_dir} exists, but valkey-bootstrap did not create it",
                 code="folder-taken",
                 hint="choose another --name or --state-root",
             )
@@ -504,9 +506,9 @@ def _check_not_running_elsewhere(node_dir: Path) -> None:
         if not daemons.is_in_use(node_dir):
             return
     raise Conflict(
-        f"{node_dir.name} runs on another machine, in another container, or as another user",
+        f"{node_dir.name} is running on another machine, in another container, or as another user",
         code="runs-elsewhere",
-        hint=f"first stop it there: `valkey-bootstrap stop {node_dir.parent.name}`",
+        hint=f"stop it there first: `valkey-bootstrap stop {node_dir.parent.name}`",
     )
 
 
@@ -551,7 +553,7 @@ def _ports_lock(root: Path, *, timeout: float = 30) -> Iterator[None]:
         lock.acquire(timeout=timeout)
     except Timeout:
         raise Conflict(
-            f"another valkey-bootstrap command has been choosing ports for more than {timeout:g} s",
+            f"another valkey-bootstrap command has been allocating ports for more than {timeout:g} s",
             code="busy",
             hint="run the same command again",
         ) from None

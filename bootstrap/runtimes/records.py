@@ -313,7 +313,7 @@ def load_record(text: str, *, runtime: str, directory: str) -> Record:
         check_types(document, _RECORD_SCHEMA)
         return _parse_record(migrate_record(document), runtime, directory)
     except (KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"it is not the record of a cluster: {error!r}") from error
+        raise ValueError(f"it is not a cluster record: {error!r}") from error
 
 
 def _parse_record(document: Mapping[str, Any], runtime: str, directory: str) -> Record:
@@ -409,7 +409,7 @@ def _parse_node(document: dict[str, Any]) -> PlannedNode:
 
 def _parse_slot_range(bounds: list[int]) -> SlotRange:
     if len(bounds) != 2 or not bounds[0] <= bounds[1] < SLOTS:
-        raise ValueError(f"{bounds!r} is not a range of slots")
+        raise ValueError(f"{bounds!r} is not a slot range")
     return bounds[0], bounds[1]
 
 

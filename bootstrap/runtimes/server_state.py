@@ -12,9 +12,9 @@ ProbeOutcome = Literal["open", "refused", "silent", "unreachable", "unresolvable
 """The outcome of a connection attempt. ``silent`` means a timeout, for example because a firewall drops packets."""
 
 OUTCOME_PHRASES: Mapping[ProbeOutcome, str] = {
-    "open": "answers",
+    "open": "responds",
     "refused": "refuses connections",
-    "silent": "does not answer",
+    "silent": "does not respond",
     "unreachable": "cannot be reached",
     "unresolvable": "cannot be resolved",
 }

@@ -132,7 +132,7 @@ def load_faults(document: Any) -> tuple[tuple[InjectedFault, ...], BeforeFaults]
     faults = []
     for fault in document["faults"]:
         if fault["kind"] not in get_args(FaultName):
-            raise ValueError(f"{fault['kind']!r} is no fault")
+            raise ValueError(f"{fault['kind']!r} is not a known fault")
         faults.append(InjectedFault(fault["kind"], tuple(fault["nodes"]), fault["at"], fault["undo"]))
     shards = {primary: tuple(replicas) for primary, replicas in document["shards"].items()}
     owners = {int(slot): owner for slot, owner in document["owners"].items()}

@@ -29,6 +29,7 @@ from valkey_bootstrap.testing.slot_moves import keys_in_slot, migrate_keys, migr
 from valkey_bootstrap.testing.users import NEW_USER_RULES, add_passwords, apply_rules
 
 FAKE_SERVER = ServerInfo("valkey", (9, 1, 2), "fake-valkey-server")
+"""The server version that the fakes report by default."""
 
 
 USED_MEMORY = 3_000_000

@@ -96,14 +96,14 @@ class FakeServers:
         if server is None:
             raise Unreachable(f"{address} cannot be reached: connection refused")
         if server.paused or server.hangs:
-            raise Unreachable(f"{address} does not answer in time", code="no-answer")
+            raise Unreachable(f"{address} does not respond in time", code="no-answer")
         user = credentials.username or "default"
         password = credentials.password
         if user not in server.users or not can_authenticate(server.rules_of(user), password):
-            raise Unreachable(f"{address} refuses the login: Authentication required.", code="login-failed")
+            raise Unreachable(f"{address} rejects the credentials: Authentication required.", code="login-failed")
         if password and user == "default" and not server.passwords:
             message = "AUTH <password> called without any password configured for the default user."
-            raise Unreachable(f"{address} refuses the login: {message}", code="login-failed")
+            raise Unreachable(f"{address} rejects the credentials: {message}", code="login-failed")
         return server
 
     def answer(self, server: FakeServer, command: Command) -> Reply:

@@ -6,7 +6,7 @@ Tests run the steps from `next_steps` against a simulation, starting from every 
 No time passes in a simulation. Gossip, and anything else that takes seconds on real servers, completes before the next
 query, unless a test delays it.
 
-The simulation reproduces the race that the plan's epochs avoid ("Config epochs: the trap" in docs/formation.md). A peer
+The simulation reproduces the race that the plan's epochs avoid (see docs/internals/formation.md). A peer
 ignores what a node announces about itself if its config epoch is lower than the one the peer has stored
 (`clusterProcessPacket` in cluster_legacy.c). If two nodes with equal epochs meet, one of them bumps its own
 (`clusterHandleConfigEpochCollision`). Real servers hit the race only if messages arrive in an unlucky order. Simulated

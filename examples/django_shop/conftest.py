@@ -5,5 +5,5 @@ from valkey_bootstrap.blocking import Cluster
 
 @pytest.fixture(autouse=True)
 def seed_data(valkey_run_cluster: Cluster) -> None:
-    """Let every test begin with the data of seed.txt, whatever the test before it has done."""
+    """Restore the data in seed.txt before each test."""
     valkey_run_cluster.reset()

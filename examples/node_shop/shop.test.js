@@ -16,7 +16,7 @@ async function cluster(...words) {
 
 before(() => client.connect());
 after(() => client.destroy());
-// Every test begins with the data of seed.txt, whatever the test before it has done.
+// Restore the data in seed.txt before each test.
 beforeEach(() => cluster("reset"));
 
 for (const attempt of [1, 2]) {

@@ -1,6 +1,6 @@
 """Measures how long clusters take to form, with this project and with ``valkey-cli --cluster create``.
 
-Run by scripts/bench. docs/benchmarks.md describes the measurements.
+Run by scripts/bench. docs/reference/benchmarks.md describes the measurements.
 
 - `witness` decides when a cluster is ready. `formation` is one measurement, and `series` repeats it. `cold` measures
   the whole command.

@@ -1,4 +1,4 @@
-"""The benchmark CLI; see docs/benchmarks.md."""
+"""The benchmark CLI; see docs/reference/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def bench(
 
 @bench.command()
 def page() -> None:
-    """Run every measurement that docs/benchmarks.md shows, and write the results into that page."""
+    """Run every measurement that docs/reference/benchmarks.md shows, and write the results into that page."""
     run_page(log_progress)
 
 
@@ -145,7 +145,7 @@ def machine_() -> None:
     click.echo(f"date      {str(about['date']).partition('T')[0]}")
     click.echo(f"machine   {about['cores']} cores of {machine.cpu_model()}, {machine.total_memory_gib()} GiB")
     click.echo(f"system    {about['system']} {str(about['kernel']).partition('-')[0]} on {about['architecture']}")
-    click.echo(f"programs  Python {about['python']}, Valkey {server}, valkey-cli {cli}")
+    click.echo(f"software  Python {about['python']}, Valkey {server}, valkey-cli {cli}")
 
 
 @bench.command()

@@ -42,7 +42,7 @@ def run_image(image: str, base: str, runs: int, log: Callable[[str], None]) -> l
                 starts.append(start)
     except DockerException as error:
         raise BenchmarkError(
-            f"{image} cannot be measured: {error}", "docs/air-gapped.md says how to build it"
+            f"{image} cannot be measured: {error}", "docs/reference/image.md explains how to build it"
         ) from error
     return [
         f"seconds until healthy     {spread(start.seconds for start in starts)}",

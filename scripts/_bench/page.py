@@ -1,4 +1,4 @@
-"""Runs all benchmarks in docs/benchmarks.md, and writes the results into that page.
+"""Runs all benchmarks in docs/reference/benchmarks.md, and writes the results into that page.
 
 The page defines the benchmarks: each block that begins with ``$ scripts/bench`` holds a command and its output.
 """
@@ -13,10 +13,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 from scripts._bench.failures import BenchmarkError
+from scripts._bench.summary import summary_rows
 
 PROJECT = Path(__file__).parents[2]
-PAGE = PROJECT / "docs" / "benchmarks.md"
+PAGE = PROJECT / "docs/reference/benchmarks.md"
 BLOCK = re.compile(r"^```\n\$ scripts/bench (?P<arguments>[^\n]+)\n(?P<output>.*?)^```$", re.MULTILINE | re.DOTALL)
+SUMMARY = re.compile(r"(?<=\| Task \| Median \|\n\|---\|---\|\n)(?:\|.*\n)*")
 
 
 def with_new_results(page: str, measure: Callable[[str], str]) -> str:
@@ -27,6 +29,12 @@ def with_new_results(page: str, measure: Callable[[str], str]) -> str:
         return f"```\n$ scripts/bench {block['arguments']}\n{output}\n```"
 
     return BLOCK.sub(update_block, page)
+
+
+def with_new_summary(page: str) -> str:
+    """Return the page, with the table at its top derived from the blocks."""
+    outputs = {block["arguments"]: block["output"] for block in BLOCK.finditer(page)}
+    return SUMMARY.sub(summary_rows(outputs), page)
 
 
 def run_page(log: Callable[[str], None]) -> None:
@@ -47,4 +55,6 @@ def run_page(log: Callable[[str], None]) -> None:
             )
         return result.stdout
 
+    # The results are written first, so that they are kept if a figure of the summary is missing.
     PAGE.write_text(with_new_results(PAGE.read_text(), measure))
+    PAGE.write_text(with_new_summary(PAGE.read_text()))

@@ -40,7 +40,7 @@ def run_sentinel(rounds: int, server: str) -> list[str]:
             seconds, ports = _time_create(server, directory)
             ours.append(seconds)
             theirs.append(_time_manual_setup(server, Path(directory), ports))
-    cases = {"valkey-bootstrap create": median(ours), "by hand": median(theirs)}
+    cases = {"valkey-bootstrap create": median(ours), "manual setup": median(theirs)}
     return [
         f"{'medians':26} {'seconds':>8} {'ratio':>6}",
         *(f"{case:26} {seconds:8.2f} {seconds / median(ours):6.1f}" for case, seconds in cases.items()),

@@ -77,8 +77,8 @@ def exit_codes() -> dict[str, set[int]]:
 
 
 def causes() -> list[str]:
-    """Return the causes in the table of docs/doctor.md."""
-    table = (PROJECT / "docs" / "doctor.md").read_text().partition("## Causes")[2].partition("\n## ")[0]
+    """Return the causes in the table of docs/reference/doctor.md."""
+    table = (PROJECT / "docs/reference/doctor.md").read_text().partition("## Causes")[2].partition("\n## ")[0]
     cells = re.findall(r"^\| (.+?) \|", table, re.MULTILINE)
     return [cause for cell in cells for cause in re.findall(r"`(.+?)`", cell)]
 
@@ -114,10 +114,17 @@ def problems() -> list[str]:
         documented = explained_causes if subpackage == "doctor" else explained
         other = not WORD.fullmatch(name) or any(fnmatch(name, pattern) for pattern in KNOWN["other_words"])
         if not other and name not in documented and f"server-{name}" not in documented:
-            location = "docs/doctor.md if it is a cause" if subpackage == "doctor" else f"{toml} if it is an error code"
+            location = (
+                "docs/reference/doctor.md if it is a cause"
+                if subpackage == "doctor"
+                else f"{toml} if it is an error code"
+            )
             messages.append(f"explain {name} in {location}; otherwise add it to `other_words` in {toml}")
     literals = {text for _, node in _ast_nodes() for text in _string_literals(node)}
     obsolete = [name for name in explained if not literals & {name, COMPOSED.sub("", name)}]
     return sorted(
-        {*messages, *(f"remove {name} from {toml} or docs/doctor.md: the source lacks it" for name in obsolete)}
+        {
+            *messages,
+            *(f"remove {name} from {toml} or docs/reference/doctor.md: the source lacks it" for name in obsolete),
+        }
     )

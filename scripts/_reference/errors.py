@@ -1,4 +1,4 @@
-"""Generates docs/errors.md from the error codes in the source, and their meanings in codes.toml."""
+"""Generates docs/reference/errors.md from the error codes in the source, and their meanings in codes.toml."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ INTRODUCTION = """\
 
 <!-- Written by scripts/reference from the source and scripts/_reference/codes.toml. Do not edit. -->
 
-An error begins with `error: what happened (code)`. Then it shows what each node said, and `hint:` lines that say what
-to do in your case. The code stays the same in later versions, so programs can rely on it. If `doctor` printed the word
-in parentheses, see [its causes](doctor.md#causes) instead.
+An error starts with `error: what happened (code)`, followed by details for each node and by `hint:` lines. Codes are
+stable across versions, so scripts can rely on them; the wording is not. If `doctor` printed the code, see
+[its causes](doctor.md#causes) instead.
 
 ## Exit codes
 
-| exit code | meaning |
+| Exit code | Meaning |
 |---|---|
-| 0 | done, or nothing to do |
-| 1 | unexpected: a bug, or the result cannot be written to stdout |
-| 2 | wrong usage, or an impossible cluster |
-| 3 | servers cannot be started here: no engine, no image, no server binary, or no place for their state |
-| 4 | conflict: something belongs to others, another command works on the cluster, or data would be lost |
-| 5 | a server died, refused a command or could not be reached |
-| 6 | not ready in time |
-| 7 | not healthy (`status --exit-code` and `doctor`) |
-| 130, 143 | interrupted by SIGINT or SIGTERM |
+| 0 | Success, or nothing to do |
+| 1 | Unexpected error: a bug, or stdout is not writable |
+| 2 | Invalid usage, or an impossible cluster |
+| 3 | Servers cannot be started here: no engine, image, server binary or state directory |
+| 4 | Conflict: a resource belongs to something else, another command holds the lock, or data would be lost |
+| 5 | A server died, rejected a command or was unreachable |
+| 6 | Timed out before the cluster was ready |
+| 7 | Not healthy (`status --exit-code` and `doctor`) |
+| 130, 143 | Interrupted by SIGINT or SIGTERM |
 
-[`run`](automation.md#a-cluster-for-one-command) returns the exit code of its command.
+[`run`](../guides/scripts.md#a-cluster-for-one-command) returns the exit code of its command.
 
 ## Error codes
 
-| code | exit code | meaning, and what helps |
+| Code | Exit code | Cause and fix |
 |---|---|---|
 """
 

@@ -1,4 +1,4 @@
-"""Generates docs/flags.md from the commands' help."""
+"""Generates docs/reference/commands.md from the commands' help."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ INTRODUCTION = """\
 
 <!-- Written by scripts/reference from the help of the commands. Do not edit. -->
 
-This page has what `valkey-bootstrap COMMAND --help` prints, for all commands. Flags that several commands share are at
-its end; if a command lists one of them itself, that row counts. A variable such as `_NODES` is short for
-`VALKEY_BOOTSTRAP_NODES`. [cli.md](cli.md) explains CLUSTER, NODE, and how flags, variables and files combine.
+This page collects `valkey-bootstrap COMMAND --help` for every command. Shared flags are listed at the end; a command's
+own entry for a flag takes precedence. Environment variables are abbreviated: `_NODES` means `VALKEY_BOOTSTRAP_NODES`.
+See also [CLUSTER and NODE](cli.md#clusters-and-nodes), and [Configuration](configuration.md).
 """
 
 SHARED = {
     # Heading -> a command, and those of its flags that other commands have, too.
-    "Flags for a new cluster": (
+    "Cluster creation flags": (
         "create",
         """--nodes --replicas --cluster --base-port --zones --runtime --image --pull --announce --announce-host
         --audience --no-publish --expose --bind --insecure --ephemeral --password-file --generate-password --user
         --acl-file --tls --tls-ca --tls-cert --tls-key --tls-key-password-file --memory --server --module --set
         --extra-replica-of --min-primaries --state-root --config""",
     ),
-    "Flags that find a cluster": ("status", "--cluster --config --runtime --state-root"),
-    "Flags for the login": (
+    "Cluster selection flags": ("status", "--cluster --config --runtime --state-root"),
+    "Authentication flags": (
         "status",
         "--password-file --user --tls --tls-ca --tls-cert --tls-key --tls-key-password-file",
     ),
-    "Flags for changes": ("rebalance", "--dry-run --timeout --slots-at-once"),
-    "Flags for the output": ("status", "--output --json --quiet --progress --color --verbose"),
+    "Topology change flags": ("rebalance", "--dry-run --timeout --slots-at-once"),
+    "Output flags": ("status", "--output --json --quiet --progress --color --verbose"),
 }
 
 Rows = dict[str, str]
@@ -98,7 +98,7 @@ def _row(option: click.Option, context: click.Context) -> str:
 
 
 def _table(rows: Rows) -> str:
-    return "| flag | meaning | default | variable |\n|---|---|---|---|\n" + "".join(rows.values())
+    return "| Flag | Description | Default | Variable |\n|---|---|---|---|\n" + "".join(rows.values())
 
 
 def _link(heading: str) -> str:

@@ -69,9 +69,9 @@ async def test_an_unresponsive_server_is_a_poll_failure(world: ContractWorld) ->
     async with world.client(plan.nodes[0].addresses.control) as client:
         await client.run(("PING",))
         await world.runtime.control(world.name, world.node(0), "pause")
-        assert await client.poll() == PollFailure("does not answer in time", "no-answer")
+        assert await client.poll() == PollFailure("does not respond in time", "no-answer")
         for within in (None, 0.1):
-            with pytest.raises(Unreachable, match="does not answer in time") as caught:
+            with pytest.raises(Unreachable, match="does not respond in time") as caught:
                 await client.run_raw(("PING",), within=within)
             assert caught.value.code == "no-answer"
         await world.runtime.control(world.name, world.node(0), "resume")
@@ -86,13 +86,13 @@ async def test_an_authentication_failure_has_its_own_code(world: ContractWorld, 
     assert await world.ask(plan, 0, "CONFIG", "SET", "requirepass", "right") == "OK"
     where = plan.nodes[0].addresses.control
     async with world.client(where, password) as client:
-        with pytest.raises(Unreachable, match="refuses the login") as caught:
+        with pytest.raises(Unreachable, match="rejects the credentials") as caught:
             await client.run(("PING",))
         assert caught.value.code == "login-failed"
         view = await client.poll()
         assert isinstance(view, PollFailure)
         assert view.code == "login"
-        assert view.reason.startswith("refuses the login")
+        assert view.reason.startswith("rejects the credentials")
         async with world.client(where, "right") as other:
             assert await other.run(("PING",)) == ["PONG"]
             assert isinstance(await other.poll(), NodeView)
@@ -100,7 +100,7 @@ async def test_an_authentication_failure_has_its_own_code(world: ContractWorld, 
         if password is None:
             assert await client.run(("PING",)) == ["PONG"], "no late reply to the poll"
             return
-        with pytest.raises(Unreachable, match="refuses the login: AUTH <password> called without any password"):
+        with pytest.raises(Unreachable, match="rejects the credentials: AUTH <password> called without any password"):
             await client.run(("PING",))
 
 
@@ -119,7 +119,11 @@ async def test_servers_that_are_not_ready_are_reachable(world: ContractWorld) ->
 
         async def is_loading() -> bool:
             view = await client.poll()
-            return isinstance(view, PollFailure) and view.code == "busy" and view.reason.startswith("answers LOADING ")
+            return (
+                isinstance(view, PollFailure)
+                and view.code == "busy"
+                and view.reason.startswith("responds with LOADING ")
+            )
 
         await eventually(lacks_its_primary)
         await world.launch(plan.name, plan.nodes[0])

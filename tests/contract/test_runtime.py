@@ -231,7 +231,7 @@ async def test_a_paused_node_runs_and_does_not_respond(world: ContractWorld) -> 
     plan = await world.started()
     await world.runtime.control(world.name, world.node(0), "pause")
     assert await world.runs(0)
-    with pytest.raises(Unreachable, match="does not answer in time") as caught:
+    with pytest.raises(Unreachable, match="does not respond in time") as caught:
         await world.ask(plan, 0, "PING")
     assert caught.value.code == "no-answer"
     assert await world.ask(plan, 1, "PING") == "PONG"
@@ -244,7 +244,7 @@ async def test_a_node_can_be_paused_and_resumed_twice(world: ContractWorld) -> N
     for _ in range(2):
         await world.runtime.control(world.name, world.node(0), "pause")
     await world.launch(world.name, plan.nodes[0])
-    with pytest.raises(Unreachable, match="does not answer in time"):
+    with pytest.raises(Unreachable, match="does not respond in time"):
         await world.ask(plan, 0, "PING")
     for _ in range(2):
         await world.runtime.control(world.name, world.node(0), "resume")

@@ -132,7 +132,7 @@ def test_three_steps_make_the_three_modes(job):
 
 def test_a_switch_that_is_neither_true_nor_false_fails_the_step(job):
     done = job.use_action(mode="sentinel", **{"sentinel-auth": "maybe"})
-    assert (done.returncode, done.stderr) == (2, "error: the input sentinel-auth is neither true nor false\n")
+    assert (done.returncode, done.stderr) == (2, "error: the sentinel-auth input must be true or false\n")
 
 
 @pytest.mark.parametrize(("version", "image"), [("8.99", "valkey/valkey:8.99"), ("redis-7.99", "redis:7.99")])
@@ -140,5 +140,5 @@ def test_an_unavailable_version_fails_the_step(job, version, image):
     job.environment["VALKEY_BOOTSTRAP_PULL"] = "never"
     done = job.use_action(version=version)
     assert done.returncode == 3
-    assert f"the image {image} is missing" in done.stderr
+    assert f"the image {image} was not found locally" in done.stderr
     assert not (job.workspace / "GITHUB_OUTPUT").exists()

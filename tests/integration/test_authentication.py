@@ -91,7 +91,7 @@ def test_external_servers_need_the_password(protected, password_file: Path, tmp_
     where = protected.nodes()[2]["addresses"]["host"]
     # With another state root, the servers count as external.
     other = Command(tmp_path / "other")
-    assert "give the password with --password-file" in other.fails(5, "status", where)
+    assert "pass the password with --password-file" in other.fails(5, "status", where)
     for subcommand in ("status", "doctor", "wait"):
         other.ok(subcommand, where, "--password-file", password_file)
 
@@ -104,7 +104,7 @@ def test_another_password_is_refused(protected, tmp_path: Path) -> None:
     assert done.returncode == 7
     sentinels = {"process": 3, "docker": 1}[protected.runtime] if protected.mode == "sentinel" else 0
     assert f"{sentinels} of {4 + sentinels} nodes" in done.stdout
-    assert "refuses the login" in done.stdout
+    assert "rejects the credentials" in done.stdout
     assert "(login-differs)" in protected.fails(4, *FOUR, "--acl-file", acl_file(tmp_path, "someone"))
 
 
@@ -121,10 +121,10 @@ def test_a_lost_password_can_be_given_again(protected, password_file: Path) -> N
     kept = Path(protected.json("status")["login"]["password_file"])
     kept.unlink()
     protected.error(2, "password-missing", *FOUR)
-    assert protected("status").stdout.count("refuses the login") + protected("status").stdout.count("NOAUTH") > 0
+    assert protected("status").stdout.count("rejects the credentials") + protected("status").stdout.count("NOAUTH") > 0
     done = protected("doctor")
     assert done.returncode == 7
-    title = "no node accepts the login" if protected.mode == "cluster" else "the servers need a password"
+    title = "no node accepts the credentials" if protected.mode == "cluster" else "the servers require a password"
     assert done.stdout.count(f"{title} (login-refused)") == 1
     assert done.stdout.count("✗") == 1
     protected.ok("status", "--exit-code", "--password-file", password_file)
@@ -212,7 +212,7 @@ def test_an_acl_file_with_saved_changes(command: Command, tmp_path: Path, versio
             client.execute_command("ACL", "SETUSER", "ops", "resetpass", ">new")
             client.execute_command("ACL", "SAVE")
     command.ok("stop")
-    assert "the password that the ACL file has" in command.fails(5, "start")
+    assert "the password from the ACL file" in command.fails(5, "start")
     Command(command.root, {"VALKEY_BOOTSTRAP_PASSWORD": "new"}).ok("create")
     command.ok("status", "--exit-code")
 
@@ -235,7 +235,7 @@ def test_an_acl_file_that_servers_refuse(
     own = Command(command.root, {"VALKEY_BOOTSTRAP_PASSWORD": "x", "TMPDIR": str(tmp_path)})
     flags = ("--acl-file", file, "--base-port", "auto", "--server", find_server(version))
     stderr = own.fails(5, "--mode", mode, "--nodes", 1, *flags)
-    assert f"it refuses its ACL file: {words}" in stderr
+    assert f"it rejected its ACL file: {words}" in stderr
     assert "needle" not in stderr
     command.assert_nothing_left()
 
@@ -255,10 +255,10 @@ def test_a_user_that_the_acl_file_disables(command: Command, tmp_path: Path, mod
             ("--generate-password",),
             {"VALKEY_BOOTSTRAP_PASSWORD": "x"},
             2,
-            "--generate-password: cannot be combined with a password of your own",
+            "--generate-password: cannot be combined with your own password",
         ),
-        (("--user", "app"), {}, 2, "the user app needs a password, but none is given"),
-        (("--user", "a b"), {}, 2, "'a b' is not the name of a user"),
+        (("--user", "app"), {}, 2, "the user app needs a password, but none was specified"),
+        (("--user", "a b"), {}, 2, "'a b' is not a valid username"),
         ((), {"VALKEY_BOOTSTRAP_PASSWORD": "a\nrequirepass x"}, 2, "control characters"),
         (("--acl-file", "/nonexistent/acl"), {}, 2, "`/nonexistent/acl` cannot be read"),
         (("--acl-file", "/dev/null"), {}, 2, "needs a password"),
@@ -380,4 +380,4 @@ def test_a_dry_run_promises_no_third_password(processes):
     processes.ok("set", "--generate-password")
     [step] = processes.json("set", "--generate-password", "--dry-run")["steps"]
     assert step["text"] == "keeps its password"
-    assert "no further password is generated" in processes.stderr("set", "--generate-password")
+    assert "not generating another password" in processes.stderr("set", "--generate-password")

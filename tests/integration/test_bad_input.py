@@ -43,8 +43,8 @@ def script(path: Path, body: str) -> Path:
         (("--nodes", -1), ["--nodes: -1 is less than 1"]),
         (("--replicas", -1), ["--replicas: -1 is less than 0"]),
         (("--nodes", 2_000_000), ["--nodes: 2000000 is too many: a cluster has at most 1000 nodes"]),
-        (("--nodes", "many"), ["--nodes: 'many' is not a whole number"]),
-        (("--nodes", "6.5"), ["--nodes: '6.5' is not a whole number"]),
+        (("--nodes", "many"), ["--nodes: 'many' is not an integer"]),
+        (("--nodes", "6.5"), ["--nodes: '6.5' is not an integer"]),
         (
             ("--nodes", 4, "--replicas", 1, "--min-primaries", 3),
             ["make 2 primaries, but --min-primaries is 3", "use 6 nodes or more"],
@@ -60,15 +60,15 @@ def script(path: Path, body: str) -> Path:
         (("--nodes", 6, "--base-port", 55536), ["--base-port: 55536 is too high for 6 nodes", "use 1 to 55530"]),
         (("--nodes", 6, "--base-port", 55531), ["--base-port: 55531 is too high for 6 nodes", "use 1 to 55530"]),
         (("--base-port", "some"), ["--base-port: 'some' is not a port"]),
-        (("--name", "../x"), ["--name: '../x' is not a name", "lower-case letters"]),
-        (("--name", ""), ["--name: '' is not a name"]),
-        (("--name", "A"), ["--name: 'A' is not a name"]),
-        (("--zones", "a,a"), ["--zones: the same zone is named twice"]),
+        (("--name", "../x"), ["--name: '../x' is not a valid name", "lowercase letters"]),
+        (("--name", ""), ["--name: '' is not a valid name"]),
+        (("--name", "A"), ["--name: 'A' is not a valid name"]),
+        (("--zones", "a,a"), ["--zones: the same zone is listed twice"]),
         (("--set", "port=1"), ["--set: port is reserved", "use --base-port"]),
         (("--set", "requirepass=secret"), ["--set: requirepass is reserved"]),
         (("--set", "maxmemory"), ["--set: 'maxmemory' has no value", "KEY=VALUE"]),
-        (("--set", "maxmemory=1\nport 1"), ["the value of maxmemory must be text of one line"]),
-        (("--set", "max memory=1"), ["'max memory' is not the name of a server setting"]),
+        (("--set", "maxmemory=1\nport 1"), ["the value of maxmemory must be a single line"]),
+        (("--set", "max memory=1"), ["'max memory' is not a valid setting name"]),
         (("--runtime", "podman"), ["--runtime: 'podman' is not one of", "auto or docker or process"]),
         (("--survey",), ["--survey needs --dry-run"]),
     ],
@@ -191,7 +191,7 @@ def test_a_server_that_never_responds(command: Command, tmp_path: Path) -> None:
     body = f'if [ "$1" = --version ]; then echo "{VERSION_LINE}"; else cd "${{1%/*}}" && exec sleep 60; fi'
     path = script(tmp_path / "valkey-server", body)
     stderr = assert_fails_cleanly(command, 6, "--nodes", 2, "--replicas", 0, *AUTO, "--server", path, "--timeout", 1)
-    assert "2 servers did not answer within 1 s" in stderr
+    assert "2 servers did not respond within 1 s" in stderr
 
 
 # A bus port behind a firewall.
@@ -213,7 +213,7 @@ def blocked(port: int, *target: str) -> Iterator[None]:
 @pytest.mark.parametrize(
     ("target", "words"),
     [
-        (("DROP",), "does not answer"),
+        (("DROP",), "does not respond"),
         (("REJECT",), "refuses connections"),
         (("REJECT", "--reject-with", "tcp-reset"), "refuses connections"),
     ],
@@ -258,7 +258,7 @@ def test_a_directory_that_this_tool_did_not_create(command: Command) -> None:
     directory.mkdir(parents=True)
     (directory / "diary.txt").write_text("dear diary")
     stderr = command.fails(4, "--nodes", 3, *AUTO)
-    assert f"the folder {directory} exists, and valkey-bootstrap did not create it" in stderr
+    assert f"the directory {directory} exists, but valkey-bootstrap did not create it" in stderr
     assert "hint: choose another --name" in stderr
     assert "nothing to delete" in command("delete", "--name", "valkey").stderr
     assert [path.name for path in command.root.iterdir()] == ["valkey"]
@@ -286,7 +286,7 @@ def test_a_state_root_that_is_a_file(command: Command, tmp_path: Path) -> None:
         for args in (("--nodes", 3, *AUTO), ("delete", "--name", "valkey")):
             stderr = command.fails(3, *args, "--state-root", root)
             assert "cannot store files in" in stderr
-            assert "hint: choose another folder with --state-root" in stderr
+            assert "hint: choose another directory with --state-root" in stderr
     assert file.read_text() == "text"
 
 

@@ -140,7 +140,7 @@ async def test_a_verification_write_without_a_reply_is_tried_again(tmp_path: Pat
             if written:
                 assert await one == ["OK"]
             else:
-                with pytest.raises(Unreachable, match="does not answer in time"):
+                with pytest.raises(Unreachable, match="does not respond in time"):
                     await one
         assert relayed.opened == MAX_ATTEMPTS
     finally:
@@ -163,7 +163,7 @@ async def test_nodes_that_did_not_respond_are_queried_again(tmp_path: Path, sile
         if there:
             assert isinstance(views["late"], NodeView)
         else:
-            assert views["late"] == PollFailure("does not answer in time", "no-answer")
+            assert views["late"] == PollFailure("does not respond in time", "no-answer")
     finally:
         servers.close()
 
@@ -183,6 +183,8 @@ async def test_a_connect_timeout_is_not_reported_as_a_late_reply() -> None:
             each.setblocking(False)
             each.connect_ex(full.getsockname())
         async with open_clients(connector(timeout=0.3), {"node": Address(*full.getsockname())}) as clients:
-            assert await clients.poll() == {"node": PollFailure("accepts no connection in time", "no-connection")}
+            assert await clients.poll() == {
+                "node": PollFailure("does not accept the connection in time", "no-connection")
+            }
         for each in waiting:
             each.close()

@@ -80,14 +80,14 @@ def test_an_older_binary_is_refused_and_another_one_can_be_named(processes, prog
     servers = rig.running()
     program.install("valkey-8.1")
     for words in starting_commands(rig):
-        assert "put valkey 9.1" in rig.error(4, "older-server", *words)
+        assert "reinstall valkey 9.1" in rig.error(4, "older-server", *words)
     assert rig.running() == servers
 
     rig.ok("stop")
     stderr = rig.error(4, "older-server", "start")
     assert ("damaged" in stderr, rig.running()) == (False, {})
     assert (" upgrade " in stderr) == (rig.mode == "cluster")
-    assert "put valkey 9.1" in rig("doctor").stdout
+    assert "reinstall valkey 9.1" in rig("doctor").stdout
     start_with_newer_binary(rig, program)
     assert rig.kept()
 
@@ -111,7 +111,7 @@ def test_a_newer_binary_is_announced_and_nodes_of_both_can_be_reshaped(processes
     rig.fill()
     program.install("valkey-9.1")
     stderr = rig.stderr("restart", "--node", 0)
-    assert (stderr.count("takes the place of valkey 8.1"), stderr.count("cannot be undone")) == (1, 1)
+    assert (stderr.count("replaces valkey 8.1"), stderr.count("cannot be undone")) == (1, 1)
     assert running_servers(rig) == ["valkey 8.1", "valkey 9.1"]
     assert re.fullmatch(r"valkey 9\.1\.\d+, valkey 8\.1\.\d+", rig.listed()["server"])
     assert re.search(r"^valkey 8\.1\.\d+: valkey1$", rig.ok("status"), re.MULTILINE)
@@ -123,7 +123,7 @@ def test_a_newer_binary_is_announced_and_nodes_of_both_can_be_reshaped(processes
     rig.ok("upgrade", "--server", program.path)
     assert [name for name, pid in rig.running().items() if pid != before[name]] == ["valkey1"]
     assert (running_servers(rig), rig.kept()) == (["valkey 9.1"] * 3, True)
-    assert "takes the place" not in rig.stderr("restart", "--node", 1)
+    assert "replaces" not in rig.stderr("restart", "--node", 1)
 
 
 def test_nodes_that_lack_a_setting_restart_and_grow_beside_newer_ones(processes, program):
@@ -137,7 +137,7 @@ def test_nodes_that_lack_a_setting_restart_and_grow_beside_newer_ones(processes,
     assert rig.kept()
     # Now it is the cluster's binary: there is no notice, and a failed node could be rolled back.
     assert "warning: new nodes" not in rig.stderr("add-node")
-    assert "put back" not in rig.stderr("upgrade", "--server", find_server("valkey-9.1"))
+    assert "rolled back" not in rig.stderr("upgrade", "--server", find_server("valkey-9.1"))
 
 
 @pytest.mark.sampled("standalone")
@@ -190,7 +190,7 @@ def test_a_first_node_that_fails_after_its_start_is_rolled_back(processes, progr
     lost = """! grep -q '^cluster-enabled' "$1" || set -- "$1" --cluster-preferred-endpoint-type hostname"""
     program.install_wrapper("Valkey server v=9.1.0", "valkey-9.1", lost)
     stderr = rig.fails(6, "upgrade", "--server", program.path, "--timeout", 6)
-    assert ("runs as before" in stderr, "damaged" in stderr) == (True, False), stderr
+    assert ("is running as before" in stderr, "damaged" in stderr) == (True, False), stderr
     rig.assert_well()
     assert (running_servers(rig), rig.kept()) == (["valkey 8.1"] * 2, True)
 
@@ -210,7 +210,7 @@ def test_a_server_that_is_newer_than_the_tables_is_queried(processes, program, t
     # It lacks two settings that the table expects, and writes the old format.
     future = program.install_wrapper("Valkey server v=12.0.0", "valkey-8.1")
     stderr = rig.stderr("upgrade", "--server", future)
-    assert "it is not known whether this can be undone" in stderr
+    assert "this may not be reversible" in stderr
     rig.ok("save", tmp_path / "backup")
     ask(rig.ports()[0], "FLUSHALL")
     rig.ok("load", tmp_path / "backup")

@@ -72,7 +72,7 @@ def test_a_refusal_is_a_reply_and_an_exit_code(made: Command) -> None:
     assert done.returncode == 5
     assert len([line for line in done.stdout.splitlines() if "error: MOVED" in line]) == 4
     assert "(no-such-node)" in made.fails(2, "call", "--node", "nobody", "PING")
-    assert "the command for the nodes is missing" in made.fails(2, "call")
+    assert "no command specified" in made.fails(2, "call")
     assert "cannot be combined" in made.fails(2, "call", "--primaries", "--replicas", "PING")
 
 
@@ -80,7 +80,7 @@ def test_a_refusal_is_a_reply_and_an_exit_code(made: Command) -> None:
 def test_a_slow_command_has_more_time_than_a_connection(made: Command) -> None:
     slow = ("--node", 0, "WAIT", 9, 2100)
     assert made.ok("call", *slow).split() == ["valkey0", "primary", "2"]
-    assert "does not answer in time" in made("call", "--timeout", 0.2, *slow).stdout
+    assert "does not respond in time" in made("call", "--timeout", 0.2, *slow).stdout
 
 
 # Failover.

@@ -231,7 +231,7 @@ def test_status_by_address(cluster: Command, tmp_path: Path) -> None:
         assert {node["id"] for node in by_address["nodes"]} == {node["id"] for node in members}
         assert (by_address["health"], by_address["runtime"]) == ("ok", runtime)
     stderr = cluster.fails(2, "status", "--name", "valkey", address(members[2]))
-    assert "one cluster is expected, and 2 are named" in stderr
+    assert "expected one cluster, got 2" in stderr
 
 
 @pytest.mark.parametrize("verb", ["status", "wait", "doctor"])
@@ -292,7 +292,7 @@ def test_settings_of_flags_override_those_of_the_file(command: Command, tmp_path
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("nodes = ", "is not TOML"),
+        ("nodes = ", "is not valid TOML"),
         ("knots = 3", "knots: no such field"),
         ('nodes = "many"', "cluster.toml`, nodes: 'many'"),
         ('state_root = "state"', "use --state-root or VALKEY_BOOTSTRAP_STATE_ROOT instead"),

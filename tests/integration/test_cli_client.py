@@ -94,7 +94,7 @@ def test_keys_of_all_primaries_in_the_selected_database(shop):
     assert " ".join(replies(shop, script, "valkey", "--db", 2)) == "OK OK OK 2 b a 1 b 0 a OK 0"
     assert shop.ok("cli", f"redis://127.0.0.1:{shop.ports()[0]}/2", "get", "a") == "1\n"
     assert shop.ok("cli", "--node", 1, "-n", 2, "KEYS", "*") == "a\n"
-    assert "refused `SELECT`" in shop.error(5, "refused", "cli", "--db", 9, "FLUSHDB")
+    assert "rejected `SELECT`" in shop.error(5, "refused", "cli", "--db", 9, "FLUSHDB")
 
 
 def test_a_replica_serves_reads_after_readonly(shop):

@@ -136,7 +136,7 @@ def test_two_concurrent_clusters_take_different_ports(command: Command, default_
     for name in taken:
         assert command("status", "--name", name, "--exit-code").returncode == 0
     command.fails(2, "status")
-    assert "give only one of them" in command.fails(2, "delete", "--all", "--orphans")
+    assert "pass only one of them" in command.fails(2, "delete", "--all", "--orphans")
     assert json.loads(command.ok("delete", "--all", "-o", "json"))["deleted"] == ["left", "right"]
     command.assert_nothing_left()
 

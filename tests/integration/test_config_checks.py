@@ -61,7 +61,7 @@ def test_keys_that_will_not_fit_move_only_with_the_flag(tmp_path, version):
     with open_rig("process", tmp_path / "state", version) as rig:
         rig.ok("--nodes", 2, "--set", "maxmemory=10mb", *CACHE)
         fill_megabytes(rig, 2400)
-        assert "for 2400 keys, and may use 10.0 MB" in rig.error(4, "no-room", "scale", "--nodes", 1)
+        assert "for 2400 keys, but is limited to 10.0 MB" in rig.error(4, "no-room", "scale", "--nodes", 1)
         assert (key_count(rig), rig.json("status")["unfinished"]) == (2400, None)
         stderr = rig.stderr("scale", "--nodes", 1, "--allow-eviction")
         assert evicted(stderr) == pytest.approx(2400 - key_count(rig), abs=100)
@@ -237,6 +237,6 @@ def test_values_mean_what_they_mean_to_the_server(processes):
     ask(port, "CONFIG", "SET", "hz", 30)
     assert rig.json("set")["by_hand"] == {rig.node(0): {"hz": "30"}}
     assert setting(port, "hz") == "30"
-    assert "save nothing" in rig.stderr("stop")
+    assert "persistence is disabled" in rig.stderr("stop")
     rig.ok("start")
     assert setting(port, "client-output-buffer-limit") == limits

@@ -37,7 +37,7 @@ SOME = ("--nodes", 1, "--replicas", 0)
     [
         ("missing", "could not be pulled: ", "`docker load`"),
         ("always", "could not be pulled: ", "`docker load`"),
-        ("never", "is missing, and --pull never forbids downloading it", "leave out --pull never"),
+        ("never", "was not found locally, and --pull never is set", "omit --pull never"),
     ],
 )
 def test_an_image_that_does_not_exist(containers: ContainerRig, pull: str, words: str, advice: str) -> None:
@@ -53,7 +53,7 @@ def test_an_image_that_does_not_exist(containers: ContainerRig, pull: str, words
 @pytest.mark.parametrize("image", ["Valkey/Valkey", "valkey:", "valkey@sha256:12", "a//b", "valkey:9.1:9.1"])
 def test_invalid_image_names(containers: ContainerRig, image: str) -> None:
     stderr = assert_fails_cleanly(containers, 2, *SOME, "--image", image, "--pull", "missing")
-    assert f"{image} is not the name of an image" in stderr
+    assert f"{image} is not a valid image name" in stderr
     assert "valkey/valkey:9.1" in stderr.partition("hint: ")[2]
 
 
@@ -95,7 +95,7 @@ def test_an_image_without_a_server(containers: ContainerRig, claimed: tuple[str,
 def test_an_image_whose_server_does_not_run(containers: ContainerRig) -> None:
     with temporary_image(containers, archive_of("bin/valkey-server", b"no program")) as image:
         stderr = assert_fails_cleanly(containers, 3, *SOME, "--image", image)
-    assert f"the server of the image {image} does not tell its version: " in stderr
+    assert f"the server in the image {image} did not report its version: " in stderr
     assert "exec format error" in stderr
     assert "(no-server-in-image)" in stderr
 
@@ -106,7 +106,7 @@ def test_an_image_whose_server_does_not_run(containers: ContainerRig) -> None:
 def test_an_image_whose_server_is_too_old(containers: ContainerRig, claim: str, server: str) -> None:
     with temporary_image(containers, archive_of("file", b"text"), f"ENV {claim}") as image:
         stderr = assert_fails_cleanly(containers, 3, *SOME, "--image", image)
-    assert f"the server of {image} is {server}, but 7.0 or newer is needed (server-too-old)" in stderr
+    assert f"the server in {image} is {server}, but 7.0 or newer is required (server-too-old)" in stderr
     assert "--image valkey/valkey:9.1" in stderr.partition("hint: ")[2]
 
 
@@ -220,7 +220,7 @@ async def test_a_pull_that_stalls_is_aborted(
     events: list[Event] = []
     with own_registry.stalling(2_000_000) as (slow, _):
         runtime = EngineRuntime(image=slow.image(), pull="always")
-        with pytest.raises(RuntimeUnavailable, match=r"could not be pulled: no data arrived for 0\.5 s") as caught:
+        with pytest.raises(RuntimeUnavailable, match=r"could not be pulled: no data received for 0\.5 s") as caught:
             await runtime.fetch(None, Reporter("x", events.append))
     assert caught.value.code == "no-image"
     assert f"`docker pull {slow.image()}`" in caught.value.hint

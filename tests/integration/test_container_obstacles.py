@@ -45,7 +45,7 @@ def with_engine(command: Command, host: str, **environment: str) -> Command:
 def test_no_engine(command: Command, host: str) -> None:
     for args in (("create",), ("list",), ("status", "--name", "x"), ("delete", "--name", "x"), ("logs", "--name", "x")):
         stderr = assert_fails_cleanly(with_engine(command, host), 3, *args, "--runtime", "docker")
-        assert f"error: no Docker Engine answers at {host} (no-engine)" in stderr
+        assert f"error: cannot connect to the Docker Engine at {host} (no-engine)" in stderr
         hint = stderr.partition("hint: ")[2]
         assert "start Docker" in hint
         assert "DOCKER_HOST" in hint
@@ -72,7 +72,10 @@ def test_auto_without_an_engine_takes_processes_and_says_so(command: Command) ->
     lonely = with_engine(command, "unix:///nonexistent", VALKEY_BOOTSTRAP_RUNTIME="auto")
     done = lonely(*SOME, "--base-port", "auto", "-v")
     assert done.returncode == 0, done.stderr
-    assert "note: servers run as local processes: no Docker Engine answers at unix:///nonexistent" in done.stderr
+    assert (
+        "note: servers run as local processes: cannot connect to the Docker Engine at unix:///nonexistent"
+        in done.stderr
+    )
     assert len(command.processes()) == 2
     lonely.ok("delete")
     command.assert_nothing_left()
@@ -156,7 +159,7 @@ def test_an_engine_that_never_responds_times_out_quickly(command: Command, tmp_p
                 outputs = [process.communicate(timeout=60) for process in asked]
         finally:
             Path(path).unlink()
-    words = f"the Docker Engine at unix://{path} did not answer within {ENGINE_TIMEOUT} s"
+    words = f"the Docker Engine at unix://{path} did not respond within {ENGINE_TIMEOUT} s"
     for process, (stdout, stderr) in zip(asked[:2], outputs[:2], strict=True):
         assert (process.returncode, stdout) == (3, "")
         assert stderr.startswith(f"error: {words} (engine-silent)\n\nhint: ")
@@ -275,7 +278,7 @@ def test_a_guest_on_our_network_is_named_and_spared(containers):
         containers.engine.networks.get(network).connect(guest, ipv4_address=address)
         guest.start()
         stderr = containers.error(4, "address-taken", *one)
-        assert f"another container has the address {address} of {containers.node(0)}" in stderr
+        assert f"another container is using {address}, the address of {containers.node(0)}" in stderr
         assert f"`docker network inspect {network}`" in stderr.partition("hint: ")[2]
         assert f"{containers.node(0)}-data" in containers.left(), "the failed command has not removed the cluster"
 
@@ -331,7 +334,7 @@ def test_a_port_taken_after_the_survey_selects_another_block(containers, default
         outcome = run_with_trigger(by_default, {"event": "phase.started", "phase": "network"}, take, *SOME)
     assert outcome.code == 0, outcome.events
     assert f"port {taken} of {by_default.name}1 was taken by" in outcome.messages
-    assert f"(pid {os.getpid()}): taking another one" in outcome.messages
+    assert f"(pid {os.getpid()}): trying another port" in outcome.messages
     # The resources of the first attempt are gone.
     assert [event["left"] for event in outcome.of("rollback.finished")] == [[]]
     assert taken not in by_default.ports()
@@ -403,9 +406,9 @@ def test_a_name_that_resolves_elsewhere(containers: ContainerRig) -> None:
         (("--announce", "gateway", "--announce-host", "x.local"), "cannot be combined with --announce gateway"),
         (("--announce-host", "localhost"), "containers cannot reach this machine as localhost"),
         (("--announce-host", "192.0.2.1"), "192.0.2.1 is not an address of this machine"),
-        (("--announce-host", "x y"), "'x y' is not a host name"),
+        (("--announce-host", "x y"), "'x y' is not a valid hostname"),
         (("--announce-host", "x.local", "--no-publish"), "--announce-host needs published ports (invalid-spec)"),
-        (("--announce", "client-address", "--no-publish"), "--no-publish forbids them (announce-impossible)"),
+        (("--announce", "client-address", "--no-publish"), "which --no-publish disables (announce-impossible)"),
         (("--announce", "gateway", "--runtime", "process"), "process cannot be combined with --image"),
     ],
     ids=str,

@@ -41,7 +41,7 @@ pytestmark = [
 ]
 
 one_for_each_row = pytest.mark.sampled("[fixed-address", "[gateway]")
-"""CI tries one strategy for each row of the table in docs/access.md."""
+"""CI tries one strategy for each row of the table in docs/reference/networking.md."""
 
 WAYS = [
     ("fixed-address", True),
@@ -329,7 +329,7 @@ def test_a_name_of_the_local_network_opens_the_ports_there_and_says_so(container
         done = containers("--nodes", 2, "--replicas", 0, "--announce-host", name, "--insecure")
         assert done.returncode == 0, done.stderr
         assert f"warning: the ports are open to the network of {address} without a password" in done.stderr
-        assert f"let {name} resolve to 127.0.0.1" in done.stderr
+        assert f"map {name} to 127.0.0.1" in done.stderr
         ports = containers.ports()
         assert [node["addresses"]["host"] for node in containers.nodes()] == [f"{name}:{port}" for port in ports]
     inside = host_gateway(containers.engine)

@@ -369,7 +369,7 @@ def test_a_replica_on_the_machine_of_its_primary(command: Command, servers: Exte
 def test_a_refused_command_is_reported(ours: DoctorCase) -> None:
     ask(ours.ports[2], "ACL", "SETUSER", "default", "-cluster|links")
     printed = ours.printed()
-    assert "not tried `CLUSTER LINKS`, which valkey2 refused: NOPERM" in printed
+    assert "not checked: `CLUSTER LINKS`, which valkey2 rejected: NOPERM" in printed
     assert "is healthy" in printed
 
 
@@ -390,7 +390,7 @@ def test_links_that_go_one_way_only(tmp_path: Path) -> None:
                 evidence: list[str] = case.found()["valkey2", "bus-port-blocked"]["evidence"]
                 return evidence
 
-            one_way = "valkey2 is connected to the bus port of valkey0, but valkey0 is not connected to that of valkey2"
+            one_way = "valkey2 is connected to the bus port of valkey0, but valkey0 has no connection back to valkey2"
             until(lambda: one_way in seen())
         finally:
             kill_servers(command)

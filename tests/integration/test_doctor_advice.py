@@ -78,7 +78,7 @@ def test_a_primary_without_a_replica_comes_back_without_its_files(command, serve
     until(lambda: "noaddr" in nodes_known_to(first.port)[old_id].flags)
     diagnosis = run_suggested_commands(command, *addresses(servers))
     assert doctor_report(command, *addresses(servers))["findings"] == []
-    assert ("give up the keys of slots 10923-16383" in advice_in(diagnosis)) == (lost == "disk")
+    assert ("discard the keys in slots 10923-16383" in advice_in(diagnosis)) == (lost == "disk")
     assert readable(first.port) == (KEYS - its_keys if lost == "disk" else KEYS)
 
 
@@ -195,7 +195,7 @@ def test_a_server_that_cannot_read_its_files_keeps_or_gets_its_keys(command, dam
     assert "`valkey-bootstrap start valkey`" in advice_in(doctor_report(command))
     started = command("start")
     assert started.returncode == 0, started.stderr
-    assert ("took over from valkey0" if replicas else "is rebuilt") in started.stderr
+    assert ("took over from valkey0" if replicas else "rebuilt it") in started.stderr
     assert readable(ports[0]) == KEYS
 
 
@@ -210,6 +210,6 @@ def test_discarding_the_only_copy_is_stated_plainly(command, damage):
     else:
         next(directory.glob("appendonlydir/*.incr.aof")).write_text("garbage\r\n")
         command.fails(5, "start")
-    assert "give up the keys of slots 10923-16383" in advice_in(run_suggested_commands(command))
+    assert "discard the keys in slots 10923-16383" in advice_in(run_suggested_commands(command))
     assert doctor_report(command)["findings"] == []
     assert readable(ports[0]) == KEYS - its_keys

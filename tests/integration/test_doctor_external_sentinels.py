@@ -120,11 +120,11 @@ def test_a_failover_is_forced_if_too_few_sentinels_run(own):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("obstacle", ["further Sentinels", "refuses REPLICAOF"])
+@pytest.mark.parametrize("obstacle", ["other Sentinels", "rejects REPLICAOF"])
 def test_no_promotion_is_advised_that_would_fail(own, obstacle):
     own.start("replica-priority", "0", "rename-command REPLICAOF", "hidden")
     first = own.start_sentinel(f"myid {'a' * 40}")
-    if obstacle == "further Sentinels":
+    if obstacle == "other Sentinels":
         own.start_sentinel(f"myid {'a' * 40}")
     own.primary.end()
     [step] = own.report(first)["steps"]
@@ -203,12 +203,12 @@ def test_sentinels_that_never_meet_are_not_waited_for(own):
     for sentinel in (own.start_sentinel(), own.start_sentinel()):
         ask(sentinel.port, "SENTINEL", "DEBUG", "publish-period", "600000")
     ask(sentinel.port, "SENTINEL", "RESET", "queue")
-    until(lambda: "waiting does not help" in advice_in(own.report()))
+    until(lambda: "waiting will not help" in advice_in(own.report()))
 
 
 def test_plain_servers_in_use_are_not_told_to_enable_cluster_mode(own):
     own.start()
     diagnosis = own.report()
     assert causes_in(diagnosis) == {"no-cluster-mode"}
-    assert advice_in(diagnosis).startswith("leave its mode as it is")
+    assert advice_in(diagnosis).startswith("do not change its mode")
     assert "cluster-enabled" not in advice_in(diagnosis)

@@ -36,7 +36,7 @@ def test_one_plan_repairs_a_wrong_password_and_a_dead_sentinel(processes):
     cluster = blocking.attach(processes.name, **processes.where)
     healthy = cluster.doctor()
     assert healthy.findings == ()
-    assert "for the servers, and none for the Sentinels" in healthy.notes[0]
+    assert "for the servers, but not for the Sentinels" in healthy.notes[0]
 
     cluster.call("SENTINEL", "SET", "mymaster", "auth-pass", "wrong", which="valkey-sentinel0")
     processes.kill("valkey-sentinel1")
@@ -58,7 +58,7 @@ def test_wait_warns_early_of_a_sentinel_that_cannot_authenticate(processes):
     processes.ok("call", "--node", "valkey-sentinel0", "SENTINEL", "SET", "mymaster", "auth-pass", "wrong")
     until(lambda: processes.json("status")["health"] != "ok")
     with processes.start("wait") as waiting:
-        read_stderr_until(waiting, "will probably not help: valkey-sentinel0: cannot log in")
+        read_stderr_until(waiting, "will probably not help: valkey-sentinel0: cannot authenticate")
         waiting.kill()
 
 

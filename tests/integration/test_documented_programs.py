@@ -1,4 +1,4 @@
-"""The snippets in docs/api.md run, and print the documented output."""
+"""The snippets in docs/guides/python.md run, and print the documented output."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.tls import server_with_tls
 
 pytestmark = pytest.mark.servers
 
-DOCUMENTS = ("docs/api.md",)
+DOCUMENTS = ("docs/guides/python.md",)
 BLOCK = re.compile(r"^```python\n(.*?)^```\n(?:\n^```\n(.*?)^```\n)?", re.DOTALL | re.MULTILINE)
 
 

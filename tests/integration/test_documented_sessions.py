@@ -10,7 +10,7 @@ from tests.support.doc_reader import PROJECT
 from tests.support.prerequisites import find_server
 
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-PAGES = [page for page in sorted((PROJECT / "docs").glob("*.md")) if BLOCK.search(page.read_text())]
+PAGES = [page for page in sorted((PROJECT / "docs").rglob("*.md")) if BLOCK.search(page.read_text())]
 VARYING = {
     "TIME": re.compile(r" *\d+\.\d ?s\b|\d\d:\d\d:\d\d"),
     "ADDRESS": re.compile(r'127\.0\.0\.1(:|", )\d+ *|ADDRESS +'),

@@ -39,15 +39,15 @@ def test_restart(cluster):
     assert list(steps(cluster, "restart").items()) == [
         (replica, "restarts"),
         *((node["name"], "restarts") for node in cluster.nodes() if node["role"] == "sentinel"),
-        (primary, f"hands over to {replica}, and restarts"),
+        (primary, f"fails over to {replica}, then restarts"),
     ]
     warnings = cluster.stderr("restart", "--dry-run")
-    assert "timeout was set by hand" in warnings
-    assert "by-hand was added by hand" in warnings
+    assert "timeout was set manually" in warnings
+    assert "by-hand was added manually" in warnings
 
 
 def test_settings(cluster):
-    assert steps(cluster, "set", "maxmemory=100mb") == {"maxmemory": "becomes 100mb; it is 0 now"}
+    assert steps(cluster, "set", "maxmemory=100mb") == {"maxmemory": "becomes 100mb; currently 0"}
     assert list(steps(cluster, "set", "tcp-backlog=300")) == ["tcp-backlog", cluster.node(1), cluster.node(0)]
     cluster.error(2, "bad-setting", "set", "maxmemory-policy=banana", "--dry-run")
     cluster.error(2, "bad-setting", "set", "no-such=1", "--dry-run")

@@ -32,7 +32,7 @@ def test_start_fails_early_if_a_replica_cannot_authenticate(processes, password)
     rig.ok("call", "--node", 1, "CONFIG", "SET", "masterauth", "wrong")
     rig.ok("call", "--node", 0, "CLIENT", "KILL", "TYPE", "replica")
     stderr = rig.error(6, "not-converged", "start")
-    assert f"cannot become ready: {rig.node(1)}: cannot log in" in stderr
+    assert f"cannot become ready: {rig.node(1)}: cannot authenticate" in stderr
     assert "CONFIG SET masterauth" in stderr
 
 

@@ -62,8 +62,8 @@ def test_an_engine_that_dies_midway(theirs: ContainerRig, own: IsolatedEngine, m
     outcome = run_with_trigger(theirs, moment, own.end, *SOME, *LONG_TIMEOUT)
     assert outcome.code == 3, outcome.events
     assert outcome.error["code"] in ("engine-gone", "no-engine")
-    assert f"Docker Engine answers at {own.host}" in outcome.error["message"] or (
-        f"the Docker Engine at {own.host} ended the connection" in outcome.error["message"]
+    assert f"cannot connect to the Docker Engine at {own.host}" in outcome.error["message"] or (
+        f"the Docker Engine at {own.host} closed the connection" in outcome.error["message"]
     )
     # The command cannot know what is left, but says how to remove it.
     assert f'"{theirs.name}" could not be deleted: ' in outcome.messages
@@ -107,7 +107,7 @@ def test_an_engine_that_dies_during_a_pull(theirs: ContainerRig, own: IsolatedEn
             )
     assert outcome.code == 3
     assert outcome.error["code"] == "engine-gone"
-    assert f"the Docker Engine at {own.host} ended the connection" in outcome.error["message"]
+    assert f"the Docker Engine at {own.host} closed the connection" in outcome.error["message"]
     own.start()
     # The command could not release its lock. The next one sees that the owner has exited.
     theirs.ok("delete")

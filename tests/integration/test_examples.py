@@ -100,7 +100,7 @@ def test_the_suite_with_containers(reader: DocReader, engine: docker.DockerClien
 
 
 def test_the_tests_in_the_documentation(reader: DocReader) -> None:
-    text = (PROJECT / "docs" / "pytest.md").read_text()
+    text = (PROJECT / "docs/integrations/pytest.md").read_text()
     for number, code in enumerate(re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)):
         application = USER_OF_URL if "VALKEY_URL" in code else ""
         (reader.directory / f"test_{number}.py").write_text(code + application)
@@ -110,8 +110,13 @@ def test_the_tests_in_the_documentation(reader: DocReader) -> None:
 
 
 @pytest.mark.slow
-def test_the_failover_test_of_the_readme(reader: DocReader) -> None:
-    (code,) = re.findall(r"^```python\n(.*?)^```", (PROJECT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+def test_the_python_code_of_the_readme(reader: DocReader) -> None:
+    embedding, code = re.findall(
+        r"^```python\n(.*?)^```", (PROJECT / "README.md").read_text(), re.DOTALL | re.MULTILINE
+    )
+    done = reader.run(sys.executable, "-W", "error", "-c", embedding)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.startswith("redis://127.0.0.1:")
     (reader.directory / "test_orders.py").write_text(code)
     done = run_suite(reader, reader.directory, "test_orders.py", "-o", "asyncio_default_fixture_loop_scope=function")
     assert "1 passed" in done.stdout, done.stdout + done.stderr
@@ -236,7 +241,7 @@ def test_workflows_are_valid() -> None:
 def test_actions_have_a_version() -> None:
     used = {step["uses"] for job in WORKFLOW["jobs"].values() for step in job["steps"] if "uses" in step}
     # `scripts/release.py names` writes the repository into both files.
-    (documented,) = set(re.findall(r"uses: (\S+@main)", (PROJECT / "docs" / "automation.md").read_text()))
+    (documented,) = set(re.findall(r"uses: (\S+@main)", (PROJECT / "docs/integrations/github-actions.md").read_text()))
     assert used == {"actions/checkout@v6", "actions/setup-python@v6", documented}
 
 

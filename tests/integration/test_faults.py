@@ -83,7 +83,7 @@ def test_writes_that_a_frozen_replica_lacks_are_a_warning(processes):
     primary, _ = processes.ports()
     assert "warning" not in processes.stderr("freeze", 1, "--no-wait")
     ask(primary, "SET", "key", "only here")
-    assert "no replica of valkey0 has confirmed its last writes" in processes.stderr("kill", 0, "--no-wait")
+    assert "no replica of valkey0 has acknowledged its latest writes" in processes.stderr("kill", 0, "--no-wait")
 
 
 @pytest.mark.thorough
@@ -92,7 +92,7 @@ def test_a_partition_does_not_outlive_the_removal_of_its_node(containers):
     containers.ok("--nodes", 2, "--replicas", 1)
     containers.ok("partition", 1, "--no-wait")
     containers.ok("stop", "--node", 1)
-    assert "this fault was undone first" in containers.stderr("remove-node", 1, "--fewer-replicas")
+    assert "cleared an injected fault first" in containers.stderr("remove-node", 1, "--fewer-replicas")
     # The new node gets the address that was blocked.
     assert containers.json("add-node")["health"] == "ok"
 
@@ -168,7 +168,9 @@ def test_the_ten_situations_of_the_manual(reader, chosen, number):
 
 
 def examples_of_the_manual():
-    return re.findall(r"^```python\n(.*?)^```", (PROJECT / "docs" / "faults.md").read_text(), re.DOTALL | re.MULTILINE)
+    return re.findall(
+        r"^```python\n(.*?)^```", (PROJECT / "docs/guides/faults.md").read_text(), re.DOTALL | re.MULTILINE
+    )
 
 
 def test_the_recipes_of_the_manual(reader):
@@ -191,4 +193,4 @@ def test_kill(valkey_cluster):
     valkey_cluster.kill(0)
 """)
     flags = ("-n1", "--valkey-shared", "--valkey-runtime=process", "-o", "asyncio_default_fixture_loop_scope=function")
-    assert "other workers use this cluster" in run_suite(reader, reader.directory, *flags).stdout
+    assert "this cluster is shared with other workers" in run_suite(reader, reader.directory, *flags).stdout

@@ -44,6 +44,10 @@ def foreign_at(tmp_path_factory):
             server.end()
 
 
+def in_use_by(server):
+    return f"in use by valkey-server (pid {server.process.pid})"
+
+
 def holder(server):
     return f"held by valkey-server (pid {server.process.pid})"
 
@@ -60,12 +64,12 @@ def test_no_command_mistakes_another_server_for_a_stopped_one(rig, foreign_at, t
 
     status = rig("status", "--exit-code")
     assert status.returncode == 7
-    assert f"{rig.node(0)}: stopped, and {foreign.address} is {holder(foreign)}" in status.stdout
-    assert holder(foreign) in rig.error(5, "stopped", "call", "FLUSHALL")
-    assert holder(foreign) in rig.error(4, "not-healthy", "save", tmp_path / "backup")
-    assert holder(foreign) in rig.error(4, "not-healthy", "load", seed)
-    assert holder(foreign) in rig.error(4, "not-healthy", "set", "--generate-password")
-    assert f"{holder(foreign)} (server-port-taken)" in rig("doctor", "--quick").stdout
+    assert f"{rig.node(0)}: stopped, and {foreign.address} is {in_use_by(foreign)}" in status.stdout
+    assert in_use_by(foreign) in rig.error(5, "stopped", "call", "FLUSHALL")
+    assert in_use_by(foreign) in rig.error(4, "not-healthy", "save", tmp_path / "backup")
+    assert in_use_by(foreign) in rig.error(4, "not-healthy", "load", seed)
+    assert in_use_by(foreign) in rig.error(4, "not-healthy", "set", "--generate-password")
+    assert f"{in_use_by(foreign)} (server-port-taken)" in rig("doctor", "--quick").stdout
     assert "free the port" in rig.fails(4, "load", seed)
     assert f"{holder(foreign)}; a client would connect there" in rig.stderr("export", rig.name)
     assert holder(foreign) in rig.error(4, "port-taken", "reset", rig.name)
@@ -80,7 +84,7 @@ def test_a_handle_notices_that_its_server_was_replaced(processes, foreign_at):
         cluster.stop()
         foreign = foreign_at(cluster.endpoints()[0].port)
         [answer] = cluster.call("FLUSHALL")
-        assert holder(foreign) in answer.error
+        assert in_use_by(foreign) in answer.error
         assert cluster.status().stopped == ("valkey0",)
 
 
@@ -137,7 +141,7 @@ def test_no_replica_starts_pointing_at_another_server(processes, foreign_at, sha
     for command in (["start"], ["start", "--node", 1]):
         assert f"{holder(foreign)}; a replica would connect there" in processes.error(4, "port-taken", *command)
         assert not processes.running()
-    assert holder(foreign) in processes.nodes()[0]["health"]
+    assert in_use_by(foreign) in processes.nodes()[0]["health"]
 
 
 def test_no_sentinel_starts_pointing_at_another_server(processes, foreign_at):
@@ -177,7 +181,7 @@ def test_a_server_without_its_directory_is_distinguished_from_another_server(pro
     server.kill()
     wait_for_exit([server])
     foreign = foreign_at(port)
-    assert holder(foreign) in processes.error(5, "stopped", "call", "FLUSHALL")
+    assert in_use_by(foreign) in processes.error(5, "stopped", "call", "FLUSHALL")
 
 
 @pytest.mark.root
@@ -220,4 +224,4 @@ def test_a_shell_in_a_nodes_directory_does_not_vouch_for_another_server(processe
     processes.ok("stop")
     foreign = foreign_at(port)
     with subprocess.Popen(["/bin/sh"], cwd=processes.directory / processes.node(0), stdin=subprocess.PIPE):
-        assert holder(foreign) in processes.ok("status")
+        assert in_use_by(foreign) in processes.ok("status")

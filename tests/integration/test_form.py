@@ -132,7 +132,7 @@ def test_nodes_go_by_the_host_names_that_they_announce(command: Command, start: 
     )
     assert [node.name for node in cluster.nodes] == names
     assert [answer.node for answer in cluster.call("PING", which=servers[2].address)] == names[2:]
-    with pytest.raises(valkey_bootstrap.UsageError, match="fits several nodes"):
+    with pytest.raises(valkey_bootstrap.UsageError, match="matches several nodes"):
         cluster.call("PING", which="service.test")
     ask(servers[1].port, "CONFIG", "SET", "bind", "127.0.0.1 127.0.0.2")
     second = f"second.test:{servers[1].port}"
@@ -201,7 +201,7 @@ def test_servers_that_cannot_be_queried(command: Command, start: Start, tmp_path
     for options in (no_password, ("--password-file", file)):
         stderr = command.fails(5, "form", locked.address, nobody, empty.address, "unknown.invalid:7000", *options)
         lines = {line.strip().partition(": ")[0]: line.strip() for line in stderr.splitlines() if line.startswith("  ")}
-        assert "refuses the login" in lines[locked.address]
+        assert "rejects the credentials" in lines[locked.address]
         assert "connection refused" in lines[nobody]
         assert "cannot be resolved" in lines["unknown.invalid:7000"]
         assert "(login-failed)" in stderr
@@ -215,7 +215,7 @@ def test_the_same_server_twice(command: Command, start: Start) -> None:
     stderr = command.fails(4, "form", one.address, f"localhost:{one.port}", other.address)
     assert f"localhost:{one.port} is the same server as {one.address}" in stderr
     stderr = command.fails(4, "form", one.address, other.address, one.address)
-    assert f"{one.address} is given twice" in stderr
+    assert f"{one.address} is listed twice" in stderr
     assert "(same-node-twice)" in stderr
     assert len(nodes_known_to(one.port)) == 1
 
@@ -224,11 +224,11 @@ def test_the_same_server_twice(command: Command, start: Start) -> None:
 def test_malformed_addresses(command: Command, text: str) -> None:
     stderr = command.fails(2, "form", "127.0.0.1:7000", text)
     assert f"{text!r} is not HOST:PORT" in stderr
-    assert "hint: give HOST:PORT" in stderr
+    assert "hint: use HOST:PORT" in stderr
 
 
 def test_too_few_servers(command: Command) -> None:
-    assert "counts that work: 3" in command.fails(2, "form", "127.0.0.1:1", "127.0.0.1:2", "--replicas", 2)
+    assert "valid node counts: 3" in command.fails(2, "form", "127.0.0.1:1", "127.0.0.1:2", "--replicas", 2)
     assert command.fails(2, "form")
 
 
@@ -274,7 +274,7 @@ def assert_printed_commands_authenticate(caller: Command, printed: str, valkey_c
     assert done.stdout.split()[-1] == "value", done.stderr
 
 
-@pytest.mark.parametrize(("content", "words"), [("", "holds no password"), ("\nsecond", "holds no password")])
+@pytest.mark.parametrize(("content", "words"), [("", "contains no password"), ("\nsecond", "contains no password")])
 def test_a_file_without_a_password(command: Command, tmp_path: Path, content: str, words: str) -> None:
     file = tmp_path / "password"
     file.write_text(content)
@@ -320,7 +320,7 @@ def test_settings_that_a_killed_command_left_are_reported_and_restored(command: 
     for server in servers:
         expected = owners | ({"cluster-node-timeout": "7000"} if server is servers[1] else {})
         assert {key: setting(server.port, key) for key in owners} == expected
-    assert "not finished" not in command("status", servers[0].address).stdout
+    assert "unfinished" not in command("status", servers[0].address).stdout
 
 
 def test_a_formed_cluster_is_verified_and_keeps_its_keys(command: Command, start: Start, valkey_cli: str) -> None:
@@ -427,11 +427,11 @@ def test_a_server_that_is_down_is_blamed_alone(command: Command, start: Start) -
 
 PERMANENT_FAILURES = {
     # Settings of all servers, or of the second one only -> what the error says.
-    "masterauth": (("requirepass", PASSWORD), (), "cannot log in to its primary"),
-    "needless": (("masterauth", PASSWORD), (), "which needs none"),
-    "bus-port": ((), ("cluster-announce-bus-port", "1"), "announces bus port 1, on which it does not listen"),
-    "address": ((), ("cluster-announce-ip", "127.0.0.9"), "does not listen on 127.0.0.9, which it announces"),
-    "no-name": (("cluster-preferred-endpoint-type", "hostname"), (), "announces no host name"),
+    "masterauth": (("requirepass", PASSWORD), (), "cannot authenticate to its primary"),
+    "needless": (("masterauth", PASSWORD), (), "which does not require one"),
+    "bus-port": ((), ("cluster-announce-bus-port", "1"), "announces bus port 1, but is not listening on it"),
+    "address": ((), ("cluster-announce-ip", "127.0.0.9"), "is not listening on its announced address 127.0.0.9"),
+    "no-name": (("cluster-preferred-endpoint-type", "hostname"), (), "announces no hostname"),
 }
 
 
@@ -453,8 +453,8 @@ def test_servers_with_a_copied_file_are_no_single_server(command: Command, start
     other.restart()
     assert other.await_start()
     stderr = command.fails(4, "form", one.address, other.address)
-    assert f"{other.address} has the same node id as {one.address}, since its `nodes.conf` is a copy" in stderr
-    assert "delete the `nodes.conf`" in stderr
+    assert f"{other.address} has the same node ID as {one.address}, since its `nodes.conf` is a copy" in stderr
+    assert "delete each server's `nodes.conf`" in stderr
 
 
 def forwarded(relay: Relay) -> Announce:
@@ -476,5 +476,5 @@ def test_an_announced_port_that_points_elsewhere_is_refused(command: Command, st
     to_none = start("cluster-announce-port", str(free_block(1)), "cluster-announce-hostname", "localhost")
     stderr = command.fails(4, "form", *addresses([good, to_other, to_none]))
     assert "(announced-port-differs)" in stderr
-    assert stderr.count("which does not lead to it") == 2
+    assert stderr.count("where it is not reachable") == 2
     assert len(nodes_known_to(good.port)) == 1

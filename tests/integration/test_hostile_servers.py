@@ -52,14 +52,14 @@ class HostileReply:
 
 
 LIMITS_NESTING = Version(hiredis.__version__) >= Version("3.5")
-LATE = "does not answer in time"
+LATE = "does not respond in time"
 HOSTILE_REPLIES = {
     "garbage": HostileReply("protocol error", bytes(range(7, 256)) * 20),
     "nothing": HostileReply(LATE, repeated=b"x", pause=60),
     "hangs up": HostileReply("connection closed"),
     "an endless string": HostileReply(LATE, b"$9999999999999\r\n", PIECE),
     "an endless line": HostileReply(LATE, b"+", PIECE),
-    "endless errors": HostileReply("answers", b"", b"-ERR no\r\n" * 5000),
+    "endless errors": HostileReply("responds with", b"", b"-ERR no\r\n" * 5000),
     "a letter now and then": HostileReply(LATE, b"+", b"x", 0.3),
     "endless lists in lists": HostileReply("nesting" if LIMITS_NESTING else LATE, b"", b"*1\r\n" * 10000),
     "what controls a terminal": HostileReply(

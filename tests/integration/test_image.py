@@ -1,4 +1,4 @@
-"""The image of a whole cluster: its life cycle, its clients, and the examples in docs/image.md."""
+"""The image of a whole cluster: its life cycle, its clients, and the examples in docs/integrations/compose.md."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ KEYS = 60
 NODES = 6
 AWKWARD_VALUE = 'it\'s $HOME, "quoted" # too'
 AWKWARD_SETTINGS = ("--set", f"syslog-ident={AWKWARD_VALUE}", "--set", "save=")
-DOCUMENT = (PROJECT / "docs" / "image.md").read_text()
+DOCUMENT = (PROJECT / "docs/integrations/compose.md").read_text()
 
 
 def documented_blocks(language: str) -> list[str]:

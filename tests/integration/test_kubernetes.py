@@ -125,7 +125,7 @@ class DeployedManifest:
         print(f"\nnamespace deleted, {self.flags}, {time.monotonic() - began:.0f} s")
 
     def delete(self) -> None:
-        self.ok(self.commands("Delete it."))
+        self.ok(self.commands("To delete the cluster"))
         until(lambda: not self.ok("kubectl get all,pvc,secret,pdb -o name"), 120)
         assert self.ok("kubectl get configmap -o name") == "configmap/kube-root-ca.crt\n"
 
@@ -165,7 +165,7 @@ def test_only_what_has_to_roll_out_changes(api_server):
     cluster.export("--nodes 8")
     assert applied("kubectl apply -f valkey.yaml") == first
     cluster.export("--nodes 8 --set maxmemory=64mb")
-    one, _, other, _ = cluster.commands("Another image or setting").replace(" &&", "").splitlines()
+    one, _, other, _ = cluster.commands("To change the image").replace(" &&", "").splitlines()
     a, b = applied(one)
     assert a != b == first[1]
     assert applied(other) == [a, a]
@@ -219,7 +219,7 @@ def test_a_changed_setting(shared):
     with cluster.writing("another setting", nodes):
         cluster.flags += " --set maxmemory=64mb"
         cluster.export()
-        cluster.ok(cluster.commands("Another image or setting"))
+        cluster.ok(cluster.commands("To change the image"))
     assert cluster.tool("call CONFIG GET maxmemory").count(str(64 * 2**20)) == nodes
 
 
@@ -271,11 +271,11 @@ def test_one_shard_more_and_one_less(shared):
     with cluster.writing("one shard more", more):
         cluster.export(f"--nodes {more}")
         cluster.ok("kubectl apply -f valkey.yaml")
-        cluster.ok(cluster.commands("More nodes"))
+        cluster.ok(cluster.commands("To add nodes"))
     owned = [node["slots"] for node in json.loads(cluster.tool("status -o json"))["nodes"] if node["slots"]]
     assert [sum(last - first + 1 for first, last in ranges) for ranges in owned] == [4096] * 4
     with cluster.writing("one shard less", nodes):
-        cluster.ok(cluster.commands("For one shard less"))
+        cluster.ok(cluster.commands("To remove a shard"))
     assert identities(cluster) == before
 
 
@@ -285,14 +285,14 @@ def test_a_mistyped_image_loses_no_shard(shared, how):
     cluster, nodes = shared
     with cluster.writing(f"mistyped image, {how}", nodes):
         cluster.export(f"--image {MISTYPED}")
-        commands = cluster.commands("Another image or setting").replace("10m", "30s")
+        commands = cluster.commands("To change the image").replace("10m", "30s")
         if how == "all at once":
             commands = "kubectl apply -f valkey.yaml; kubectl rollout status statefulset/valkey-a --timeout=30s"
         assert "timed out" in cluster.engine.run(commands).stderr
         assert re.search("ImagePull", cluster.ok("kubectl get pods"))
         cluster.tool("wait --serving --timeout 10")
         cluster.export()
-        cluster.ok("kubectl apply -f valkey.yaml" if how == "all at once" else cluster.commands("Another image"))
+        cluster.ok("kubectl apply -f valkey.yaml" if how == "all at once" else cluster.commands("To change the image"))
 
 
 @on_machines
@@ -301,7 +301,7 @@ def test_a_lost_disk(shared):
     with cluster.writing("lost disk", nodes):
         pod = cluster.roles()["valkey-a-1"]
         cluster.ok(f"kubectl delete pvc/data-{pod} pod/{pod} --timeout=2m")
-        cluster.ok(cluster.commands("More nodes"))
+        cluster.ok(cluster.commands("To add nodes"))
 
 
 @on_machines
@@ -394,7 +394,7 @@ def test_the_manifest_applies_over_that_of_an_earlier_version(machines):
     cluster.create(6)
     with cluster.writing("the file of this version", 6):
         cluster.export()
-        cluster.ok(cluster.commands("Another image or setting"))
+        cluster.ok(cluster.commands("To change the image"))
     cluster.delete_namespace()
 
 

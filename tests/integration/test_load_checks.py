@@ -74,7 +74,7 @@ def library(answer):
 def test_a_key_that_is_evicted_during_a_load_is_an_error_and_an_earlier_one_is_not(cluster, port, source):
     source.write_bytes(snapshot(Entry("a")))
     with pytest.raises(
-        NodeFailed, match=r"arrived: the servers evicted 1 key to stay below `maxmemory`\nhint"
+        NodeFailed, match=r"was loaded: the servers evicted 1 key to stay below `maxmemory`\nhint"
     ) as caught:
         cluster.load(source, observer=after_the_keys(lambda: evict_a_key(port)))
     assert caught.value.code == "keys-missing"
@@ -121,12 +121,12 @@ def test_keys_and_libraries_are_overwritten_only_on_request(cluster, port, sourc
 
 def test_a_library_that_the_server_refuses_is_an_error(cluster, source):
     source.write_bytes(snapshot(library=library("(")))
-    with pytest.raises(NodeFailed, match="refuses a function library"):
+    with pytest.raises(NodeFailed, match="rejected a function library"):
         cluster.load(source)
 
 
 def test_a_key_that_the_server_refuses_is_an_error(cluster, source):
-    with cluster.memory_full(0), pytest.raises(NodeFailed, match="refuses the key `a`: OOM") as caught:
+    with cluster.memory_full(0), pytest.raises(NodeFailed, match="rejected the key `a`: OOM") as caught:
         cluster.load(source)
     assert caught.value.code == "refused"
 
@@ -139,7 +139,7 @@ def test_an_error_counts_the_commands_that_were_in_flight(cluster, port, tmp_pat
             NodeFailed, match=r"line 2 failed: .*\(2 later commands .* confirmed line is 1\nhint"
         ) as caught:
             cluster.load(tmp_path / "seed.txt")
-        assert caught.value.hint.endswith("load only the lines after line 4, and before them line 2")
+        assert caught.value.hint.endswith("load only the lines after line 4, preceded by line 2")
     finally:
         ask(port, "ACL", "SETUSER", "default", "+@all")
     assert sorted(ask(port, "KEYS", "*")) == ["a", "d", "e"]
@@ -179,4 +179,4 @@ def test_load_waits_for_a_frozen_replica_and_warns_if_it_stays_behind(rig, clust
     if in_time:
         assert (ask(cluster.nodes[1].addresses.host.port, "DBSIZE"), warnings) == (2, [])
     else:
-        assert warnings == ["the replicas of valkey0 are still copying the data: `valkey-bootstrap wait valkey`"]
+        assert warnings == ["the replicas of valkey0 are still syncing: `valkey-bootstrap wait valkey`"]

@@ -63,8 +63,8 @@ def key_count(ports):
         ("XGROUP MAKE a b 0", "unknown command XGROUP MAKE"),
         ("JSON.SET a $ 1", "needs a module"),
         ("SET lonely", "wrong number of arguments for SET"),
-        ("MSET a 1 b 2", "MSET has keys of several slots"),
-        ("EVAL 'return 1' 2 a b", "EVAL has keys of several slots"),
+        ("MSET a 1 b 2", "MSET has keys in different slots"),
+        ("EVAL 'return 1' 2 a b", "EVAL has keys in different slots"),
     ],
 )
 def test_a_mistake_keeps_all_sources_from_being_loaded(cluster, ports, script, tmp_path, line, words):
@@ -106,7 +106,9 @@ def test_create_and_reset_report_the_keys_of_a_snapshot_that_they_skip(processes
     dump = tmp_path / "dump.rdb"
     dump.write_bytes(snapshot(Entry("a"), Entry("b")))
     commands = script("APPEND a !")
-    warning = f"warning: skipped 1 key of `{dump}` that already existed; sources are loaded in order, so pass snapshots"
+    warning = (
+        f"warning: skipped 1 key from `{dump}` that already existed; sources are loaded in order, so pass snapshots"
+    )
     assert warning in processes.stderr("--mode", "standalone", "--from", commands, "--from", dump, "--quiet")
     assert warning in processes.stderr("reset", processes.name)
     assert processes.ask("valkey0", "MGET", "a", "b") == ["!", "saved"]
@@ -119,14 +121,14 @@ def test_keep_going_runs_all_lines_and_names_the_failed_ones(rig, cluster, ports
     stderr = rig.error(5, "refused", "load", "--keep-going", script("SET a x", "INCR a", "NOTHING", "INCR a", "INCR b"))
     assert "lines 2,4 failed: value is not an integer" in stderr
     assert "line 3 failed: unknown command" in stderr
-    assert "3 lines failed, and all others have run" in stderr
+    assert "3 lines failed; all other lines ran" in stderr
     assert ask(ports[0], "GET", "b") == "1"
 
 
 def test_a_resp_file_says_which_lines_have_run(cluster, ports, script):
     with pytest.raises(NodeFailed, match="line 2 failed") as caught:
         cluster.load(script("INCR a", "*2", "$4", "LPOP", "$1", "a", "INCR b"))
-    assert caught.value.hint.endswith("after line 7, and before them lines 2-6")
+    assert caught.value.hint.endswith("after line 7, preceded by lines 2-6")
     assert key_count(ports) == 2
 
 
@@ -154,7 +156,7 @@ def test_a_lost_connection_repeats_no_line(cluster, ports, script):
         until(lambda: loading.done() or ask(ports[0], "INFO", "clients")["blocked_clients"])
         ask(ports[0], "CLIENT", "KILL", "TYPE", "normal")
         hint = loading.exception().hint
-    assert hint.endswith("load only the lines after line 3; look whether lines 2-3 had an effect")
+    assert hint.endswith("load only the lines after line 3; check whether lines 2-3 took effect")
 
 
 def test_the_advice_has_the_database_and_the_other_sources(cluster, ports, script, tmp_path):
@@ -162,8 +164,8 @@ def test_the_advice_has_the_database_and_the_other_sources(cluster, ports, scrip
         (tmp_path / name).write_text(f"INCR {name}")
     with pytest.raises(NodeFailed) as caught:
         cluster.load(tmp_path / "before", script("SELECT 1", "SET a x", "INCR a"), tmp_path / "after")
-    others = f"the earlier sources are loaded; afterwards load `{tmp_path / 'after'}`"
-    assert caught.value.hint.endswith(f"after line 2, with `SELECT 1` in front; {others}")
+    others = f"the earlier sources are already loaded; after that, load `{tmp_path / 'after'}`"
+    assert caught.value.hint.endswith(f"after line 2, with `SELECT 1` at the top; {others}")
     with pytest.raises(NodeFailed, match="line 1 failed"):
         cluster.load(script("SELECT 9", "FLUSHDB"), keep_going=True)
     assert key_count(ports) == 1
@@ -174,7 +176,7 @@ def test_an_interruption_says_which_lines_are_left(rig, cluster, ports, script):
         until(lambda: ask(ports[0], "INFO", "clients")["blocked_clients"])
         loading.send_signal(signal.SIGINT)
         _, stderr = loading.communicate(timeout=60)
-    assert "to go on, load only the lines after line 2; look whether line 2 had an effect" in stderr
+    assert "to resume, load only the lines after line 2; check whether line 2 took effect" in stderr
 
 
 def test_an_interrupted_snapshot_says_that_commands_before_it_have_run(rig, cluster, ports, script, tmp_path):
@@ -186,7 +188,7 @@ def test_an_interrupted_snapshot_says_that_commands_before_it_have_run(rig, clus
         _, stderr = loading.communicate(timeout=60)
     for port in ports:
         ask(port, "CLIENT", "UNPAUSE")
-    assert f"to go on, load `{keys}` again; the earlier sources are loaded" in stderr
+    assert f"to resume, load `{keys}` again; the earlier sources are already loaded" in stderr
 
 
 def test_lines_follow_a_failover(processes, script):

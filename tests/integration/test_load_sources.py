@@ -25,7 +25,7 @@ def test_a_server_without_psync_is_read_key_by_key(standalone, processes):
     source = standalone("valkey-9.1", *MANAGED)
     write_every_type(source, expiring_fields=True)
     wanted = contents(source)
-    assert "shows no single moment" in processes.stderr("--nodes", 2, "--from", address(source))
+    assert "is not a point-in-time copy" in processes.stderr("--nodes", 2, "--from", address(source))
     with redis.RedisCluster("127.0.0.1", processes.ports()[0], protocol=2) as client:
         # The remaining TTL is the only form of expiry that every server reports.
         assert abs(client.pexpiretime("later") - wanted[b"later"][1]) < 5000
@@ -85,7 +85,7 @@ def test_a_url_has_the_credentials_and_the_database(standalone, processes):
     source.move("b", 3)
     url = f"redis://default:nee%2Fdle@{address(source)}"
     stderr = processes.stderr("--nodes", 1, "--from", f"{url}/3")
-    assert "1 key of database 0" in stderr
+    assert "1 key in database 0" in stderr
     assert processes.ask("valkey0", "KEYS", "*") == ["b"]
     stderr += processes.error(2, "bad-source", "load", url)
     stderr += processes.error(5, "login-failed", "load", url.replace("dle", "dles"))

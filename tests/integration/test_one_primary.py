@@ -38,7 +38,7 @@ def test_a_single_server_is_down_until_heal(rig):
         assert ask(server.node(0).address.port, "GET", "key") == "kept"
     with server.killed():
         assert "stopped by `kill`" in rig.ok("status")
-        assert "no primary answers" in rig.error(4, "not-healthy", "kill")
+        assert "no primary responds" in rig.error(4, "not-healthy", "kill")
     with server.memory_full(), pytest.raises(UsageError, match="cannot be frozen"):
         server.freeze()
 

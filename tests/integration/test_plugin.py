@@ -221,7 +221,7 @@ def test_a_module_cannot_describe_the_cluster_of_all_tests(suite: Suite) -> None
         """,
     )
     output = suite(code=1)
-    assert "`valkey_cluster` was created with another `valkey_cluster_spec`" in output
+    assert "`valkey_cluster` was created with a different `valkey_cluster_spec`" in output
     assert "1 passed, 1 error" in output
 
 
@@ -423,7 +423,7 @@ def test_beside_the_plugin_of_a_server_wheel(suite: Suite) -> None:
     assert "1 passed" in suite()
 
 
-# In CI, the situations of docs/faults.md use the plugin with containers.
+# In CI, the situations of docs/guides/faults.md use the plugin with containers.
 @pytest.mark.thorough
 @pytest.mark.docker
 def test_in_containers(suite: Suite, engine: object) -> None:
@@ -498,7 +498,7 @@ def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) ->
     done = subprocess.run(argv, cwd=suite.directory, env=suite.env(), capture_output=True, text=True, check=False)
     assert "4 passed, 1 warning" in done.stdout, done.stdout + done.stderr
     warning = done.stdout.partition("warnings summary")[2]
-    assert re.search(r"test_the_wrong_cluster\n.*use the fixture `valkey_run_cluster`", warning)
+    assert re.search(r"test_the_wrong_cluster\n.*use the `valkey_run_cluster` fixture", warning)
 
 
 def test_the_fixture_of_run_does_not_empty_a_cluster_whose_data_it_cannot_bring_back(suite: Suite) -> None:
@@ -603,5 +603,5 @@ def test_an_indirect_parameter_chooses_the_mode(suite: Suite) -> None:
     )
     output = suite("--valkey-runtime", "process", "--valkey-mode", "standalone")
     assert "`valkey_clean_cluster` ignores this indirect parameter" in output
-    assert "the marker `valkey_cluster` has no effect here" in output
+    assert "the `valkey_cluster` marker has no effect here" in output
     assert "5 passed, 2 warnings" in output

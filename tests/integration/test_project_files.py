@@ -49,5 +49,5 @@ def test_keep_going_skips_lines_that_cannot_be_parsed(processes, tmp_path):
     processes.error(2, "bad-source", "load", file)
     assert "cannot be parsed" in processes.ok(*load, "--dry-run")
     assert processes.ask(processes.node(0), "DBSIZE") == 0
-    assert "2 lines failed, and all others have run" in processes.error(5, "refused", *load)
+    assert "2 lines failed; all other lines ran" in processes.error(5, "refused", *load)
     assert sorted(processes.ask(processes.node(0), "KEYS", "*")) == ["a", "c"]

@@ -80,7 +80,7 @@ def test_servers_that_were_only_queried_for_their_keys_stay_in_one_history(proce
     # The replica will need a full sync, which a primary delays for five seconds.
     ask(fill_and_stop_the_replica(rig), "SET", "last", "write")
     rig.ok("stop")
-    assert "Asked 2 stopped servers" in rig.stderr("set", "maxmemory=100mb")
+    assert "Checked 2 stopped servers" in rig.stderr("set", "maxmemory=100mb")
     assert "warning" not in rig.stderr("start")
 
 
@@ -104,7 +104,7 @@ def test_a_server_that_saves_nothing_warns_of_an_old_snapshot(processes):
     rig.fill()
     ask(rig.ports()[0], "SAVE")
     rig.ok("stop")
-    assert "starts with the keys of its snapshot" in rig.stderr("start")
+    assert "is starting from its snapshot" in rig.stderr("start")
 
 
 @pytest.mark.sampled("standalone")

@@ -27,7 +27,7 @@ CAUSES = {
     # Each primary has another problem, so that one command reports all of them.
     "valkey0": ("too-few-in-sync", "a primary has too few replicas for a write", "NOREPLICAS"),
     "valkey1": ("memory-full", "the memory is full", "OOM"),
-    "valkey2": ("writes-paused", "writes are paused", "no answer in time"),
+    "valkey2": ("writes-paused", "writes are paused", "no response in time"),
     "valkey3": ("acl-no-writes", "a user may not write", "NOPERM"),
     "valkey4": ("cannot-save", "a snapshot fails", "MISCONF"),
     "valkey5": ("busy", "a script does not end", "BUSY"),

@@ -56,7 +56,7 @@ def test_corrupt_files_of_a_replica_are_replaced_and_those_of_the_primary_are_no
             file.write_bytes(b"garbage\r\n")
 
     corrupt_files(1)
-    assert "is filled from the primary" in processes.stderr("start")
+    assert "will resync from the primary" in processes.stderr("start")
     corrupt_files(0)
     assert f"failover {processes.node(1)}" in processes.error(5, "server-append-only", "start")
     cluster.failover(1)
@@ -76,7 +76,7 @@ def test_a_fault_without_a_successor_is_refused(processes):
     cluster = blocking.create(**processes.spec(mode="sentinel", replicas=1))
     cluster.kill(f"{processes.name}-sentinel0")
     cluster.freeze(f"{processes.name}-sentinel1")
-    assert "votes of 2 Sentinels" in processes.error(4, "no-successor", "kill", processes.node(0))
+    assert "votes from 2 Sentinels" in processes.error(4, "no-successor", "kill", processes.node(0))
     assert cluster.heal().healthy
 
 
@@ -157,7 +157,7 @@ def test_commands_for_clusters_are_refused_in_one_line(processes):
     ):  # fmt: skip
         line, *hint = processes.error(2, "only-for-clusters", *words).splitlines()
         assert bool(hint) == (words[0] in ("cut", "partition", "hold-slot"))
-        assert f"`{words[0]}` is only for clusters" in line
+        assert f"`{words[0]}` requires cluster mode" in line
 
 
 def test_call_sends_sentinel_commands_only_to_sentinels(processes):
@@ -168,7 +168,7 @@ def test_call_sends_sentinel_commands_only_to_sentinels(processes):
 
 
 def test_one_test_uses_all_three_modes(reader):
-    [_celery, example] = re.findall(r"```python\n(.*?)```", (PROJECT / "docs/modes.md").read_text(), re.DOTALL)
+    [example] = re.findall(r"```python\n(.*?)```", (PROJECT / "docs/guides/sentinel.md").read_text(), re.DOTALL)
     (reader.directory / "test_modes.py").write_text(example + example.replace("test_everywhere", "test_again"))
     done = run_suite(reader, reader.directory, "-o", "asyncio_default_fixture_loop_scope=function")
     assert "2 passed" in done.stdout, done.stdout + done.stderr
@@ -192,7 +192,7 @@ def test_an_announced_host_that_sentinels_cannot_reach_is_named(processes):
     # The servers listen at 127.0.0.1 and 127.0.0.2 only.
     announcing = ("--bind", "127.0.0.2", "--announce-host", "127.0.0.3")
     stderr = processes.error(2, "announce-impossible", "create", "--mode", "sentinel", *announcing)
-    assert "but here 127.0.0.3:" in stderr
+    assert "but from here 127.0.0.3:" in stderr
     processes.assert_nothing_left()
 
 
@@ -205,7 +205,7 @@ def test_sentinels_do_not_get_a_stale_replica_without_its_primary(processes):
     for before, refused in [((), (1, sentinel)), ((1,), (sentinel,)), ((sentinel,), (1,))]:
         if before:
             cluster.start(*before)
-        with pytest.raises(valkey_bootstrap.Conflict, match=f"would promote {processes.node(1)}, which may lack"):
+        with pytest.raises(valkey_bootstrap.Conflict, match=f"would promote {processes.node(1)}, which may be stale"):
             cluster.start(*refused)
         cluster.stop()
     cluster.start()
@@ -232,9 +232,9 @@ def test_users_with_which_sentinels_cannot_work_are_refused(processes, tmp_path)
     (users := tmp_path / "users.acl").write_text("user default on >secret ~* resetchannels +@all\n")
     (password := tmp_path / "password").write_text("secret")
     creating = ("create", "--mode", "sentinel", "--replicas", 0, "--sentinels", 1, "--password-file", password)
-    assert "may not run SUBSCRIBE, PUBLISH" in processes.error(2, "locks-out", *creating, "--acl-file", users)
+    assert "is not allowed to run SUBSCRIBE, PUBLISH" in processes.error(2, "locks-out", *creating, "--acl-file", users)
     processes.ok(*creating)
-    assert "may not run SUBSCRIBE, PUBLISH" in processes.error(2, "locks-out", "set", "--acl-file", users)
+    assert "is not allowed to run SUBSCRIBE, PUBLISH" in processes.error(2, "locks-out", "set", "--acl-file", users)
     processes.ok("status", "--exit-code")
 
 

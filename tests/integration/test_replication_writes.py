@@ -61,7 +61,7 @@ def switch_to_lagging_replica(cluster, while_waiting):
     def observe(event):
         nonlocal is_lagging
         reason = event.fields.get("reason", "")
-        if "lacks the last writes" not in reason:
+        if "has not caught up with" not in reason:
             return
         if not is_lagging and successor.name not in reason:
             hold_replication(successor)
@@ -180,7 +180,7 @@ def test_a_switchover_finishes_if_clients_cannot_be_dropped(processes):
     cluster = blocking.create(**processes.spec(mode="standalone", replicas=1))
     primary, replica = cluster.nodes
     ask(port(primary), "ACL", "SETUSER", "default", "-client|kill")
-    assert "keeps its clients" in processes.stderr("failover", replica.name)
+    assert "its clients are still connected" in processes.stderr("failover", replica.name)
     assert cluster.status().primary.name == replica.name
 
 
@@ -188,7 +188,7 @@ def test_a_switchover_is_aborted_if_the_successor_does_not_catch_up(processes):
     patient = {"down-after-milliseconds": LONGER_THAN_A_TEST}
     cluster = blocking.create(**processes.spec(mode="sentinel", replicas=2, sentinels=1, sentinel_settings=patient))
     primary, successor, *_ = cluster.nodes
-    with pytest.raises(NotConverged, match="so it stays the primary"):
+    with pytest.raises(NotConverged, match="so it remains the primary"):
         switch_to_lagging_replica(cluster, lambda: None)
     assert info(primary)["paused_actions"] == "none"
     resume_replication(successor)

@@ -98,7 +98,7 @@ def identity(status: Status) -> list[str]:
     return [node.id for node in status.nodes]
 
 
-# In CI, the situations of docs/faults.md reset containers.
+# In CI, the situations of docs/guides/faults.md reset containers.
 @pytest.mark.sampled("process-valkey-9.1")
 async def test_what_was_stored_is_gone_everywhere(cluster: Cluster) -> None:
     before = identity(await cluster.status())
@@ -384,7 +384,7 @@ def test_the_command_checks_the_seed_before_it_deletes_the_keys_of_stopped_serve
     processes.ok("stop")
     seed = tmp_path / "seed.txt"
     seed.write_text("SETT seed 1\n")
-    assert "none has checked" in processes.stderr("reset", processes.name, "--from", seed, "--dry-run")
+    assert "the commands were not validated" in processes.stderr("reset", processes.name, "--from", seed, "--dry-run")
     processes.error(5, "refused", "reset", processes.name, "--from", seed)
     assert not processes.running()
     processes.ok("start")
@@ -438,6 +438,6 @@ def test_the_command_recovers_the_servers_before_it_checks_the_seed(processes, t
     seed.write_text("SET seed 1\n")
     block()
     if state == "writes-paused":
-        assert "none has checked" in rig.stderr("reset", rig.name, "--from", seed, "--dry-run")
+        assert "the commands were not validated" in rig.stderr("reset", rig.name, "--from", seed, "--dry-run")
     rig.ok("reset", rig.name, "--from", seed)
     assert ask(server, "KEYS", "*") == ["seed"]

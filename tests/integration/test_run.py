@@ -162,7 +162,7 @@ def test_flags_after_the_command_are_its_own(kept: Command) -> None:
         done = kept("run", *THREE, *separator, "echo", "--nodes", 9, "--", "-q", "--progress", "json")
         assert (done.returncode, done.stdout) == (0, "--nodes 9 -- -q --progress json\n")
         assert "nothing was changed" in done.stderr
-        assert done.stderr.endswith('Kept cluster "kept": it was there before\n')
+        assert done.stderr.endswith('Kept cluster "kept": it already existed\n')
     assert kept("status", "--exit-code").returncode == 0
 
 

@@ -74,7 +74,7 @@ def test_sources_that_do_not_fit_are_refused_before_a_cluster_exists(standalone,
     for name, content in files.items():
         (tmp_path / name).write_bytes(content)
     for names, reason in {
-        "cut.rdb": "cut off",
+        "cut.rdb": "truncated",
         "changed.rdb": "damaged",
         "dump.rdb": "cluster-databases=4",
         "whole.rdb dump.rdb": "dump.rdb` both have keys",
@@ -112,9 +112,9 @@ def test_a_killed_creation_continues_and_keys_that_exist_stay(standalone, proces
     assert subprocess.run([sys.executable, "-c", KILLED_CREATION, spec], check=False).returncode == -signal.SIGKILL
     (port,) = processes.ports()
     assert ask(port, "DBSIZE") == 10
-    assert "not loaded completely" in processes.json("status")["unfinished"]
+    assert "not fully loaded" in processes.json("status")["unfinished"]
     with processes.start("wait", "--progress", "json") as waiting:
-        read_stderr_until(waiting, "not loaded completely")
+        read_stderr_until(waiting, "not fully loaded")
         waiting.send_signal(signal.SIGKILL)
     processes.ok(*create)
     processes.assert_well()

@@ -61,7 +61,7 @@ def test_writes_are_paused_on_request_until_all_snapshots_have_begun(
 
 def test_a_pause_that_expires_is_an_error(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr("valkey_bootstrap.operations.transfer.save.PAUSE_SECONDS", 1e-6)
-    with pytest.raises(TimeoutError, match="ran out"):
+    with pytest.raises(TimeoutError, match="write pause expired"):
         cluster.save(tmp_path, same_moment=True)
     assert list(tmp_path.iterdir()) == []
 
@@ -69,7 +69,7 @@ def test_a_pause_that_expires_is_an_error(cluster, tmp_path, monkeypatch):
 def test_a_refused_snapshot_ends_the_pause(cluster, ports, tmp_path):
     ask(ports[1], "ACL", "SETUSER", "default", "-psync")
     try:
-        with pytest.raises(NodeFailed, match="sends no snapshot"):
+        with pytest.raises(NodeFailed, match="did not send a snapshot"):
             cluster.save(tmp_path, same_moment=True)
     finally:
         ask(ports[1], "ACL", "SETUSER", "default", "+@all")
@@ -101,7 +101,7 @@ def test_a_full_disk_leaves_no_file(cluster, tmp_path, monkeypatch):
 
 def test_a_server_that_writes_its_own_snapshot_is_waited_for(cluster, ports, tmp_path):
     def end_its_save(event):
-        if "valkey0 still writes" in event.fields.get("reason", "") and not waited:
+        if "valkey0 is still saving" in event.fields.get("reason", "") and not waited:
             waited.append(event)
             ask(ports[0], "BGSAVE", "CANCEL")
 
@@ -112,7 +112,7 @@ def test_a_server_that_writes_its_own_snapshot_is_waited_for(cluster, ports, tmp
     ask(ports[0], "CONFIG", "SET", "rdb-key-save-delay", 600_000_000)
     ask(ports[0], "BGSAVE")
     ask(ports[0], "CONFIG", "SET", "rdb-key-save-delay", 0)
-    with pytest.raises(NotConverged, match="still writes its own files"):
+    with pytest.raises(NotConverged, match="is still saving to disk"):
         cluster.save(tmp_path, timeout=0.05)
     assert cluster.save(tmp_path, observer=end_its_save).keys == 1
     assert waited

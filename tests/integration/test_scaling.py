@@ -112,7 +112,7 @@ def test_a_new_primary_gets_users_and_functions(four):
     four.ok("call", "--primaries", "--", "FUNCTION", "LOAD", LIBRARY)
     four.ok("call", "--", "ACL", "SETUSER", *USER)
     events = four.events("add-node", "--primary")
-    assert phases(events) == ["Looked at every node", "Started 1 server", "Connected 1 node", "Moved 5461 slots"]
+    assert phases(events) == ["Inspected every node", "Started 1 server", "Connected 1 node", "Moved 5461 slots"]
     assert fields(events, "phase.progressed", "total").count(5461) > 1
     nodes = four.assert_well()
     assert sorted(map(slots, nodes.values())) == [0, 0, 5461, 5461, 5462]

@@ -58,7 +58,9 @@ def test_they_are_reported_until_the_advice_is_followed(address, rig):
 def test_a_first_password_leaves_them_open_and_says_so(address, processes):
     assert WARNING not in processes.stderr(*SMALL, "--bind", address, "--insecure")
     assert "--generate-password" in processes.fails(2, "set", "--sentinel-auth")
-    assert "a command of its own" in processes.fails(2, "set", "--sentinel-auth", "--generate-password")
+    assert "cannot be combined with other changes" in processes.fails(
+        2, "set", "--sentinel-auth", "--generate-password"
+    )
     assert WARNING in processes.stderr("set", "--generate-password")
 
 

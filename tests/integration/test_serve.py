@@ -46,7 +46,7 @@ def test_it_is_healthy_while_clients_can_write_and_exits_without_an_error(comman
             assert process.returncode == 0, err
         finally:
             process.kill()
-    assert "Not healthy: valkey1 refuses writes: NOREPLICAS" in err
+    assert "Not healthy: valkey1 rejects writes: NOREPLICAS" in err
     assert not healthy.exists()
     assert command.processes() == []
 

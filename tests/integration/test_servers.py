@@ -167,7 +167,9 @@ def test_a_new_cluster_gets_the_vector_sets_of_a_backup(tmp_path):
 
 def documented_upgrade(old, new):
     """Return the cell of the manual's table."""
-    rows = re.findall(r"^\| (?:from,|Redis|Valkey) .*\|$", (PROJECT / "docs" / "servers.md").read_text(), re.MULTILINE)
+    rows = re.findall(
+        r"^\| (?:From,|Redis|Valkey) .*\|$", (PROJECT / "docs/reference/servers.md").read_text(), re.MULTILINE
+    )
     cells = [[cell.strip().lower().replace(" ", "-") for cell in row.strip("|").split("|")] for row in rows]
     header = next(row for row in cells if row[0].startswith("from"))
     return next(row for row in cells if row[0] == old)[header.index(new)]

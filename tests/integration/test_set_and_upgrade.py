@@ -54,7 +54,7 @@ def test_settings_stay_and_are_reverted(rig):
     assert (values(rig, "hz"), rig.running()) == ({"20"}, servers)
 
     stderr = rig.error(5, "server-bad-setting", "set", "hz=30", "tcp-backlog=many")
-    assert f"{rig.node(1)} runs as before" in stderr
+    assert f"{rig.node(1)} is running as before" in stderr
     assert (values(rig, "hz"), rig.running()[rig.node(0)]) == ({"20"}, servers[rig.node(0)])
 
     rig.ask(rig.node(0), "CONFIG", "SET", "timeout", 300)
@@ -245,7 +245,7 @@ def test_a_first_node_that_does_not_come_up_is_rolled_back(runtime, tmp_path):
         servers = rig.running()
         rig.error(4, "older-server", "upgrade", *upgrade_flags(rig, "redis-7.0"))
         assert rig.running() == servers
-        assert f"{rig.node(1)} runs as before" in rig("upgrade", *broken).stderr
+        assert f"{rig.node(1)} is running as before" in rig("upgrade", *broken).stderr
         rig.assert_well()
         assert (versions(rig), rig.running()[rig.node(0)], rig.kept()) == ({"8.1"}, servers[rig.node(0)], True)
 
@@ -272,7 +272,7 @@ def test_from_redis_and_without_replicas(tmp_path):
         rig.ok("add-node")
         rig.fill()
         stderr = rig.stderr("upgrade", *upgrade_flags(rig, "valkey-9.1"))
-        assert stderr.index("cannot be undone") < stderr.index("the slots of valkey1 were not available for")
+        assert stderr.index("cannot be undone") < stderr.index("the slots of valkey1 were unavailable for")
         assert "the slots of valkey0" not in stderr
         rig.assert_well()
         assert (versions(rig), rig.kept()) == ({"9.1"}, True)
@@ -289,7 +289,7 @@ def test_the_screen_shows_a_failover_and_moves(processes, tmp_path):
             processes.ok("reshard", "--from", 1, "--to", 2, "--count", 10)
             until(lambda: "10 slots moved from valkey1 to valkey2" in shown())
             processes.kill("valkey0")
-            until(lambda: "valkey0 stopped answering; valkey4 took over after" in shown())
+            until(lambda: "valkey0 stopped responding; valkey4 took over after" in shown())
         finally:
             process.send_signal(signal.SIGINT)
         assert process.wait(60) == 0
@@ -310,7 +310,7 @@ def test_the_screen_hides_keys_and_exits_on_q(processes):
 
     with subprocess.Popen(argv, stdin=terminal, stdout=terminal, env=environment) as process:
         try:
-            until(lambda: shows(b"q ends"))
+            until(lambda: shows(b"q to quit"))
             os.write(keyboard, b"xyz\x13\x1cq")  # also Ctrl-S, and the key that would end it with SIGQUIT
             until(lambda: shows(b"\x1b[?1049l"))
             assert process.wait(60) == 0

@@ -227,7 +227,7 @@ async def test_nothing_to_move(made: MigrationCluster) -> None:
 
 
 async def test_a_move_from_a_node_without_the_slots_is_refused(made: MigrationCluster) -> None:
-    with pytest.raises(NodeFailed, match=r"valkey2 .*refused|valkey1 .*refused"):
+    with pytest.raises(NodeFailed, match=r"valkey2 .*rejected|valkey1 .*rejected"):
         await made.move(SlotMove("valkey2", "valkey1", ((0, 9),)))
     await made.settle()
     assert set(range(SLOTS)) <= (await made.owned())[0]

@@ -196,7 +196,7 @@ def test_serve_finishes_an_interrupted_upgrade(cluster: Command) -> None:
 
 @stored("e9f1d8c-half-loaded")
 def test_half_loaded_data_is_known_and_completed(cluster: Command, tmp_path: Path) -> None:
-    assert "not loaded completely" in cluster.json("status")["unfinished"]
+    assert "not fully loaded" in cluster.json("status")["unfinished"]
     cluster.ok("create", "--from", unpack_saved("e9f1d8c", tmp_path / "saved"))
     assert cluster.json("wait")["unfinished"] is None
     assert cluster.json("status")["unfinished"] is None

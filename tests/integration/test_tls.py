@@ -251,7 +251,7 @@ def test_a_server_that_was_stopped_before_it_knew_the_shards(tls: TlsCluster) ->
 @pytest.mark.parametrize(
     ("flags", "words"),
     [
-        (("--tls-ca",), "--tls-cert and --tls-key is missing"),
+        (("--tls-ca",), "missing --tls-cert and --tls-key"),
         (("--tls-ca", "--tls-cert", "--tls-key"), "the certificate is not valid for 127.0.0.1"),
     ],
 )
@@ -319,7 +319,7 @@ def test_external_servers(command: Command, theirs: tuple[list[str], list[str]])
     assert " ".join(["--tls", *flags]).replace("--tls-", "--").replace("--ca", "--cacert") in stdout
     assert command.ok("doctor", where[1], *flags) == f'Cluster "{where[1]}" is healthy: 3 nodes\n'
     stderr = command.fails(5, "status", where[0], *flags[:2])
-    assert "closes the connection: it may require a client certificate (--tls-cert, --tls-key)" in stderr
+    assert "closed the connection: it may require a client certificate (--tls-cert, --tls-key)" in stderr
 
 
 @pytest.mark.parametrize("theirs", ["localhost"], indirect=True)
@@ -428,4 +428,4 @@ def test_a_container_is_started_again_with_its_certificate(contained: ContainerR
 def test_a_frozen_server_is_not_mistaken_for_a_wrong_address(processes) -> None:
     processes.ok("--nodes", 2, "--replicas", 1, "--tls")
     processes.ok("freeze", 1, "--no-wait")
-    assert "does not answer in time" in processes.json("status")["nodes"][1]["health"]
+    assert "does not respond in time" in processes.json("status")["nodes"][1]["health"]

@@ -44,8 +44,8 @@ def test_set_changes_between_relative_and_absolute_paths(processes, short_dir):
 
 def test_taking_the_socket_of_another_server_causes_a_warning(processes, short_dir):
     flags = ("--mode", "standalone", "--base-port", "auto", "--set", f"unixsocket={short_dir}/socket")
-    assert "takes the socket" not in processes.stderr("create", "first", *flags)
-    assert "takes the socket" in processes.stderr("create", "second", *flags)
+    assert "takes over socket" not in processes.stderr("create", "first", *flags)
+    assert "takes over socket" in processes.stderr("create", "second", *flags)
 
 
 def test_a_socket_that_cannot_be_created(rig):

@@ -10,7 +10,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from tests.support.commands.rigs import every_mode, open_rig
-from tests.support.prerequisites import VERSIONS
+from tests.support.prerequisites import VERSIONS, find_server
 from valkey_bootstrap import blocking
 
 PAIR = ("--nodes", 2, "--replicas", 1)
@@ -80,7 +80,7 @@ def test_users_that_are_set_later_persist(rig, acl):
     rig.ok("stop", "--node", 1)
     rig.ok("set", "--acl-file", acl(APP))
     rig.ok("start")
-    assert "by hand" not in rig.stderr("restart")
+    assert "manually" not in rig.stderr("restart")
     rig.start_empty_replica()
     assert (count_accepting_nodes(rig, "app"), count_accepting_nodes(rig, "intern"), count_accepting_nodes(rig)) == (
         3 if rig.mode == "cluster" else 2,
@@ -91,6 +91,15 @@ def test_users_that_are_set_later_persist(rig, acl):
     assert "set" in rig.error(4, "login-differs", "create", "--acl-file", acl("user other on"))
 
 
+def test_users_survive_an_upgrade_and_a_failover(tmp_path, acl):
+    with open_rig("process", tmp_path / "state", "valkey-8.1") as rig:
+        rig.ok(*PAIR, "--generate-password")
+        rig.ok("set", "--acl-file", acl(APP))
+        rig.ok("upgrade", "--server", find_server("valkey-9.1"))
+        rig.ok("failover", 1)
+        assert count_accepting_nodes(rig, "app") == 2
+
+
 @pytest.mark.sampled("sentinel-valkey-9.1", "cluster-redis-7.0")
 @pytest.mark.parametrize("version", VERSIONS)
 @every_mode
@@ -98,14 +107,14 @@ def test_the_deployment_gets_another_user_of_its_own(tmp_path, acl, version, mod
     with open_rig("process", tmp_path / "state", version, mode) as rig:
         rig.ok(*PAIR, "--generate-password")
         for line, words in {
-            "user default off": "is switched off",
+            "user default off": "is disabled",
             "user default on >other ~* &* +@all": "does not have the cluster's password",
             "user default on nopass ~* &* +@all": "does not have the cluster's password",
         }.items():
             assert words in rig.error(2, "locks-out", "set", "--acl-file", acl(APP, line))
         password = (rig.directory / "secrets/password").read_text()
         weak = acl(f"user admin on >{password} ~* +@all -psync")
-        assert "may not run PSYNC" in rig.error(2, "locks-out", "set", "--acl-file", weak, "--user", "admin")
+        assert "is not allowed to run PSYNC" in rig.error(2, "locks-out", "set", "--acl-file", weak, "--user", "admin")
         stderr = rig.error(2, "bad-acl-file", "set", "--acl-file", acl(APP, "user b on needle"))
         assert "line 2" in stderr
         assert "needle" not in stderr
@@ -115,7 +124,7 @@ def test_the_deployment_gets_another_user_of_its_own(tmp_path, acl, version, mod
             rig.ok("set", "--acl-file", acl(APP), "--user", user)
             assert rig.json("doctor")["login"]["user"] == user
             assert {each["name"] for each in rig.json("set")["users"] if each["enabled"]} == {"app", user}
-            assert "by hand" not in rig.stderr("restart", "--node", 1)
+            assert "manually" not in rig.stderr("restart", "--node", 1)
         assert (count_accepting_nodes(rig, "app"), count_accepting_nodes(rig)) == (2, 0)
 
 
@@ -140,7 +149,7 @@ def test_changes_of_several_nodes_come_back_together(processes, acl):
     add_user_manually(processes, "one", "--node", 0)
     add_user_manually(processes, "two", "--node", 1)
     stderr = processes.stderr("set", "--acl-file", acl(APP))
-    assert "one was added by hand, two was added by hand" in stderr
+    assert "one was added manually, two was added manually" in stderr
     assert "warning" not in run_advice(processes, stderr, "--acl-file")
     assert [count_accepting_nodes(processes, user) for user in ("one", "two", "app")] == [2, 2, 0]
 
@@ -168,7 +177,7 @@ def test_users_of_a_stopped_deployment_without_a_password(processes, acl):
     assert "warning" not in processes.stderr("start")
     assert (count_accepting_nodes(processes, "app"), count_accepting_nodes(processes), processes.kept()) == (2, 2, True)
     processes.ok("set", "--generate-password")
-    assert "by hand" not in processes.stderr("restart")
+    assert "manually" not in processes.stderr("restart")
     assert (count_accepting_nodes(processes, "app"), count_accepting_nodes(processes)) == (2, 0)
 
 
@@ -179,7 +188,7 @@ def test_manual_changes_are_named_and_can_be_kept(rig):
     add_user_manually(rig, "billing")
     assert rig.json("set")["users"][0]["by_hand"] == {rig.node(0): "added", rig.node(1): "added"}
     stderr = rig.stderr("restart")
-    assert "billing was added by hand" in stderr
+    assert "billing was added manually" in stderr
     assert f"{rig.name} --keep-users`" in stderr
     assert count_accepting_nodes(rig, "billing") == 0
     assert "--acl-file" in run_advice(rig, stderr, "--keep-users")
@@ -193,7 +202,7 @@ def test_manual_changes_are_named_and_can_be_kept(rig):
     servers = 3 if rig.mode == "cluster" else 2
     assert (count_accepting_nodes(rig, "billing"), count_accepting_nodes(rig, "reports")) == (0, servers)
     assert "warning" not in rig.stderr("set", "--keep-users")
-    assert "by hand" not in rig.stderr("stop")
+    assert "manually" not in rig.stderr("stop")
     rig.ok("start")
     assert (count_accepting_nodes(rig, "billing"), count_accepting_nodes(rig, "reports")) == (0, servers)
 
@@ -208,7 +217,7 @@ def test_users_that_differ_between_nodes(processes):
     assert (finding["cause"], finding["level"]) == ("users-differ", "warning")
     assert finding["evidence"] == ["odd is missing on valkey1, valkey2"]
     stderr = processes.stderr("set", "--keep-users")
-    assert "differ in them: odd" in stderr
+    assert "differ between nodes were not stored: odd" in stderr
     assert [user["name"] for user in processes.json("set")["users"] if user["by_hand"]] == ["odd"]
     run_advice(processes, stderr, "--node")
     assert count_accepting_nodes(processes, "odd") == 3
@@ -227,7 +236,7 @@ def test_a_saved_deletion_holds_for_new_and_wiped_nodes(rig, acl):
     rig.ok("start")
     if rig.mode == "cluster":
         rig.ok("add-node")
-    assert "by hand" not in rig.stderr("restart", "--node", len(rig.ports()) - 1)
+    assert "manually" not in rig.stderr("restart", "--node", len(rig.ports()) - 1)
     assert count_accepting_nodes(rig, "app") == 0
 
 
@@ -253,7 +262,7 @@ def test_an_open_default_user_causes_warnings(processes, acl):
     (finding,) = [each for each in processes.json("doctor")["findings"] if each["cause"] == "open-to-all"]
     run_advice(processes, finding["repair"], "SETUSER")
     run_advice(processes, finding["repair"], "--keep-users")
-    assert "by hand" not in processes.stderr("restart")
+    assert "manually" not in processes.stderr("restart")
     assert processes.json("status")["warnings"] == []
 
 
@@ -271,8 +280,8 @@ def test_lines_of_a_seed_file_reach_replicas(processes, tmp_path):
         assert client.config_get("timeout") == {"timeout": "77"}
     run_advice(processes, stderr, "--keep-users")
     run_advice(processes, stderr, "timeout=77")
-    assert "by hand" not in processes.stderr("stop", "--node", 0)
-    assert "valkey0 lacks the ACL, CONFIG and SCRIPT lines" in processes.stderr("load", seed)
+    assert "manually" not in processes.stderr("stop", "--node", 0)
+    assert "valkey0 missed the ACL, CONFIG and SCRIPT lines" in processes.stderr("load", seed)
 
 
 @pytest.mark.sampled("process-sentinel", "docker-cluster")
@@ -285,6 +294,6 @@ def test_secrets_in_settings_reach_only_the_servers(rig):
     assert "first needle" in rig.ok("call", "CONFIG", "GET", key)
     printed += rig.ok("set", f"{key}=second needle") + rig.ok("set", "-o", "json")
     stderr = rig.stderr("restart")
-    assert "by hand" not in stderr
+    assert "manually" not in stderr
     assert "second needle" in rig.ok("call", "CONFIG", "GET", key)
     assert "needle" not in printed + stderr + str(blocking.clusters(**rig.where))

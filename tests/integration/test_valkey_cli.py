@@ -1,4 +1,4 @@
-"""docs/valkey-cli.md: every command and option of `valkey-cli --cluster` has its row, and what the row says is done."""
+"""The manual has a row for every command and option of `valkey-cli --cluster`, and each equivalent works."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ from tests.support.waiting import until
 # One cluster, and the rows in their order.
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("valkey-cli")]
 
-PAGE = PROJECT / "docs" / "valkey-cli.md"
+PAGE = PROJECT / "docs/guides/existing-clusters.md"
 PROGRAM = "valkey-bootstrap "
 KEYS = 200
 
 
 def read_rows() -> dict[str, list[str]]:
     """First cell -> the commands of the second one."""
-    rows = re.findall(r"^\| `([^`]+)` \| ([^|]+) \|", PAGE.read_text().partition("\n## ")[0], re.MULTILINE)
+    section = PAGE.read_text().partition("\n## valkey-cli equivalents")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| `([^`]+)` \| ([^|]+) \|", section, re.MULTILINE)
     return {there: re.findall(r"`([^`]+)`", here) for there, here in rows if not there.startswith("valkey-cli")}
 
 
@@ -53,7 +54,7 @@ class CliHarness:
 
     def with_real_addresses(self, text: str) -> str:
         """Replace the addresses of the page by those of running servers."""
-        text = text.replace("FOLDER", str(self.command.root.parent / "saved"))
+        text = text.replace("DIR", str(self.command.root.parent / "saved"))
         return re.sub(r"127\.0\.0\.1:(70\d\d)", lambda match: self.server(match[1]).address, text)
 
     def run(self, row: str) -> list[subprocess.CompletedProcess[str]]:

@@ -11,7 +11,7 @@ from tests.support.waiting import read_stderr_until
 pytestmark = pytest.mark.servers
 
 PASSWORD = "secret"
-CAUSE = "valkey1: cannot log in to its primary valkey0"
+CAUSE = "valkey1: cannot authenticate to its primary valkey0"
 
 
 @pytest.fixture

@@ -65,7 +65,7 @@ def test_a_stopped_cluster_is_found_by_its_address_if_no_other_server_responds_t
     # The command does not connect to the other server, which may require authentication.
     assert "this tool did not start these servers" in command.fails(2, "start", SHOP)
     set_probe_outcome("refused")
-    assert "no cluster that this tool created runs at 127.0.0.1:6379" in command.fails(2, "rm", SHOP)
+    assert "no cluster that this tool created is running at 127.0.0.1:6379" in command.fails(2, "rm", SHOP)
     assert 'Cluster "shop" is healthy' in command.ok("start", SHOP)
 
 
@@ -97,55 +97,56 @@ def test_the_cluster_is_named_in_any_way(two: InMemoryCli, line: str) -> None:
 MISTAKES = {
     # What is typed -> the error and the hint.
     "--replicas 1 create": (
-        "`create` comes before its flags (usage)", "use `valkey-bootstrap create --replicas 1`",
+        "`create` must come before its flags (usage)", "use `valkey-bootstrap create --replicas 1`",
     ),
     "-c shop status": (
-        "`status` comes before its flags (usage)", "use `valkey-bootstrap status -c shop`",
+        "`status` must come before its flags (usage)", "use `valkey-bootstrap status -c shop`",
     ),
     "--timeout 90 stats": (
-        "there is no command 'stats' (usage)", "for a new cluster use `valkey-bootstrap create --timeout 90 stats`",
+        "unknown command 'stats' (usage)", "for a new cluster use `valkey-bootstrap create --timeout 90 stats`",
     ),
     "statsu shop": (
-        "there is no command 'statsu' (usage)", "did you mean `valkey-bootstrap status shop`?",
+        "unknown command 'statsu' (usage)", "did you mean `valkey-bootstrap status shop`?",
     ),
     "shop status": (
-        "there is no command 'shop' (usage)", "use `valkey-bootstrap status -c shop`",
+        "unknown command 'shop' (usage)", "use `valkey-bootstrap status -c shop`",
     ),
     "shop": (
-        "there is no command 'shop' (usage)", "see `valkey-bootstrap --help`",
+        "unknown command 'shop' (usage)", "see `valkey-bootstrap --help`",
     ),
     "create 6": (
-        "a number of nodes needs its flag: --nodes 6 (usage)", "use `valkey-bootstrap create --nodes 6`",
+        "the node count must be passed as a flag: --nodes 6 (usage)", "use `valkey-bootstrap create --nodes 6`",
     ),
     "scale shop 6": (
-        "a number of nodes needs its flag: --nodes 6 (usage)", "use `valkey-bootstrap scale shop --nodes 6`",
+        "the node count must be passed as a flag: --nodes 6 (usage)", "use `valkey-bootstrap scale shop --nodes 6`",
     ),
     "scale --name shop 6": (
-        "a number of nodes needs its flag: --nodes 6 (usage)", "use `valkey-bootstrap scale --name shop --nodes 6`",
+        "the node count must be passed as a flag: --nodes 6 (usage)",
+        "use `valkey-bootstrap scale --name shop --nodes 6`",
     ),
     "scale shop": (
-        "--nodes is missing (usage)", "give the new number of nodes: `valkey-bootstrap scale shop --nodes N`",
+        "--nodes is missing (usage)", "pass the new number of nodes: `valkey-bootstrap scale shop --nodes N`",
     ),
     "create hu_x": (
-        "--name: 'hu_x' is not a name (invalid-spec)",
-        "use 1 to 40 lower-case letters, digits and hyphens, such as `valkey`",
+        "--name: 'hu_x' is not a valid name (invalid-spec)",
+        "use 1 to 40 lowercase letters, digits and hyphens, such as `valkey`",
     ),
     "status": (
-        "there are 2 clusters: blog, shop (which-cluster)", "say which one: `valkey-bootstrap status -c NAME`",
+        "there are 2 clusters: blog, shop (which-cluster)", "specify one: `valkey-bootstrap status -c NAME`",
     ),
     "logs 3 -f": (
-        "there are 2 clusters: blog, shop (which-cluster)", "say which one: `valkey-bootstrap logs 3 -f -c NAME`",
+        "there are 2 clusters: blog, shop (which-cluster)", "specify one: `valkey-bootstrap logs 3 -f -c NAME`",
     ),
     "call --primaries DBSIZE": (
         "there are 2 clusters: blog, shop (which-cluster)",
-        "say which one: `valkey-bootstrap call -c NAME --primaries DBSIZE`",
+        "specify one: `valkey-bootstrap call -c NAME --primaries DBSIZE`",
     ),
     "rm": (
-        "there are 2 clusters: blog, shop (which-cluster)", "say which one: `valkey-bootstrap rm -c NAME`",
+        "there are 2 clusters: blog, shop (which-cluster)", "specify one: `valkey-bootstrap rm -c NAME`",
     ),
     "call PING --name shop": (
-        "--name belongs before the command that is sent (usage)",
-        "use `valkey-bootstrap call --name shop PING`, or put `--` before the command to send it as it is",
+        "--name must come before the server command (usage)",
+        "use `valkey-bootstrap call --name shop PING`, or put `--` before the command to send it as is",
     ),
     "status shpo": (
         'there is no cluster "shpo" (no-such-cluster)', "did you mean `valkey-bootstrap status shop`?",
@@ -157,51 +158,52 @@ MISTAKES = {
         'there is no cluster "shop3" (no-such-cluster)', 'it is a node of "shop": use `valkey-bootstrap status shop`',
     ),
     "call shop DBSIZE": (
-        'the cluster "shop" needs its flag: -c shop (usage)', "use `valkey-bootstrap call -c shop DBSIZE`",
+        'the cluster "shop" must be passed with a flag: -c shop (usage)', "use `valkey-bootstrap call -c shop DBSIZE`",
     ),
     "status shop blog": (
-        "one cluster is expected, and 2 are named: shop, blog (usage)", "name one",
+        "expected one cluster, got 2: shop, blog (usage)", "specify only one",
     ),
     "status shop -c blog": (
-        "one cluster is expected, and 2 are named: shop, blog (usage)", "name one",
+        "expected one cluster, got 2: shop, blog (usage)", "specify only one",
     ),
     "delete ''": (
-        "the name of the cluster is empty (usage)", "leave it out, or check the variable that holds it",
+        "the cluster name is empty (usage)", "omit it, or check the variable that holds it",
     ),
     "delete shpo": (
         'there is no cluster "shpo" (no-such-cluster)', "did you mean `valkey-bootstrap delete shop`?",
     ),
     "delete 10.0.0.1:7001": (
-        "no cluster that this tool created runs at 10.0.0.1:7001 (not-ours)",
+        "no cluster that this tool created is running at 10.0.0.1:7001 (not-ours)",
         "only clusters that this tool created can be deleted: see `valkey-bootstrap list`",
     ),
     "failover -c shop": (
-        "no node is given (usage)", "nodes: shop0, shop1, shop2, shop3",
+        "no node specified (usage)", "nodes: shop0, shop1, shop2, shop3",
     ),
     "remove-node -c shop": (
-        "no node is given (usage)", "nodes: shop0, shop1, shop2, shop3",
+        "no node specified (usage)", "nodes: shop0, shop1, shop2, shop3",
     ),
     "reshard shop --count 1": (
         "--to is missing (usage)", "nodes: shop0, shop1, shop2, shop3",
     ),
     "logs shop9": (
-        "no node 'shop9' (no-such-node)", "nodes: shop0, shop1, shop2, shop3",
+        "node 'shop9' not found (no-such-node)", "nodes: shop0, shop1, shop2, shop3",
     ),
     "call --node shop PING": (
-        '"shop" is a cluster, not a node (no-such-node)', "for the cluster use `valkey-bootstrap call -c shop PING`",
+        '"shop" is a cluster, not a node (no-such-node)',
+        "to select the cluster, use `valkey-bootstrap call -c shop PING`",
     ),
     "failover shop": (
-        "no node is given (usage)", "nodes: shop0, shop1, shop2, shop3",
+        "no node specified (usage)", "nodes: shop0, shop1, shop2, shop3",
     ),
     "add-node shop": (
         "'shop' is not HOST:PORT (bad-address)", "if you mean the cluster, use `valkey-bootstrap add-node -c shop`",
     ),
     "add-node 10.0.0.4:1 10.0.0.1:1": (
-        "the cluster is not given (usage)",
+        "no cluster specified (usage)",
         "if 10.0.0.1:1 belongs to it, use `valkey-bootstrap add-node -c 10.0.0.1:1 10.0.0.4:1`",
     ),
     "remove-node shop3 blog0": (
-        "these are nodes of different clusters: shop3, blog0 (usage)", "name nodes of one cluster",
+        "these nodes belong to different clusters: shop3, blog0 (usage)", "specify nodes from a single cluster",
     ),
 }  # fmt: skip
 
@@ -325,7 +327,7 @@ def test_the_status_fits_in_80_columns(command: InMemoryCli, flags: tuple[str, .
     assert [line[18:29].rstrip() for line in table.splitlines()] == [
         "HEALTH", "✓ ok", "✓ ok", "✓ ok", "✓ ok", "✗ stopped", "✓ ok"
     ]  # fmt: skip
-    assert advice == "Start what is stopped: `valkey-bootstrap start valkey`\n"
+    assert advice == "Start the stopped nodes: `valkey-bootstrap start valkey`\n"
     assert max(map(len, text.splitlines())) <= 80
     more = command.ok("status", "-v").split("\n\n")[1].splitlines()
     assert [line[: len(short)] for line, short in zip(more, table.splitlines(), strict=True)] == table.splitlines()
@@ -356,7 +358,7 @@ def test_call_sends_arguments_that_look_like_options_of_valkey_cli(command: InMe
     ],
 )
 def test_a_line_for_valkey_cli_suggests_the_one_that_works(command: InMemoryCli, line: str, right: str) -> None:
-    assert f"here use `valkey-bootstrap {right}`" in command.fails(2, *line.split())
+    assert f"hint: use `valkey-bootstrap {right}`" in command.fails(2, *line.split())
 
 
 def test_a_line_without_arguments_of_its_own_is_a_usage_error(command):

@@ -90,7 +90,7 @@ def test_under_run_the_file_selects_no_other_cluster(command, file, monkeypatch)
     command.ok("create", "tests", "--config", file)
     (variable,) = RunCluster("tests", "process", "/", "").as_env().items()
     monkeypatch.setenv(*variable)
-    assert '`run` has the cluster "tests"' in command.fails(2, "reset", "--config", file)
+    assert '`run` is using the cluster "tests"' in command.fails(2, "reset", "--config", file)
     file.write_text("nodes = 3\n")
     monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "shop")
     assert command.json("reset", "--config", file)["name"] == "tests"
@@ -116,4 +116,4 @@ def test_only_the_last_file_counts(command, file):
     for subcommand in ("create", "status", "delete"):
         done = command(subcommand, "--config", "first.toml", "--config", file)
         assert done.returncode == 0
-        assert done.stderr.count("only the last --config counts, not `first.toml`") == 1
+        assert done.stderr.count("only the last --config is used, not `first.toml`") == 1

@@ -84,7 +84,7 @@ def test_replicas_that_moved_stay_until_scale_moves_them_back(
         command.servers.simulation.replicate(f"shop{index}", primary)
     moved = primaries_of_nodes()
     scale = f"valkey-bootstrap scale shop --nodes {nodes} --replicas 1"
-    warning = f"warning: shop0, shop2 have no replica; to get the planned shape back, run `{scale}`"
+    warning = f"warning: shop0, shop2 have no replica; to restore the planned topology, run `{scale}`"
     for subcommand in ("create", "stop", "start"):
         done = command(subcommand, "shop")
         assert done.returncode == 0, done.stderr
@@ -118,7 +118,7 @@ def test_settings_that_the_user_chose_were_not_left_by_a_killed_command(command:
 def test_the_doctor_names_the_command_that_finishes_a_killed_creation(command: InMemoryCli) -> None:
     assert command.killed_after(0, *CREATE)
     stdout = command("doctor").stdout
-    assert "✗ the creation of this cluster was interrupted (unfinished)" in stdout
+    assert "✗ cluster creation was interrupted (unfinished)" in stdout
     assert "finish it: `valkey-bootstrap start c`" in stdout
     assert stdout.count("✗") == 1
     assert "`valkey-bootstrap start c`" in json.loads(command("doctor", "-o", "json").stdout)["unfinished"]
@@ -139,7 +139,7 @@ def test_a_killed_creation_is_finished_by_the_command_that_status_names(command:
         assert_ready(command)
         return
     stdout = command("status").stdout
-    match = re.search(r"warning: a change of this cluster is not finished; .*: `valkey-bootstrap (.*)`", stdout)
+    match = re.search(r"warning: a change to this cluster is unfinished; .*: `valkey-bootstrap (.*)`", stdout)
     assert match, stdout
     assert match[1] == "start c"
     done = command(*shlex.split(match[1]))
@@ -244,7 +244,7 @@ def test_the_configuration_file_of_a_server(command: InMemoryCli, tmp_path: Path
 
 def test_a_mistyped_variable_is_mentioned(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VALKEY_BOOTSTRAP_NODE", "3")
-    assert "warning: the variable VALKEY_BOOTSTRAP_NODE has no effect" in command("list").stderr
+    assert "warning: environment variable VALKEY_BOOTSTRAP_NODE has no effect" in command("list").stderr
     event = json.loads(command("list", "--progress", "json").stderr)
     assert event["event"] == "warning.raised"
 
@@ -283,7 +283,7 @@ def test_a_timeout_says_what_the_nodes_report(
     command.ok("call", "--node", "valkey3", "CLUSTER", "FAILOVER", "TAKEOVER")
     stderr = command.fails(6, "start", "--timeout", 0.5)
     assert "shows valkey3 as a replica of valkey" in stderr
-    assert "does not answer" not in stderr
+    assert "does not respond" not in stderr
 
 
 def test_a_creation_that_ran_out_of_time_asks_for_more(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:

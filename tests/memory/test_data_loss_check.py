@@ -31,7 +31,7 @@ def test_a_shard_that_has_become_empty_is_an_error(command, monkeypatch):
     command.fill()
     during_the_restart(monkeypatch, lambda: command.servers.simulation.flush("valkey1"))
     stderr = command.fails(5, "restart")
-    assert re.search(r"valkey1 had \d+ keys and is empty now, although no client has deleted any \(keys-lost\)", stderr)
+    assert re.search(r"valkey1 had \d+ keys and is now empty, although no client deleted any \(keys-lost\)", stderr)
     # The command has stopped immediately.
     assert sum(server.restarts for server in command.servers) == 0
 
@@ -88,7 +88,7 @@ def test_a_policy_that_was_set_manually_counts(command):
 def test_a_limit_that_deletes_nothing_now_is_a_warning_and_keeps_the_policy_from_deleting(command):
     command.ok("--nodes", 3)
     command.fill()
-    assert "it will refuse writes" in command("set", "maxmemory=100").stderr
+    assert "it will reject writes" in command("set", "maxmemory=100").stderr
     command.fails(4, "set", "maxmemory-policy=allkeys-lru")
     assert command.kept()
 
@@ -96,7 +96,7 @@ def test_a_limit_that_deletes_nothing_now_is_a_warning_and_keeps_the_policy_from
 def test_a_set_that_one_node_refuses_leaves_all_as_they_were(command):
     command.ok(*SIX, "--set", "timeout=100")
     command.servers["valkey1"].refuse(("CONFIG", "SET", "timeout", "300"), "not this value")
-    assert "all nodes have their old settings" in command.fails(5, "set", "timeout=300")
+    assert "all nodes have their previous settings" in command.fails(5, "set", "timeout=300")
     assert {server.settings["timeout"] for server in command.servers} == {"100"}
     listed = command.json("set")
     assert (listed["settings"]["timeout"], listed["by_hand"]) == ("100", {})

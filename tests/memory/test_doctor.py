@@ -93,7 +93,7 @@ def test_nodes_that_are_permanently_gone_are_removed(started: InMemoryCli, repli
     for server in SERVERS[-dead:]:
         started.servers.simulation.set_up(server, up=False)
     repair = errors(started, SERVERS[0])[SERVERS[5], "silent"]
-    assert repair.startswith("check that it runs, and that its address is right; then if ")
+    assert repair.startswith("check that it is running and that its address is correct; then if ")
     assert ("--lose-data" in repair) == (replicas == 0)
     run_last(started, repair)
     assert errors(started, *SERVERS[:-dead]) == {}
@@ -131,7 +131,7 @@ def test_one_run_replaces_all_lost_nodes_and_keeps_the_keys(filled: InMemoryCli,
     kill(filled, *dead)
     for index in emptied:
         filled.servers.simulation.lose(SERVERS[index])
-    assert "give up the keys" not in advice_in(run_suggested_commands(filled, *SERVERS, "--quick"))
+    assert "discard the keys" not in advice_in(run_suggested_commands(filled, *SERVERS, "--quick"))
     assert errors(filled, *(server for at, server in enumerate(SERVERS) if at not in dead)) == {}
     assert filled.kept()
 
@@ -140,7 +140,7 @@ def test_an_empty_server_takes_the_place_of_a_lost_shard(filled: InMemoryCli) ->
     new = "127.0.0.1:7007"
     filled.servers.add(new, Address.parse(new))
     kill(filled, 1, 4)
-    assert "give up the keys of slots 5461-10922" in advice_in(run_suggested_commands(filled, *SERVERS, new, "--quick"))
+    assert "discard the keys in slots 5461-10922" in advice_in(run_suggested_commands(filled, *SERVERS, new, "--quick"))
     (node,) = (node for node in filled.json("status", new)["nodes"] if node["name"] == new)
     assert (node["slots"], node["health"]) == ([[5461, 10922]], "ok")
 
@@ -151,7 +151,7 @@ def test_a_command_that_would_be_refused_is_not_printed(filled: InMemoryCli) -> 
     filled.servers.simulation.nodes[other].data["db0"] = {"key": "value"}
     diagnosis = doctor_report(filled, SERVERS[0], other, "--quick")
     assert suggested_commands(diagnosis) == []
-    assert f"cannot be completed while {other} holds 1 key in db0" in advice_in(diagnosis)
+    assert f"cannot be fully formed while {other} holds 1 key in db0" in advice_in(diagnosis)
 
 
 def test_replicas_on_the_machines_of_their_primaries_move_once_each(command: InMemoryCli) -> None:

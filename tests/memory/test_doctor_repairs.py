@@ -183,7 +183,7 @@ def test_a_restart_that_deletes_keys_is_not_advised_silently(command: InMemoryCl
     command.ok("create", "shop", "--nodes", 3, "--replicas", 0, "--set", "appendonly=no", "--set", "save=")
     command.servers["shop1"].settings["requirepass"] = "other"
     (finding,) = errors(command)
-    words = "restart it, which restores its password, but deletes the keys that no running replica has: `"
+    words = "restart it, which restores its password, but deletes any keys that are not on a running replica: `"
     assert finding["repair"].startswith(words)
 
 
@@ -200,4 +200,4 @@ def test_lost_keys_are_named_before_the_other_nodes_notice_the_stop(command, mon
     monkeypatch.setattr(Simulation, "_flag_unreachable", lambda *_: None)
     stop(command, "shop2")
     anyio.run(command.runtime.remove, "shop", ["shop2"])
-    assert "give up the keys of slots 10923-16383" in command("doctor", "shop").stdout
+    assert "discard the keys in slots 10923-16383" in command("doctor", "shop").stdout

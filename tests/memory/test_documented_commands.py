@@ -14,7 +14,7 @@ from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 
-PAGES = sorted((PROJECT / "docs").glob("*.md"))
+PAGES = sorted((PROJECT / "docs").rglob("*.md"))
 BLOCK = re.compile(r"^(?:<!-- after: (.+) -->\n)?```\n\$ (valkey-bootstrap (?:.*\n)+?)```$", re.MULTILINE)
 """Commands with their output. The comment above them, which readers do not see, has the commands to run before."""
 TIME = re.compile(r"\d+\.\ds|\d{4}-\d\d-\d\d \d\d:\d\d")

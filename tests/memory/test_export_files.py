@@ -32,8 +32,8 @@ def test_a_compose_file_keeps_all_settings_but_secret_ones(command, tmp_path, fl
     )
     assert "64mb" in done.stdout
     assert "hunter2" not in done.stdout + done.stderr
-    assert "omits ldap.search_bind_passwd: it is secret" in done.stderr
-    assert "omits ldap.servers: it is secret" in done.stderr
+    assert "omits ldap.search_bind_passwd: it is a secret" in done.stderr
+    assert "omits ldap.servers: it is a secret" in done.stderr
 
 
 def test_a_compose_file_does_not_pass_for_a_copy_of_a_cluster(command):

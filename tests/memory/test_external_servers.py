@@ -24,7 +24,7 @@ def start(command: InMemoryCli, *servers: str) -> None:
 
 def test_a_loopback_address_is_refused_if_other_nodes_have_others(command: InMemoryCli) -> None:
     start(command, *MACHINES, HERE)
-    refused = f"{HERE} is at 127.0.0.1, which leads other machines to themselves (loopback-address)"
+    refused = f"{HERE} is at 127.0.0.1, which points other machines back to themselves (loopback-address)"
     assert refused in command.fails(4, "form", *MACHINES, HERE)
     command.ok("form", *MACHINES)
     assert refused in command.fails(4, "add-node", HERE, "-c", MACHINES[0])
@@ -36,7 +36,7 @@ def test_servers_that_still_load_their_data_are_waited_for(command: InMemoryCli)
     command.servers[MACHINES[1]].refuse(("FUNCTION", "LIST"), "LOADING Valkey is loading the dataset", times=5)
     command.ok("form", *MACHINES)
     command.servers[MACHINES[1]].refuse(("FUNCTION", "LIST"), "LOADING Valkey is loading the dataset")
-    assert "answers LOADING" in command.fails(5, "form", *MACHINES, "--timeout", 0.1)
+    assert "responds with LOADING" in command.fails(5, "form", *MACHINES, "--timeout", 0.1)
 
 
 def test_keys_are_sent_to_the_address_by_which_other_machines_know_a_node(
@@ -66,7 +66,7 @@ def test_a_name_resolves_to_its_ipv4_address_and_a_warning_says_if_only_this_mac
     start(command, f"{four}:7001", f"{four}:7002")
     done = command("form", f"{name}:7001", f"{name}:7002", "--timeout", 5)
     assert done.returncode == 0, done.stderr
-    assert ("me is 127.0.1.1 on this machine, so clients on other machines" in done.stderr) == (name == "me")
+    assert ("me resolves to 127.0.1.1 on this machine, so clients on other machines" in done.stderr) == (name == "me")
 
 
 def test_only_empty_servers_of_no_other_cluster_can_be_added(command: InMemoryCli) -> None:

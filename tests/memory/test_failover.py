@@ -48,9 +48,7 @@ async def test_a_replica_of_a_dead_primary_is_promoted(command: InMemoryCli, nod
     assert replica in primaries(status)
     assert failovers(command) == [(replica, how)]
     (warning,) = warnings
-    assert warning == (
-        f"shop0 does not answer: {replica} takes over, and writes that it had not received are lost; {START}"
-    )
+    assert warning == (f"shop0 does not respond: {replica} takes over, and unreplicated writes are lost; {START}")
     assert "cannot be reached" in status.nodes[0].health
     status = await cluster.start()
     assert status.healthy, status.agreement.doubts
@@ -76,7 +74,7 @@ async def test_a_dead_primary_whose_replica_was_promoted_needs_no_failover(comma
     status, warnings = await promote(cluster, "shop0")
     assert replica in primaries(status)
     assert failovers(command) == []
-    assert warnings == [f"shop0 does not answer, but owns no slots, so no replica has to take over; {START}"]
+    assert warnings == [f"shop0 does not respond, but owns no slots, so no replica has to take over; {START}"]
 
 
 async def test_a_dead_primary_without_a_replica_has_to_be_started(command: InMemoryCli) -> None:
@@ -117,7 +115,7 @@ async def test_a_primary_that_loads_its_data_is_not_dead(command: InMemoryCli) -
     with pytest.raises(Conflict) as caught:
         await promote(cluster, "shop0")
     assert caught.value.code == "not-healthy"
-    assert "answers LOADING" in caught.value.nodes["shop0"]
+    assert "responds with LOADING" in caught.value.nodes["shop0"]
     assert failovers(command) == []
 
 

@@ -14,7 +14,7 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure
 PRIMARY, REPLICA, KEY = "valkey0", "valkey4", "b"
 """A shard of a cluster with six nodes, and one of its keys."""
 
-UNCONFIRMED = f"warning: no replica of {PRIMARY} has confirmed its last writes"
+UNCONFIRMED = f"warning: no replica of {PRIMARY} has acknowledged its latest writes"
 
 MEMORY = {"maxmemory": "1gb", "maxmemory-policy": "allkeys-lru"}
 
@@ -50,17 +50,17 @@ def roles(status):
 @pytest.mark.parametrize(
     ("nodes", "replicas", "words", "exit_code", "reason"),
     [
-        (2, 0, "kill", 2, "does not know which node is meant"),
+        (2, 0, "kill", 2, "cannot determine which node to target"),
         (1, 0, "kill", 4, "valkey0 has no replica"),
-        (1, 0, "kill 0 --key a", 2, "does not know which node is meant"),
-        (2, 0, "hold-slot 0", 2, "give --key KEY"),
+        (1, 0, "kill 0 --key a", 2, "cannot determine which node to target"),
+        (2, 0, "hold-slot 0", 2, "pass --key KEY"),
         (2, 1, "hold-slot --key a", 2, "two primaries"),
         (1, 0, "cut 0", 2, "needs containers"),
         (1, 0, "partition 0", 2, "needs containers"),
         (3, 0, "kill 0", 4, "valkey0 has no replica"),
         (6, 1, "kill 0 4", 4, "valkey0 has no replica"),
-        (6, 1, "freeze 0 1", 4, "1 of 3 are left"),
-        (4, 1, "kill 0 --timeout 1", 4, "1 of 2 are left"),
+        (6, 1, "freeze 0 1", 4, "1 of 3 would be left"),
+        (4, 1, "kill 0 --timeout 1", 4, "1 of 2 would be left"),
     ],
 )
 def test_a_refused_fault_changes_nothing(command, nodes, replicas, words, exit_code, reason):
@@ -82,8 +82,8 @@ def test_without_waiting_a_fault_needs_no_successor_and_is_not_injected_twice(co
     command.ok("--nodes", 2)
     assert command.json("kill", "--key", KEY, "--no-wait")["successors"] == {}
     assert not command.servers.running(PRIMARY)
-    assert "does not answer already" in command.fails(4, "freeze", PRIMARY)
-    assert "no node that answers has slot 3300" in command.fails(4, "freeze", "--key", KEY)
+    assert "is already unresponsive" in command.fails(4, "freeze", PRIMARY)
+    assert "no responding node owns slot 3300" in command.fails(4, "freeze", "--key", KEY)
 
 
 def test_a_cluster_whose_change_is_unfinished_gets_no_fault(command):
@@ -164,10 +164,10 @@ async def test_the_effect_is_there_when_all_others_serve_and_the_lost_node_does_
         return describe_pending_failover({PRIMARY: before[PRIMARY].id}, after | views)
 
     assert missing() == ""
-    assert missing(valkey5=before["valkey5"]) == "no replica has taken over from valkey0 yet, as far as valkey5 knows"
-    assert missing(valkey5=replace(after["valkey5"], state="fail")) == "valkey5 does not serve clients"
-    assert missing(valkey5=PollFailure("hangs")) == "valkey5 does not answer"
-    assert missing(valkey0=before[PRIMARY]) == "valkey0 still serves clients"
+    assert missing(valkey5=before["valkey5"]) == "no replica has taken over from valkey0 yet, according to valkey5"
+    assert missing(valkey5=replace(after["valkey5"], state="fail")) == "valkey5 is not serving clients"
+    assert missing(valkey5=PollFailure("hangs")) == "valkey5 does not respond"
+    assert missing(valkey0=before[PRIMARY]) == "valkey0 is still serving clients"
     assert missing(valkey0=replace(before[PRIMARY], state="fail")) == ""
 
 

@@ -122,7 +122,7 @@ def test_a_url_names_a_node_but_no_other_database(command):
         assert "cannot select database 3" in command.fails(2, name, "-c", f"{url}/3", argument)
     with pytest.raises(UsageError, match="cannot select database 3"):
         blocking.attach(f"{url}/3")
-    with pytest.raises(UsageError, match="takes the name"):
+    with pytest.raises(UsageError, match="takes a cluster name"):
         blocking.delete(url)
     assert command.json("stop", "--node", url)["stopped"] == ["valkey1"]
 

@@ -15,7 +15,7 @@ def test_a_killed_change_of_users_locks_nothing_out(command, tmp_path, flags):
         command.ok("status", "--exit-code")
         command.ok("restart")
         command.ok("set", "--acl-file", users, *flags)
-        assert "by hand" not in command("restart").stderr
+        assert "manually" not in command("restart").stderr
         listed = {user["name"]: user["enabled"] for user in command.json("set")["users"]}
         assert listed == ({"admin": True, "app": True, "default": False} if flags else {"app": True, "default": True})
         command.ok("delete", "valkey")
@@ -29,8 +29,8 @@ def test_a_killed_change_of_users_locks_nothing_out(command, tmp_path, flags):
     [
         ("--user app", "--user needs --acl-file"),
         ("--node 0 hz=1", "--node needs --keep-users"),
-        ("--keep-users hz=1", "each need a command of their own"),
-        ("--acl-file a --password-file b", "first set the password"),
+        ("--keep-users hz=1", "each require a separate command"),
+        ("--acl-file a --password-file b", "set the password first"),
         ("user=app", "--acl-file FILE"),
     ],
 )

@@ -59,7 +59,7 @@ def test_too_few_primaries_cause_a_warning(command: InMemoryCli) -> None:
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        ((*EXPORT, "1st"), "begin the name with a letter"),
+        ((*EXPORT, "1st"), "start the name with a letter"),
         ((*EXPORT, "--storage", "10gb"), "500Mi, 10Gi"),
         ((*EXPORT, "--nodes", 27, "--replicas", 26), "at most 26 nodes"),
         ((*EXPORT, "--set", "requirepass=x"), "requirepass is reserved"),

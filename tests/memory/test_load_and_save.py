@@ -12,29 +12,29 @@ from tests.support.snapshots import Entry, snapshot
 WHOLE = snapshot(Entry("a"), Entry("b"))
 BAD_SOURCES = {
     "is empty": {"a.rdb": b""},
-    "cut off": {"a.rdb": WHOLE[:-1]},
-    "checksum is wrong": {"a.rdb": WHOLE[:-1] + b"\x01"},
+    "truncated": {"a.rdb": WHOLE[:-1]},
+    "checksum mismatch": {"a.rdb": WHOLE[:-1] + b"\x01"},
     "damaged at byte": {"a.rdb": WHOLE[: WHOLE.index(b"saved") + 1] + WHOLE[-9:]},
     "`a` (hash with expiring fields)": {"a.rdb": b"REDIS0012\x19\x01a" + bytes(8) + b"\x01x" + WHOLE[-9:]},
-    "is an append-only file": {"a.rdb": WHOLE + b"*1\r\n$4\r\nPING\r\n"},
-    "gzip cannot unpack": {"a.rdb.gz": gzip.compress(WHOLE)[:-9]},
-    "the prompt `127.0.0.1:6379>` in line 1": {"a.txt": b"127.0.0.1:6379> SET a 1\nOK\n"},
-    "Lua script over several lines, from line 2": {"a.txt": b'SET a 1\nEVAL "\nreturn 1\n" 0\n'},
-    "it is a Lua program": {"a.txt": b"#!lua name=shop\nredis.register_function('a', a)"},
+    "is an AOF": {"a.rdb": WHOLE + b"*1\r\n$4\r\nPING\r\n"},
+    "gzip cannot decompress": {"a.rdb.gz": gzip.compress(WHOLE)[:-9]},
+    "the prompt `127.0.0.1:6379>` on line 1": {"a.txt": b"127.0.0.1:6379> SET a 1\nOK\n"},
+    "multi-line Lua script starting on line 2": {"a.txt": b'SET a 1\nEVAL "\nreturn 1\n" 0\n'},
+    "it is a Lua script": {"a.txt": b"#!lua name=shop\nredis.register_function('a', a)"},
     "it is a zip archive": {"a.rdb": b"PK\x03\x04"},
-    "ends within the command of line 4": {"a.txt": b"*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n"},
-    "a length in line 2": {"a.txt": b"*1\r\n$3\r\nPING\r\n"},
+    "ends inside the command on line 4": {"a.txt": b"*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n"},
+    "a length on line 2": {"a.txt": b"*1\r\n$3\r\nPING\r\n"},
     "accepts: line 2": {"a.txt": b"SET a 1\nSET b " + b"x" * (2**20 + 1)},
     "cluster-databases=2": {"a.rdb": snapshot(Entry("a", database=1))},
     "proto-max-bulk-len=2mb": {"a.rdb": snapshot(Entry("a", "x" * 2**20))},
-    "of a module)": {"a.rdb": snapshot(Entry("a", of_module=True))},
+    "(module type AAAAAAAAA)": {"a.rdb": snapshot(Entry("a", of_module=True))},
     "both have keys in slot 3300": {"a.rdb": WHOLE, "b.rdb": snapshot(Entry("{b}other"))},
-    "quotation mark in line 2": {"a.txt": b'SET a 1\nSET b {"c":1}\n'},
-    "MULTI in line 1": {"a.txt": b"MULTI\n"},
-    "line 1 is no command": {"a.txt": b"1,Ada\n"},
+    "misplaced quote on line 2": {"a.txt": b'SET a 1\nSET b {"c":1}\n'},
+    "MULTI on line 1": {"a.txt": b"MULTI\n"},
+    "line 1 is not a command": {"a.txt": b"1,Ada\n"},
     "did not finish": {"a.rdb": WHOLE, "b.part": WHOLE},
-    "append-only": {"dump.rdb": WHOLE, "appendonly.aof.manifest": b""},
-    "has no files that end in": {"notes.md": b"SET a 1\n"},
+    "contains an AOF": {"dump.rdb": WHOLE, "appendonly.aof.manifest": b""},
+    "has no files ending in": {"notes.md": b"SET a 1\n"},
     "damaged saved.json": {"a.rdb": WHOLE, "saved.json": b"{"},
     "b.rdb` cannot be read": {"a.rdb": WHOLE, "saved.json": json.dumps({"files": {"a.rdb": 1, "b.rdb": 1}}).encode()},
 }
@@ -117,7 +117,7 @@ def test_only_a_load_that_succeeds_completes_an_interrupted_creation(command, se
     anyio.run(command.runtime.store_secrets, "valkey", {"filling": b"yes"})
     command.servers["valkey0"].refuse(("SET", "key5"), "OOM command not allowed", times=1)
     assert "the last confirmed line is 5" in command.fails(5, "load", seed)
-    assert "not loaded completely" in command.json("status")["unfinished"]
+    assert "not fully loaded" in command.json("status")["unfinished"]
     command.ok("load", seed)
     assert command.json("status")["unfinished"] is None
 

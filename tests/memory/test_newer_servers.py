@@ -32,7 +32,7 @@ def test_valkey_9_2_is_not_downgraded_to_9_1(in_memory):
     command.fill()
     command.servers.server = server("valkey 9.1.0")
     assert "valkey 9.1.0 cannot read the data of valkey 9.2.0" in command.fails(4, "upgrade", "--server", "/bin/server")
-    assert "that needs Valkey 9.2 or newer" in command.fails(4, "restart")
+    assert "that requires Valkey 9.2 or newer" in command.fails(4, "restart")
     assert not any(each.restarts for each in command.servers)
 
 

@@ -40,7 +40,7 @@ def test_a_status_with_issues_becomes_json(cluster, monkeypatch):
         return replace(view, peers={**view.peers, met.id: met})
 
     monkeypatch.setattr(FakeClient, "poll", poll_during_a_handshake)
-    assert "is in handshake" in json.dumps(asdict(cluster.status()))
+    assert "has a pending handshake" in json.dumps(asdict(cluster.status()))
 
 
 def test_a_record_says_which_nodes_run(cluster):

@@ -44,7 +44,7 @@ def half_loaded(command, seed):
     return command
 
 
-# Data that is not loaded completely.
+# Data that is not fully loaded.
 
 
 @pytest.mark.parametrize("verb", ["start", "create"])
@@ -60,8 +60,8 @@ def test_partly_loaded_data_is_not_reported_as_ready(half_loaded, seed, verb):
 def test_only_its_own_sources_complete_a_creation(half_loaded, seed, tmp_path, monkeypatch):
     other = tmp_path / "other.txt"
     other.write_text("SET c 3\n")
-    assert "not loaded completely" in half_loaded("load", other).stderr
-    assert "not loaded completely" in half_loaded.fails(6, "wait", "--timeout", 1)
+    assert "only partially loaded" in half_loaded("load", other).stderr
+    assert "not fully loaded" in half_loaded.fails(6, "wait", "--timeout", 1)
     monkeypatch.chdir(tmp_path)
     assert "warning" not in half_loaded("load", seed.name).stderr
     assert half_loaded.json("wait")["unfinished"] is None
@@ -71,7 +71,7 @@ def test_a_creation_from_other_sources_does_not_complete_the_first(half_loaded, 
     other = tmp_path / "other.rdb"
     other.write_bytes(snapshot())
     stderr = half_loaded("create", "--from", other).stderr
-    assert "not loaded completely" in stderr
+    assert "only partially loaded" in stderr
     assert "is ready" not in stderr
     assert f"--from={seed}" in half_loaded.json("status")["unfinished"]
 
@@ -156,7 +156,7 @@ def test_a_topology_change_says_that_it_undoes_filled_memory(command):
     command.ok("--nodes", 3)
     command.ok("fill-memory", 0)
     assert command.json("rebalance")["faults"], "it has nothing to do"
-    assert "warning: this fault was undone first: valkey0" in command("add-node", "--primary").stderr
+    assert "warning: cleared an injected fault first: valkey0" in command("add-node", "--primary").stderr
     assert not command.servers["valkey0"].over_memory_limit
 
 
@@ -204,7 +204,7 @@ def test_a_killed_set_is_unfinished_and_not_mistaken_for_manual_settings(command
     assert "`valkey-bootstrap set valkey timeout=300`" in command.json("status")["unfinished"]
     command.ok("set", "maxmemory=1gb")
     assert "timeout=300" in command.json("status")["unfinished"]
-    assert "by hand" not in command("stop").stderr
+    assert "manually" not in command("stop").stderr
     assert command.json("start")["unfinished"] is None
     assert {server.settings["timeout"] for server in command.servers} == {"300"}
 

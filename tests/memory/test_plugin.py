@@ -144,7 +144,7 @@ def test_a_failed_deletion_at_the_end_of_the_session_is_only_a_warning(
     config = SimpleNamespace(stash={_RUN_KEY: replace(pool.run, worker="")}, hook=pool.config.hook)
     pytest_sessionfinish(cast(pytest.Session, SimpleNamespace(config=config)))
     assert tried == ["a", "b", "c"]
-    assert warned == ["a cluster of this run was not deleted: b is left; delete it"]
+    assert warned == ["a cluster from this run was not deleted: b is left; delete it"]
     assert not pool.run.directory.exists()
 
 

@@ -88,7 +88,7 @@ def test_a_file_of_another_user_is_ignored(command, project):
     require_root()
     os.chown(project, 12345, -1)
     assert planned(command) == DEFAULT
-    assert "belongs to another user" in command("--dry-run").stderr
+    assert "is owned by another user" in command("--dry-run").stderr
 
 
 def test_insecure_needs_an_explicit_config(command, project):

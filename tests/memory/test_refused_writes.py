@@ -34,9 +34,9 @@ def test_a_primary_that_refuses_writes_is_not_healthy(shop: InMemoryCli) -> None
     shop.servers["shop1"].refuse(("SETRANGE",), OOM)
     done = shop("status", "--exit-code")
     assert done.returncode == 7
-    assert f"• shop1: refuses writes: {OOM}\n" in done.stdout
-    assert f"not healthy after 1 s: shop1: refuses writes: {OOM}" in shop.fails(6, "wait", "--timeout", 1)
-    assert f"all servers run, but shop1 refuses writes: {OOM}" in shop.fails(5, "create", "shop")
+    assert f"• shop1: rejects writes: {OOM}\n" in done.stdout
+    assert f"not healthy after 1 s: shop1: rejects writes: {OOM}" in shop.fails(6, "wait", "--timeout", 1)
+    assert f"all servers are running, but shop1 rejects writes: {OOM}" in shop.fails(5, "create", "shop")
     assert repair(shop, "memory-full") == ["set", "shop", "maxmemory=0"]
 
 

@@ -70,7 +70,7 @@ def test_keys_that_no_server_has_are_reported_as_lost(command: InMemoryCli) -> N
     lose_data(command, "valkey0", "deleted")
     done = command("start")
     assert (done.returncode, command.kept()) == (0, False)
-    assert "the data files of valkey0 were deleted, and no other node has its keys: they are gone" in done.stderr
+    assert "the data files of valkey0 were deleted, and no other node has its keys: they are lost" in done.stderr
 
 
 @pytest.mark.parametrize("verb", ["stop", "restart"])
@@ -114,7 +114,7 @@ def test_a_server_that_was_given_up_reclaims_nothing(in_memory: Callable[..., In
     simulation, last = command.servers.simulation, THREE[2]
     simulation.set_up(last, up=False)
     done = command("remove-node", last, "-c", THREE[0], "--lose-data", "--fewer-replicas")
-    assert f"warning: never start {last} again with its data folder" in done.stderr
+    assert f"warning: never restart {last} with its data directory" in done.stderr
     write_more(command)
     # While it was alone, it may have raised its epoch once. The others have forgotten it only for a minute.
     simulation.raise_epoch(simulation.nodes[last])
@@ -150,6 +150,6 @@ def test_a_dead_node_with_the_only_copy_is_not_removed_unless_its_keys_are_given
     create_with_keys(command, "--nodes", 4)
     command.servers.simulation.set_up("valkey1", up=False)
     remove = ("remove-node", "valkey1", "--fewer-replicas")
-    assert "valkey1 does not answer, and no other node has its keys (data-loss)" in command.fails(4, *remove)
+    assert "valkey1 does not respond, and no other node has its keys (data-loss)" in command.fails(4, *remove)
     command.ok("start")
     assert command.kept()

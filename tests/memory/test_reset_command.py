@@ -73,7 +73,7 @@ def test_a_source_that_is_gone_loses_no_key(command, seed):
 def test_a_reset_that_is_killed_leaves_no_cluster_that_seems_ready(command, seed):
     command.ok("create", "shop", "--nodes", 3, "--from", seed)
     assert command.killed_after(9, "reset", "shop")
-    assert "not loaded completely" in command.json("status")["unfinished"]
+    assert "not fully loaded" in command.json("status")["unfinished"]
     assert f"`valkey-bootstrap reset shop --from={seed}`" in command.fails(4, "create", "shop", "--from", seed)
     command.ok("reset", "shop")
     assert (keys(command), bool(command.json("status")["unfinished"])) == ({"seed"}, False)

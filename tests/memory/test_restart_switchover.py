@@ -30,7 +30,7 @@ async def test_an_interrupted_restart_says_why_it_continues(command, monkeypatch
         await control(*args, **more)
 
     def observe(event):
-        if event.fields.get("message", "").startswith("waiting until valkey0 runs again"):
+        if event.fields.get("message", "").startswith("waiting until valkey0 is running again"):
             notified.set()
 
     monkeypatch.setattr(command.runtime, "control", stop_slowly)

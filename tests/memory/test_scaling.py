@@ -167,7 +167,7 @@ def test_a_change_continues_more_slowly_if_servers_respond_late(
     # The loop polls all six nodes. The five that stay are polled alone before that.
     monkeypatch.setattr("valkey_bootstrap.reconcile.clients.median", lambda taken: 9.0 if len(taken) == 6 else 0.0)
     stderr = command("remove-node", "valkey5", "--fewer-replicas", "--progress", "json").stderr
-    assert "the servers are overloaded, the last answers took 9.00 s" in stderr
+    assert "the servers are overloaded (the last responses took 9.00 s)" in stderr
 
 
 # A command that is killed.
@@ -320,7 +320,7 @@ def test_a_dead_primary_is_removed_only_after_its_replica_was_promoted(command: 
     removal = ("remove-node", "valkey0", "--fewer-replicas", "--lose-data")
     stderr = command.fails(4, *removal)
     repair = "failover valkey4 -c valkey"
-    assert f"let it take over: `valkey-bootstrap {repair}`" in stderr
+    assert f"promote the replica: `valkey-bootstrap {repair}`" in stderr
     command.ok(*repair.split())
     command.ok(*removal)
     assert command.kept()
@@ -349,7 +349,7 @@ def test_a_primary_that_only_responds_late_is_not_replaced(
     removal = ("remove-node", "valkey1", "--fewer-replicas")
     assert command.killed_after(1, *removal)
     command.servers["valkey1"].hangs = True
-    assert "valkey1 does not answer, and its replica valkey5" in command.fails(4, *removal)
+    assert "valkey1 does not respond, and its replica valkey5" in command.fails(4, *removal)
     command.servers["valkey1"].hangs = False
     assert command.servers.simulation.nodes["valkey1"].slots
     command.ok(*removal)
@@ -380,7 +380,7 @@ def test_slots_do_not_move_to_a_server_that_cannot_read_their_keys(command: InMe
     command.ok(*reshard)
     command.fill()
     stderr = command.fails(4, *reshard)
-    words = "valkey1 runs valkey 8.1, which cannot read the keys of valkey0: that runs valkey 9.1 (older-server)"
+    words = "valkey1 runs valkey 8.1, which cannot read keys from valkey0 (valkey 9.1) (older-server)"
     assert words in stderr
     # Another tool has tried it.
     simulation = command.servers.simulation
@@ -393,7 +393,7 @@ def test_slots_do_not_move_to_a_server_that_cannot_read_their_keys(command: InMe
     assert command.kept()
     command.servers["valkey0"].flavor, command.servers["valkey0"].version = "redis", (7, 4, 0)
     command.servers["valkey1"].version = FAKE_SERVER.version
-    words = "valkey1 runs valkey 9.1, which cannot read the keys of valkey0: that runs redis 7.4 (older-server)"
+    words = "valkey1 runs valkey 9.1, which cannot read keys from valkey0 (redis 7.4) (older-server)"
     assert words in command.fails(4, *reshard)
 
 
@@ -404,7 +404,7 @@ def test_a_job_that_never_ends_is_named(command: InMemoryCli) -> None:
     simulation.jobs.append(Job(source, target, ((0, 9),), "waiting-to-pause", count(500)))
     stderr = command.fails(6, "rebalance", "--timeout", 0.5)
     assert "no slot or key has moved for 0.5 s: valkey0: 10 slots, waiting to pause, 500 bytes to send" in stderr
-    assert "hint: let clients write less, and run the same command again" in stderr
+    assert "hint: reduce the write load and run the same command again" in stderr
 
 
 def test_slots_move_key_by_key_if_a_job_fails_under_io_threads(command: InMemoryCli) -> None:
@@ -427,7 +427,7 @@ def test_slots_move_although_servers_respond_late_or_are_busy(
         replies = await send(client, *commands)
         if late and commands and commands[0][:2] == late[0]:
             late.pop(0)
-            raise Unreachable(f"{client.address} does not answer in time", code="no-answer")
+            raise Unreachable(f"{client.address} does not respond in time", code="no-answer")
         return replies
 
     monkeypatch.setattr(FakeClient, "send", send_slowly)
@@ -513,7 +513,7 @@ def test_a_half_moved_slot_of_a_dead_external_server_is_given_up_only_on_request
     set_slot(simulation, dead.name, 5, "MIGRATING", target.id)
     simulation.set_up(dead.name, up=False)
     stderr = command.fails(5, "rebalance", *cluster)
-    assert f"{target.name} has the half moved slot 5" in stderr
+    assert f"{target.name} has open slot 5" in stderr
     repair = f"remove-node {dead.name} --lose-data --fewer-replicas {' '.join(cluster)}"
     assert f"`valkey-bootstrap {repair}`" in stderr
     command.ok(*repair.split())
@@ -540,7 +540,7 @@ def test_a_killed_move_between_external_servers(in_memory: MakeMemory, monkeypat
     assert command.kept()
     command.servers[source.name].refuse(("CLUSTER", "SETSLOT"), "NOPERM")
     stderr = command.fails(5, "reshard", "--from", source.name, "--to", target.name, "--count", 200, *cluster)
-    assert "run `reshard` again with the number of slots that are still missing" in stderr
+    assert "run `reshard` again with the number of slots left to move" in stderr
     assert "same command" not in stderr
 
 
@@ -576,14 +576,14 @@ def test_an_external_server_that_is_busy_when_it_leaves(
                 leaving.refuse(refused, error, times=loads)
         if commands[0][:2] == ("CLUSTER", "RESET") and replies == ["OK"]:
             # Redis 7.0 deletes all keys before it replies.
-            raise Unreachable(f"{client.address} does not answer in time", code="no-answer")
+            raise Unreachable(f"{client.address} does not respond in time", code="no-answer")
         return replies
 
     monkeypatch.setattr(FakeClient, "send", send_and_load)
     result = command("remove-node", leaving.name, *cluster)
     assert result.returncode == 0, result.stderr
     warning = (
-        f"{leaving.name} has left the cluster, but was too busy to delete its data: `CLUSTER RESET HARD` deletes it"
+        f"{leaving.name} has left the cluster, but was too busy to delete its data: delete it with `CLUSTER RESET HARD`"
     )
     assert (warning in result.stderr) == (loads is None)
     assert bool(command.servers.simulation.nodes[leaving.name].data.get("db0")) == (loads is None)

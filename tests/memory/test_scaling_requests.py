@@ -287,7 +287,7 @@ async def test_requests_that_would_lose_slots_or_replicas(command: InMemoryCli, 
 
 async def test_a_node_that_does_not_exist(command: InMemoryCli) -> None:
     error = await refused(command, lambda shop: shop.remove_node("nobody", dry_run=True), valkey_bootstrap.UsageError)
-    assert error.message == "no node 'nobody'"
+    assert error.message == "node 'nobody' not found"
     assert "shop0, shop1, shop2, shop3" in error.hint
 
 
@@ -316,7 +316,7 @@ def test_a_dead_node_is_not_removed_while_other_slots_have_no_owner(
     command.servers.simulation.nodes["valkey0"].slots &= ~0b111
     command.servers.simulation.note_change()
     stderr = command.fails(4, *args, "--dry-run")
-    assert 'the nodes of "valkey" do not agree: no primary has slots 0-2 (not-healthy)' in stderr
+    assert 'the nodes of "valkey" do not agree: no primary owns slots 0-2 (not-healthy)' in stderr
 
 
 @pytest.mark.parametrize(
@@ -325,7 +325,7 @@ def test_a_dead_node_is_not_removed_while_other_slots_have_no_owner(
         (("scale", "--nodes", 2, "--replicas", 2), "replica"),
         (("rebalance", "--weight", "shop0=many"), "(bad-weight)"),
         (("rebalance", "--weight", "shop0=1e999"), "(bad-weight)"),
-        (("rebalance", "--weight", "shop0=1", "--weight", "shop0=2"), "twice"),
+        (("rebalance", "--weight", "shop0=1", "--weight", "shop0=2"), "duplicate"),
         (("rebalance", "--weight", "shop2=1"), "not a primary"),
         (("reshard", "--to", 0, "--slots", "0-16384"), "(bad-slots)"),
         (("reshard", "--to", 0, "--slots", "9-3"), "(bad-slots)"),

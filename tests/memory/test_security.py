@@ -70,13 +70,13 @@ def test_a_server_with_an_expired_certificate_is_not_stopped_if_it_saves_nothing
     expire_soon(command, "valkey0")
 
     def refuse(_: FakeServers, address: Address, __: Credentials) -> FakeServer:
-        raise Unreachable(f"{address} shows a certificate that is not accepted", code="certificate")
+        raise Unreachable(f"{address} presents a certificate that fails verification", code="certificate")
 
     with monkeypatch.context() as patched:
         patched.setattr(FakeServers, "reach", refuse)
         stderr = command.fails(4, "start")
     assert "they are only in memory (data-loss)" in stderr
-    assert "to give them up: `valkey-bootstrap stop valkey`, then run the same command again" in stderr
+    assert "to discard them: `valkey-bootstrap stop valkey`, then run the same command again" in stderr
     assert command.kept()
 
 
@@ -136,7 +136,7 @@ def test_a_password_for_an_open_cluster_is_refused(command: InMemoryCli, flag: s
     command.ok(*THREE)
     (tmp_path / "given").write_text("user default on >secret ~* &* +@all")
     stderr = command.fails(4, "create", *([flag] if flag.startswith("--generate") else [flag, tmp_path / "given"]))
-    reason = "and has another ACL file" if flag == "--acl-file" else "without a password"
+    reason = "with a different ACL file" if flag == "--acl-file" else "without a password"
     assert f'error: the cluster "valkey" exists {reason} (login-differs)' in stderr
 
 
@@ -165,8 +165,8 @@ def test_a_wrong_password_is_neither_stored_nor_given_to_a_server(
         patched.setenv("VALKEY_BOOTSTRAP_PASSWORD", "wrong")
         for words in (("create",), ("start",), ("start", "--node", 0)):
             stderr = command.fails(4, *words)
-            assert 'the cluster "valkey" exists and has another password (login-differs)' in stderr
-            assert "give the right one with --password-file" in stderr
+            assert 'the cluster "valkey" exists with a different password (login-differs)' in stderr
+            assert "pass the correct password with --password-file" in stderr
     assert not command.servers.running("valkey0")
     command.ok("create", "--password-file", right)
     assert stored(command) == {"password": b"right"}
@@ -179,7 +179,8 @@ def test_a_password_that_was_changed_on_the_servers_can_be_restored(command: InM
     stderr = command.fails(5, "create")
     repair = "restart valkey --node valkey0 --node valkey1 --node valkey2"
     assert (
-        f"a restart restores users and passwords unless `ACL SAVE` stored others: `valkey-bootstrap {repair}`" in stderr
+        f"a restart restores users and passwords unless `ACL SAVE` overwrote them: `valkey-bootstrap {repair}`"
+        in stderr
     )
     command.ok(*repair.split())
     command.ok("status", "--exit-code")
@@ -193,11 +194,11 @@ def test_a_password_that_acl_save_stored_can_be_given(command: InMemoryCli, tmp_
     command.ok(*THREE, "--password-file", old, "--acl-file", users)
     for server in command.servers:
         server.settings["requirepass"] = "new"
-    assert "has another password (login-differs)" in command.fails(4, "create", "--password-file", users)
+    assert "with a different password (login-differs)" in command.fails(4, "create", "--password-file", users)
     command.ok("create", "--password-file", new)
     command.ok("stop")
     # No server can check this one, which may be meant for another cluster.
-    assert "leave out the password" in command.fails(4, "create", "--password-file", old)
+    assert "omit the password" in command.fails(4, "create", "--password-file", old)
     assert stored(command)["password"] == b"new"
     assert {server.settings["masterauth"] for server in command.servers} == {"new"}
 
@@ -219,10 +220,10 @@ def test_no_server_starts_without_the_clusters_acl_file(
 
 async def test_paths_are_not_mistaken_for_certificates(command: InMemoryCli) -> None:
     paths = valkey_bootstrap.Certificates("/ca.pem", "/server.pem", "/server.key")
-    with pytest.raises(UsageError, match="the certificate is not PEM text"):
+    with pytest.raises(UsageError, match="the certificate is not in PEM format"):
         await valkey_bootstrap.create(nodes=3, runtime="process", tls=True, certificates=paths)
     assert not await command.runtime.inventory()
-    with pytest.raises(UsageError, match="the CA certificate is not PEM text"):
+    with pytest.raises(UsageError, match="the CA certificate is not in PEM format"):
         Credentials(tls=True, ca="/ca.pem").tls_context()
     with pytest.raises(UsageError, match="the client certificate `/client` cannot be used: No such file"):
         Credentials(tls=True, certificate="/client").tls_context()

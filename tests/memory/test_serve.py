@@ -69,7 +69,7 @@ async def test_a_container_starts_again_with_its_first_arguments(command: InMemo
     async with serving(observe, nodes=3, replicas=0) as result:
         assert len(running(command)) == 6
         assert result.status.healthy
-    assert messages == ["the cluster keeps its 6 nodes: --nodes and --replicas counted only when it was created"]
+    assert messages == ["the cluster keeps its 6 nodes: --nodes and --replicas only applied when it was created"]
 
 
 async def test_the_other_servers_are_served_if_one_does_not_start(command: InMemoryCli) -> None:
@@ -92,7 +92,7 @@ async def test_servers_that_load_their_data_for_long_keep_running(command: InMem
     async with serving(timeout=0.2) as result:
         assert len(running(command)) == 3
         (warning,) = result.timeline.warnings
-        assert warning.startswith("1 server did not answer within 0.2 s")
+        assert warning.startswith("1 server did not respond within 0.2 s")
         assert not result.proven
 
 
@@ -108,7 +108,7 @@ async def test_settings_that_say_where_the_keys_are_stay(command: InMemoryCli) -
 
 async def test_a_cluster_is_served_once(command: InMemoryCli) -> None:
     async with serving(nodes=3):
-        with pytest.raises(Conflict, match='another `serve` runs the cluster "shop"'):
+        with pytest.raises(Conflict, match='another `serve` is running the cluster "shop"'):
             async with serving(nodes=3):
                 pytest.fail("it is served already")
         assert len(running(command)) == 3
@@ -184,7 +184,7 @@ async def test_changes_of_the_servers_are_reported(command: InMemoryCli, monkeyp
             assert [node.name for node in (await seen.until(lambda poll: len(poll.nodes) == 4)).nodes][-1] == "shop3"
             await seen.until(lambda poll: not poll.problem)
         await cluster.stop()
-        with pytest.raises(NodeFailed, match='all servers of "shop" have ended'):
+        with pytest.raises(NodeFailed, match='all servers of "shop" have exited'):
             await monitor_cluster(result.deployment, lambda _: None)
         # Another command may be about to restart the last server, so `watch` continues.
         async with command.runtime.claim("shop"):
@@ -230,7 +230,7 @@ def test_a_health_file_that_cannot_be_written_is_refused_immediately(command: In
 @pytest.mark.parametrize(
     ("ports", "hint"),
     [
-        ((7000,), "the ports 6379 6380"),
+        ((7000,), "use ports 6379 6380"),
         ((7000, 7001), "-p 6379-6380:6379-6380"),
     ],
 )
@@ -244,7 +244,7 @@ def test_ports_that_cannot_be_announced_are_refused(
 
 def test_a_command_after_the_image_is_not_a_name(command: InMemoryCli) -> None:
     stderr = command.fails(2, "serve", "status")
-    assert "'status' is a command, and no name for a cluster" in stderr
+    assert "'status' is a command, not a cluster name" in stderr
     assert "`docker exec CONTAINER valkey-bootstrap status`" in stderr
 
 
@@ -281,4 +281,4 @@ async def test_a_setting_that_it_ran_with_before_is_only_a_warning(command: InMe
         await (await valkey_bootstrap.attach("shop", runtime="process")).configure({"maxmemory": "100"})
     async with serving(timeline, settings={"maxmemory": "100"}):
         assert len(running(command)) == 3
-    assert "it can hold no key" in timeline.warnings[0]
+    assert "it cannot hold any keys" in timeline.warnings[0]

@@ -93,10 +93,10 @@ def test_the_same_command_continues_after_a_kill(command: InMemoryCli, monkeypat
     ("shards", "text"),
     [
         ("a0,b1 a1,b0 a2,b2", "b1.test:6379: is a replica of a1.test:6379, which is in another --shard"),
-        ("a0,b0,a1,b1 a2,b2", "a1.test:6379 has slots of its own, but is in one --shard with a0.test:6379"),
+        ("a0,b0,a1,b1 a2,b2", "a1.test:6379 has slots of its own, but is in the same --shard as a0.test:6379"),
         ("a0,b0 a1,b1", "already belongs to a cluster with"),
         (f"{THREE} a3,c3", "c3.test:6379"),
-        (f"{THREE} a3,a3", "a3.test:6379 is given twice"),
+        (f"{THREE} a3,a3", "a3.test:6379 is listed twice"),
     ],
 )
 def test_nothing_changes_if_the_servers_do_not_fit(command: InMemoryCli, shards: str, text: str) -> None:
@@ -114,7 +114,7 @@ def test_servers_are_given_in_one_way(command: InMemoryCli, words: list[str]) ->
 
 def test_servers_that_never_appear_are_named(command: InMemoryCli) -> None:
     stderr = command.fails(5, *form("a0,d0"), "--wait", "--timeout", 0.3)
-    assert "d0.test:6379 did not appear within 0.3 s (unreachable)" in stderr
+    assert "d0.test:6379 did not come up within 0.3 s (unreachable)" in stderr
 
 
 @pytest.mark.parametrize("ref", ["a3.test", "a1.test:6380", "d0.test:6379", "a..test"])

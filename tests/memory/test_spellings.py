@@ -42,7 +42,7 @@ def test_a_node_by_its_flag(command):
     assert command.json("kill", "--node", "shop4", "shop5")["nodes"] == ["shop5", "shop4"]
     command.ok("heal", "shop")
     assert len(command.json("remove-node", "--node", "shop5", "--fewer-replicas")["nodes"]) == 5
-    assert "one node is expected" in command.fails(2, "failover", "shop0", "--node", "shop1")
+    assert "expected one node" in command.fails(2, "failover", "shop0", "--node", "shop1")
 
 
 def test_load_takes_the_cluster_first_unless_a_file_has_its_name(command, tmp_path, monkeypatch):

@@ -88,7 +88,7 @@ async def test_create_compares_only_what_was_given(command: InMemoryCli) -> None
     assert same.created is not None
     assert (same.created.made, same.created.changed, same.created.status.healthy) == (False, False, True)
     for wrong in ("nodes", ["node"]):
-        with pytest.raises(UsageError, match="does not name fields of ClusterSpec"):
+        with pytest.raises(UsageError, match="is not a list of ClusterSpec fields"):
             await valkey_bootstrap.create(whole, compare=wrong)
 
 
@@ -198,7 +198,7 @@ async def test_a_node_that_lost_its_data_does_not_start_while_its_replica_is_unr
     command.servers[replica].hangs = True
     with pytest.raises(Conflict) as caught:
         await cluster.start()
-    assert caught.value.message == f"{replica} may have the last copy of the keys of shop0, but does not answer"
+    assert caught.value.message == f"{replica} may have the last copy of the keys of shop0, but does not respond"
     assert caught.value.hint == "see why: `valkey-bootstrap doctor shop`"
     command.servers[replica].hangs = False
     assert (await cluster.start()).healthy
@@ -251,7 +251,7 @@ async def test_a_cluster_that_was_deleted_is_not_created_again(command: InMemory
     cluster = await filled(command)
     await (await valkey_bootstrap.attach("shop", runtime="process")).delete()
     for work in (cluster.start, lambda: cluster.start(0), cluster.restart, lambda: cluster.scale(7), cluster.reset):
-        with pytest.raises(NodeFailed, match='the cluster "shop" was deleted meanwhile'):
+        with pytest.raises(NodeFailed, match='the cluster "shop" was deleted in the meantime'):
             await work()
     assert await valkey_bootstrap.clusters(runtime="process") == []
 
@@ -276,12 +276,14 @@ async def test_a_server_that_hangs_is_restarted(command: InMemoryCli) -> None:
     cluster = await filled(command)
     for node in ("shop0", "shop4"):
         command.servers[node].hangs = True
-    with pytest.raises(Conflict, match="shop0, shop4 not answering") as caught:
+    with pytest.raises(Conflict, match="shop0, shop4 not responding") as caught:
         await cluster.restart()
     assert "`valkey-bootstrap restart shop --node shop0 --node shop4`" in caught.value.hint
     with pytest.raises(NodeFailed) as failed:
         await cluster.start()
-    assert failed.value.hint == "restart what hangs: `valkey-bootstrap restart shop --node shop0 --node shop4`"
+    assert (
+        failed.value.hint == "restart the unresponsive nodes: `valkey-bootstrap restart shop --node shop0 --node shop4`"
+    )
     with pytest.raises(Conflict, match="do not agree"):
         await cluster.restart(0)
     roles(await cluster.restart(0, 4, 5))
@@ -327,14 +329,12 @@ async def test_the_last_copy_of_keys_that_are_only_in_memory_is_not_restarted(co
     cluster = await filled(command, 3, 0, {"appendonly": "no", "save": ""})
     with pytest.raises(Conflict) as caught:
         await cluster.restart(0)
-    assert caught.value.message == (
-        "a restart would delete the keys of shop0: there is no replica, and nothing on disk"
-    )
+    assert caught.value.message == ("a restart would delete the keys of shop0: there is no replica and no persistence")
     assert "`valkey-bootstrap add-node -c shop --replica-of shop0`" in caught.value.hint
     assert command.kept()
     messages: list[str] = []
     await cluster.stop(0, observer=lambda event: messages.append(event.fields["message"]))
-    assert messages == ["these servers save nothing: keys that no running replica has are lost"]
+    assert messages == ["persistence is disabled: keys are lost unless a running replica has them"]
     await cluster.start()
     assert (await cluster.restart(0)).healthy, "it has no keys any more"
 
@@ -347,7 +347,7 @@ async def test_an_old_handle_does_not_touch_the_cluster_that_has_its_ports_now(c
     before = command.changed()
     flush = partial(old.call, "FLUSHALL")
     for work in (old.reset, flush, partial(old.failover, 0), old.restart, partial(old.start, 0), partial(old.scale, 3)):
-        with pytest.raises(NodeFailed, match="deleted meanwhile"):
+        with pytest.raises(NodeFailed, match="deleted in the meantime"):
             await work()
     assert command.changed() == before
 
@@ -462,7 +462,7 @@ async def test_after_a_refused_formation_the_same_process_can_try_again(command:
 async def test_a_command_for_one_node(command: InMemoryCli) -> None:
     cluster = await filled(command)
     assert [answer.node for answer in await cluster.call("PING", which="shop1")] == ["shop1"]
-    with pytest.raises(UsageError, match="no node '12'"):
+    with pytest.raises(UsageError, match="node '12' not found"):
         await cluster.call("FLUSHALL", which="12")
     assert command.kept()
 

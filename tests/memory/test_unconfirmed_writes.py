@@ -18,4 +18,4 @@ async def test_a_reset_fails_if_replicas_do_not_confirm_that_they_are_empty(comm
     monkeypatch.setattr(command.servers.simulation, "wait", lambda _name: 0)
     with pytest.raises(NodeFailed) as caught:
         await cluster.reset()
-    assert (caught.value.code, caught.value.nodes) == ("replicas-late", {"shop0": "0 of 1 replica did"})
+    assert (caught.value.code, caught.value.nodes) == ("replicas-late", {"shop0": "0 of 1 replica confirmed"})

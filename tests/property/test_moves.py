@@ -150,9 +150,9 @@ def test_a_new_cluster_is_already_balanced() -> None:
     ("sources", "targets", "number", "words"),
     [
         (["x"], ["a"], 1, "x is not a primary"),
-        (["a"], ["a"], 1, "a cannot both give and get slots"),
-        (["a"], [], 1, "no primary is named that gets the slots"),
-        (["a"], ["b"], 5462, "the primaries to take them from own 5461"),
+        (["a"], ["a"], 1, "a cannot be both source and target"),
+        (["a"], [], 1, "no target primary was specified"),
+        (["a"], ["b"], 5462, "the source primaries own 5461"),
         (["a"], ["b"], 0, "0 slots cannot be moved"),
     ],
 )

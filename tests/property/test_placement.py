@@ -23,7 +23,7 @@ def pairs(names: Iterable[str]) -> int:
 
 
 def shard_score(shard: Sequence[FailureDomain]) -> Score:
-    """Return the scores for the first four rules in docs/placement.md."""
+    """Return the scores for the first four rules in docs/internals/placement.md."""
     primary, *replicas = shard
     on_host = sum(spot.host == primary.host for spot in replicas)
     in_zone = sum(spot.zone == primary.zone != "" for spot in replicas)

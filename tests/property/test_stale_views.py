@@ -58,7 +58,7 @@ def lagging(draw: st.DataObject, plan: Plan, moments: Sequence[Views]) -> Views:
         at = draw.draw(st.integers(0, len(moments) - 1), label=node.name)
         views[node.name] = moments[at][node.name]
     for name in draw.draw(st.sets(st.sampled_from([node.name for node in plan.nodes]), max_size=1), label="silent"):
-        views[name] = PollFailure("does not answer in time")
+        views[name] = PollFailure("does not respond in time")
     return views
 
 

@@ -46,7 +46,7 @@ def test_comments_are_omitted_and_lines_keep_their_numbers():
 
 @pytest.mark.parametrize(
     ("text", "words"),
-    [("user a\napp on >needle", "line 2 .* `user NAME`"), ("user a\nuser a >needle", "line 1 defines a")],
+    [("user a\napp on >needle", "line 2 .* `user NAME`"), ("user a\nuser a >needle", "line 1 already defines a")],
 )
 def test_lines_that_define_no_new_user(text, words):
     with pytest.raises(UsageError, match=words) as refused:

@@ -151,7 +151,7 @@ def test_a_given_strategy_is_used_or_refused(
         choose(place, server, announce=strategy, publish=publish)
     assert caught.value.code == "announce-impossible"
     assert caught.value.message.startswith(f"--announce {strategy} ")
-    assert caught.value.cli_hint == "leave out --announce"
+    assert caught.value.cli_hint == "omit --announce"
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_a_given_strategy_is_used_or_refused(
         ("remote", {"announce": "client-address"}, NEW, "is not possible: Docker runs on another machine"),
         ("dind", {"announce": "client-address"}, NEW, "is not possible: Docker runs in a container of its own"),
         ("dind", {"announce": "gateway"}, NEW, "is not possible: Docker runs in a container of its own"),
-        ("local", {"announce": "client-address", "publish": False}, NEW, "--no-publish forbids them"),
+        ("local", {"announce": "client-address", "publish": False}, NEW, "which --no-publish disables"),
     ],
 )
 def test_a_refusal_says_why(place: EngineLocation, asked: dict[str, Any], server: ServerInfo, words: str) -> None:
@@ -452,7 +452,7 @@ def test_a_name_that_opens_ports_to_the_network_is_warned_of(strategy: Strategy,
     warnings = announcement_warnings(chosen, ClusterSpec(), Engine("local", "28.0.0"))
     assert len(warnings) == warned
     assert all(f"the ports are open to the network of {address} without a password" in warning for warning in warnings)
-    assert all("let me.lan resolve to 127.0.0.1" in warning for warning in warnings)
+    assert all("map me.lan to 127.0.0.1" in warning for warning in warnings)
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
@@ -527,7 +527,7 @@ def test_no_publish_is_refused_if_clients_need_published_ports(place: EngineLoca
     with pytest.raises(UsageError) as caught:
         choose_announcement(ClusterSpec(publish=False), site)
     assert caught.value.code == "announce-impossible"
-    assert caught.value.cli_hint == "leave out --no-publish"
+    assert caught.value.cli_hint == "omit --no-publish"
 
 
 @pytest.mark.parametrize(("whose", "taken"), [("loopback", False), ("own", False), ("elsewhere", True)])
@@ -608,13 +608,13 @@ def test_a_strategy_serves_the_audience_that_is_asked_for(
             "local",
             {"audience": "network", "announce": "client-address"},
             "not possible: with --announce client-address, containers on the cluster's network cannot connect",
-            "leave out --announce",
+            "omit --announce",
         ),
         (
             "desktop",
             {"audience": "network", "announce": "client-address"},
             "not possible: with --announce client-address, containers on the cluster's network cannot connect",
-            "leave out --announce",
+            "omit --announce",
         ),
     ],
 )

@@ -66,7 +66,7 @@ def make_unresponsive(views: Views) -> None:
 
 
 def refuse_auth(views: Views) -> None:
-    views["valkey1"] = PollFailure("refuses the login: NOAUTH", "login")
+    views["valkey1"] = PollFailure("rejects the credentials: NOAUTH", "login")
 
 
 def leave_cluster_mode(views: Views) -> None:
@@ -118,12 +118,12 @@ CASES: list[tuple[Callable[[Views], None], str, str, bool]] = [
     # The change to valkey1, the rejection and its message, and whether it also applies to servers that this tool
     # started.
     (make_unresponsive, "unreachable", "cannot be reached: connection refused", True),
-    (refuse_auth, "login", "refuses the login: NOAUTH", True),
+    (refuse_auth, "login", "rejects the credentials: NOAUTH", True),
     (leave_cluster_mode, "mode", "is not in cluster mode", True),
     (use_old_version, "version", "runs redis 6.2.14, but needs 7.0 or newer", True),
-    (repeat, "twice", "is the same server as valkey0 (node id {id})", True),
-    (copy_files, "copy", "has the same node id as valkey0, since its `nodes.conf` is a copy", True),
-    (announce_another_port, "port", "sends other nodes and clients to port 7000, which does not lead to it", False),
+    (repeat, "twice", "is the same server as valkey0 (node ID {id})", True),
+    (copy_files, "copy", "has the same node ID as valkey0, since its `nodes.conf` is a copy", True),
+    (announce_another_port, "port", "sends other nodes and clients to port 7000, where it is not reachable", False),
     (hold_keys, "keys", "holds 2 keys in db0, 1 key in db9", True),
     (have_functions, "functions", "has function libraries: mylib", False),
     (own_slots, "slots", "already owns slots 0-9", False),

@@ -61,8 +61,8 @@ def test_a_comment_gives_a_key_no_passphrase() -> None:
     ("name", "words", "hint"),
     [
         ("expired", "certificate has expired", "new certificates"),
-        ("foreign", "unable to get local issuer certificate", "the authority that signed it"),
-        ("without its chain", "unable to get local issuer certificate", "the certificates between both"),
+        ("foreign", "unable to get local issuer certificate", "the issuing CA"),
+        ("without its chain", "unable to get local issuer certificate", "append any intermediates"),
         ("only for servers", "certificate purpose", "serverAuth, clientAuth"),
         ("only for clients", "certificate purpose", "serverAuth, clientAuth"),
     ],
@@ -84,7 +84,7 @@ def test_a_key_with_a_passphrase() -> None:
     locked = NODE.key_with(serialization.BestAvailableEncryption(b"needle")).decode()
     assert decrypt_key(locked, "needle") == NODE.key
     assert decrypt_key(NODE.key.decode(), "needle") == NODE.key
-    for wrong, words in ((None, "has a passphrase"), ("other", "has another passphrase")):
+    for wrong, words in ((None, "requires a passphrase"), ("other", "wrong passphrase")):
         with pytest.raises(UsageError, match=words) as caught:
             decrypt_key(locked, wrong)
         assert "--tls-key-password-file" in caught.value.cli_hint

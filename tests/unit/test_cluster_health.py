@@ -36,8 +36,8 @@ def node(views: dict[str, View], name: str) -> NodeView:
 
 def test_refused_writes_are_an_issue_of_their_own() -> None:
     report = evaluate_cluster_health(healthy(), refusals={"valkey1": "OOM command not allowed"})
-    assert report.doubts == (HealthIssue("valkey1", "refusal", "refuses writes: OOM command not allowed"),)
-    assert summarize(report, 4) == "valkey1: refuses writes: OOM command not allowed"
+    assert report.doubts == (HealthIssue("valkey1", "refusal", "rejects writes: OOM command not allowed"),)
+    assert summarize(report, 4) == "valkey1: rejects writes: OOM command not allowed"
 
 
 def test_a_replica_that_was_just_attached_is_not_a_fault() -> None:
@@ -53,7 +53,7 @@ def test_a_replica_that_was_just_attached_is_not_a_fault() -> None:
     views["valkey0"] = replace(node(views, "valkey0"), attached=(replica.myself.address.port,))
     report = evaluate_cluster_health(views)
     assert report.healthy
-    assert find_cluster_gaps(views, report) == (RedundancyGap("valkey3", "still copies the data of valkey0"),)
+    assert find_cluster_gaps(views, report) == (RedundancyGap("valkey3", "is still syncing from valkey0"),)
 
 
 def test_a_replica_that_never_connects_is_not_mistaken_for_another_one_with_the_same_port() -> None:
@@ -69,7 +69,7 @@ def test_a_replica_that_never_connects_is_not_mistaken_for_another_one_with_the_
 
 
 def test_a_node_that_does_not_respond_may_be_the_missing_replica() -> None:
-    views = healthy() | {"valkey3": PollFailure("does not answer")}
+    views = healthy() | {"valkey3": PollFailure("does not respond")}
     assert find_cluster_gaps(views, evaluate_cluster_health(views)) == ()
     del views["valkey3"]
     (gap,) = find_cluster_gaps(views, evaluate_cluster_health(views))
@@ -142,7 +142,7 @@ def test_a_slot_without_an_owner_is_reported_while_others_move() -> None:
 
     now, before = giving_up(7, 200), giving_up(7, 100)
     assert [str(issue) for issue in evaluate_cluster_health(now, before=before).of("coverage")] == [
-        "no primary has slot 7"
+        "no primary owns slot 7"
     ]
     assert {issue.about for issue in evaluate_cluster_health(now, before=before).of("belief")} == {"valkey0"}
     assert evaluate_cluster_health(giving_up(200), before=giving_up(100)).healthy

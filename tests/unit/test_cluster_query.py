@@ -64,9 +64,9 @@ def test_the_only_known_cluster_must_be_named_if_an_engine_was_not_queried() -> 
     ("typed", "query", "code", "message", "hint"),
     [
         ("logs 3", ClusterQuery(nodes=("3",)), "which-cluster", "there are 3 clusters: shop, web2, old",
-         "say which one: `valkey-bootstrap logs 3 -c NAME`"),
+         "specify one: `valkey-bootstrap logs 3 -c NAME`"),
         ("call PING", ClusterQuery(), "which-cluster", "there are 3 clusters: shop, web2, old",
-         "say which one: `valkey-bootstrap call -c NAME PING`"),
+         "specify one: `valkey-bootstrap call -c NAME PING`"),
         ("status shpo", ClusterQuery(("shpo",)), "no-such-cluster", 'there is no cluster "shpo"',
          "did you mean `valkey-bootstrap status shop`?"),
         ("status --name=shpo", ClusterQuery(("shpo",)), "no-such-cluster", 'there is no cluster "shpo"',
@@ -78,9 +78,9 @@ def test_the_only_known_cluster_must_be_named_if_an_engine_was_not_queried() -> 
         ("rm shop3", ClusterQuery(("shop3",), node_command="remove-node"), "no-such-cluster",
          'there is no cluster "shop3"', 'it is a node of "shop": use `valkey-bootstrap remove-node shop3`'),
         ("logs shop -f", ClusterQuery(nodes=("shop",)), "no-such-node", '"shop" is a cluster, not a node',
-         "for the cluster use `valkey-bootstrap logs -c shop -f`"),
+         "to select the cluster, use `valkey-bootstrap logs -c shop -f`"),
         ("remove-node shop1 web2-1", ClusterQuery(nodes=("shop1", "web2-1")), "usage",
-         "these are nodes of different clusters: shop1, web2-1", "name nodes of one cluster"),
+         "these nodes belong to different clusters: shop1, web2-1", "specify nodes from a single cluster"),
     ],
 )  # fmt: skip
 def test_errors_name_the_right_command(typed: str, query: ClusterQuery, code: str, message: str, hint: str) -> None:
@@ -92,7 +92,7 @@ def test_errors_name_the_right_command(typed: str, query: ClusterQuery, code: st
 def test_errors_of_the_api_name_no_command() -> None:
     with pytest.raises(UsageError) as caught:
         choose_cluster(ClusterQuery(), ALL)
-    assert caught.value.hint == "say which one by its name"
+    assert caught.value.hint == "specify one by name"
     with pytest.raises(UsageError) as caught:
         choose_cluster(ClusterQuery(("shpo",)), ALL)
     assert caught.value.hint == 'did you mean "shop"?'

@@ -116,5 +116,5 @@ threading.Thread(target=clean_up).start()
 
 def test_another_event_loop_is_refused() -> None:
     for call in (valkey_bootstrap.clusters, partial(valkey_bootstrap.form, "127.0.0.1:1")):
-        with pytest.raises(UsageError, match="needs an event loop of asyncio"):
+        with pytest.raises(UsageError, match="needs an asyncio event loop"):
             trio.run(call)

@@ -132,18 +132,18 @@ def claim_slots_twice(views: Views) -> None:
 
 
 CASES: list[tuple[Callable[[Views], None], str, str, str, str]] = [
-    (make_unresponsive, "valkey3", "silent", "cannot be reached: connection refused", "valkey3 not answering"),
-    (leave_cluster_mode, "valkey3", "mode", "is not in cluster mode", "valkey3 not answering"),
-    (duplicate_node, "valkey3", "identity", "has the same node id as valkey2", "knows a node that is not part of"),
+    (make_unresponsive, "valkey3", "silent", "cannot be reached: connection refused", "valkey3 not responding"),
+    (leave_cluster_mode, "valkey3", "mode", "is not in cluster mode", "valkey3 not responding"),
+    (duplicate_node, "valkey3", "identity", "has the same node ID as valkey2", "lists a node that is not part of"),
     (forget, "valkey0", "unknown", "does not know valkey3", "3/4 nodes know all 4"),
     (
         meet_a_foreign_node,
         "valkey0",
         "stranger",
-        "knows a node that is not part of this cluster: eeeeeeee",
-        "valkey0: knows",
+        "lists a node that is not part of this cluster: eeeeeeee",
+        "valkey0: lists",
     ),
-    (start_handshake, "valkey0", "link", "is in handshake with 127.0.0.1:6382", "3/4 nodes know all 4"),
+    (start_handshake, "valkey0", "link", "has a pending handshake with 127.0.0.1:6382", "3/4 nodes know all 4"),
     (suspect, "valkey0", "flag", "reports valkey3 as failing (fail?)", "valkey0: reports valkey3 as failing"),
     (disconnect, "valkey0", "link", "has no link to valkey3", "3/4 nodes know all 4"),
     (
@@ -160,11 +160,11 @@ CASES: list[tuple[Callable[[Views], None], str, str, str, str]] = [
         "shows valkey1 as a primary of 8192-16382",
         "role of valkey1 not yet known",
     ),
-    (report_state_fail, "valkey2", "state", "cluster_state is fail", "3/4 nodes say ok"),
+    (report_state_fail, "valkey2", "state", "cluster_state is fail", "3/4 nodes report ok"),
     (open_a_slot, "valkey1", "open", "has open slots [93-<-abc]", "has open slots"),
     (lose_the_link, "valkey3", "replication", "replication link is down", "valkey3 link down"),
     (hide, "valkey0", "hidden", "does not list replica valkey3 in CLUSTER SLOTS", "valkey3 not yet in CLUSTER SLOTS"),
-    (lose_slots, "", "coverage", "no primary has slots 16001-16383", "no primary has slots 16001-16383"),
+    (lose_slots, "", "coverage", "no primary owns slots 16001-16383", "no primary owns slots 16001-16383"),
     (claim_slots_twice, "", "coverage", "valkey0 and valkey1 both claim slots 8190-8191", "slots 8190-8191"),
 ]
 
@@ -269,7 +269,7 @@ def test_there_is_no_layout_if_the_primary_of_a_replica_is_unknown() -> None:
 
 def test_an_issue_is_printed_with_its_node() -> None:
     assert str(HealthIssue("valkey0", "state", "cluster_state is fail")) == "valkey0: cluster_state is fail"
-    assert str(HealthIssue("", "coverage", "no primary has slot 1")) == "no primary has slot 1"
+    assert str(HealthIssue("", "coverage", "no primary owns slot 1")) == "no primary owns slot 1"
 
 
 def layout(*shards: tuple[str, tuple[int, int] | None, str]) -> Layout:

@@ -246,7 +246,7 @@ async def test_a_port_taken_after_the_survey_selects_another_block(lab: Lab, bas
     result = await lab.create(base_port=base_port)
     ports = [node.addresses.control.port for node in result.plan.nodes]
     assert first + 2 not in ports
-    assert any("taking another one" in fields["message"] for fields in lab.fields("note.made"))
+    assert any("trying another port" in fields["message"] for fields in lab.fields("note.made"))
     assert await lab.names() == ["valkey"]
 
 
@@ -265,7 +265,7 @@ async def test_ports_that_are_lost_at_the_bind_are_tried_a_few_times(lab: Lab) -
         await lab.create()
     assert len(lab.fields("plan.made")) == 5
     # No survey finds the process that takes them. So each plan has to avoid the ports of the previous plans.
-    messages = [fields["message"] for fields in lab.fields("note.made") if "taking another one" in fields["message"]]
+    messages = [fields["message"] for fields in lab.fields("note.made") if "trying another port" in fields["message"]]
     assert [int(message.split()[5]) for message in messages] == [6383, 6388, 6393, 6398]
     assert not await lab.names()
     assert not list(lab.servers)
@@ -276,7 +276,7 @@ DEATH = "*** FATAL CONFIG FILE ERROR (Version 9.1.2) ***\nReading the configurat
 
 async def test_a_server_that_dies_is_reported_with_its_log_and_all_is_removed(lab: Lab, tmp_path: Path) -> None:
     lab.runtime.deaths["valkey4"] = DEATH
-    with pytest.raises(NodeFailed, match="valkey4 stopped unexpectedly: it refuses its configuration") as caught:
+    with pytest.raises(NodeFailed, match="valkey4 stopped unexpectedly: it rejected its configuration") as caught:
         await lab.create()
     assert caught.value.code == "server-bad-setting"
     assert caught.value.nodes == {"valkey4": DEATH.strip()}
@@ -291,9 +291,9 @@ async def test_a_server_that_dies_is_reported_with_its_log_and_all_is_removed(la
 async def test_an_address_that_this_machine_has_lost_is_named(lab: Lab) -> None:
     death = {"valkey0": "# Could not create 192.0.2.5:6379: bind: Cannot assign requested address\n"}
     lab.runtime.deaths = dict(death)
-    with pytest.raises(NodeFailed, match="this machine lacks the address at which it listens") as caught:
+    with pytest.raises(NodeFailed, match="its bind address does not exist on this machine") as caught:
         await lab.create(bind="192.0.2.5", insecure=True)
-    assert caught.value.cli_hint == "give --bind an address of this machine"
+    assert caught.value.cli_hint == "pass one of this machine's addresses to --bind"
     lab.runtime.deaths.clear()
     await lab.create(bind="192.0.2.5", insecure=True)
     await lab.runtime.control("valkey", "valkey0", "stop")
@@ -334,12 +334,10 @@ async def test_retain_keeps_what_was_created_and_the_next_run_resumes(lab: Lab) 
 )
 async def test_a_refused_command_is_reported_with_its_node(lab: Lab, node: str, command: str) -> None:
     lab.on("steps.ran", lambda event: lab.servers[node].refuse(("CLUSTER", command), "ERR not today"))
-    with pytest.raises(NodeFailed, match=rf"{node} refused `CLUSTER {command} [^`]+`: ERR not today") as caught:
+    with pytest.raises(NodeFailed, match=rf"{node} rejected `CLUSTER {command} [^`]+`: ERR not today") as caught:
         await lab.create()
     assert caught.value.code == "refused"
-    assert caught.value.cli_hint.startswith("see the logs of its servers in "), (
-        "`logs` would not find the cluster any more"
-    )
+    assert caught.value.cli_hint.startswith("see the server logs in "), "`logs` would not find the cluster any more"
     assert not await lab.names()
     names = [event.name for event in lab.events]
     assert names.index("settings.restored") < names.index("rollback.started") < names.index("rollback.finished")
@@ -435,10 +433,10 @@ async def test_the_deadline_names_the_node_with_the_blocked_bus_port(lab: Lab) -
         await lab.create(timeout=3)
     error = caught.value
     assert isinstance(error, TimeoutError)
-    assert "valkey3: its bus port 127.0.0.1:16382 does not answer: a firewall drops what is sent there" in error.message
+    assert "valkey3: its bus port 127.0.0.1:16382 does not respond: a firewall is dropping packets" in error.message
     assert "127.0.0.1:16382" in error.cli_hint
-    assert error.nodes["valkey3"].startswith("its bus port 127.0.0.1:16382 does not answer")
-    assert "in handshake with 127.0.0.1:6382" in error.nodes["valkey0"]
+    assert error.nodes["valkey3"].startswith("its bus port 127.0.0.1:16382 does not respond")
+    assert "pending handshake with 127.0.0.1:6382" in error.nodes["valkey0"]
     assert not await lab.names()
 
 
@@ -448,7 +446,7 @@ async def test_a_server_that_never_responds_is_named(lab: Lab) -> None:
             lab.servers["valkey5"].paused = True
 
     lab.on("node.started", pause)
-    with pytest.raises(NotConverged, match=r"1 server did not answer within 3 s") as caught:
+    with pytest.raises(NotConverged, match=r"1 server did not respond within 3 s") as caught:
         # The other five have to respond within that time, even on a busy machine.
         await lab.create(timeout=3)
     assert caught.value.code == "no-answer"
@@ -521,7 +519,7 @@ async def test_a_stopped_cluster_needs_its_old_ports(lab: Lab) -> None:
     lab.runtime.taken_ports[result.plan.nodes[2].addresses.control.port] = "redis-server (pid 7)"
     with pytest.raises(PortTaken) as caught:
         await lab.create()
-    assert caught.value.cli_hint == "free it, and run the same command again"
+    assert caught.value.cli_hint == "free it and run the same command again"
     assert await lab.names() == ["valkey"]
 
 

@@ -76,8 +76,8 @@ def test_resp_commands_have_line_numbers(opened):
         ("RPUSH a b #comment here", "`#`"),
         ("INCR visits;", "`;`"),
         ("RPUSH a b; RPUSH a c", "`;`"),
-        ("SET a “b c”", "typographic"),
-        ("SET a\N{NO-BREAK SPACE}b c", "no-break"),
+        ("SET a “b c”", "curly quotes"),
+        ("SET a\N{NO-BREAK SPACE}b c", "non-breaking"),
         ("SET color #fff", None),
         ("SORT a GET #", None),
         ("""SADD a "b # c" '#' "d;" """, None),
@@ -95,8 +95,8 @@ def test_what_becomes_data_by_mistake(opened, line, doubt):
         (WHOLE + b"f" * 40, None),
         (packed(WHOLE), None),
         (WHOLE[:-9] + b"\x02\x05empty\x00" + WHOLE[-9:], None),
-        (WHOLE + b"more", "4 bytes behind"),
-        (WHOLE[:9] + b"\xfa\x08aof-base\xc0\x01" + WHOLE[9:], "base of append-only files"),
+        (WHOLE + b"more", "4 bytes after"),
+        (WHOLE[:9] + b"\xfa\x08aof-base\xc0\x01" + WHOLE[9:], "AOF base file"),
     ],
 )
 def test_snapshots_that_a_server_starts_on(opened, content, warning):

@@ -63,9 +63,9 @@ def test_a_healthy_cluster_has_no_findings() -> None:
 @pytest.mark.parametrize(
     ("outcome", "words"),
     [
-        ("silent", "does not answer: a firewall drops what is sent there"),
-        ("refused", "refuses connections: nothing listens there, or a firewall rejects them"),
-        ("unreachable", "cannot be reached: no route leads there"),
+        ("silent", "does not respond: a firewall is dropping packets"),
+        ("refused", "refuses connections: nothing is listening, or a firewall is blocking it"),
+        ("unreachable", "cannot be reached: no route to host"),
     ],
 )
 def test_a_closed_bus_port_is_named(outcome: ProbeOutcome, words: str) -> None:
@@ -211,10 +211,10 @@ def test_a_cause_of_an_earlier_exit_does_not_count() -> None:
 
 def test_a_container_that_ran_out_of_memory_gets_more_before_it_starts_again() -> None:
     died = Server("stopped", "ran out of memory", container="valkey3", memory=64 << 20)
-    views = healthy() | {"valkey3": PollFailure("does not answer in time")}
+    views = healthy() | {"valkey3": PollFailure("does not respond in time")}
     update = "`docker update --memory 128m --memory-swap 128m valkey3`"
     repair = errors(Evidence(views, servers={"valkey3": died}))["valkey3", "server-memory"]
-    assert repair == f"allow it twice the memory: {update}; then start it again: `docker start valkey3`"
+    assert repair == f"double its memory limit: {update}; then start it again: `docker start valkey3`"
 
 
 def test_a_container_without_its_network_does_not_make_others_suspicious() -> None:
@@ -257,13 +257,13 @@ def test_a_server_with_far_more_keys_than_the_owner_of_their_slots_is_not_flushe
     advice = " ".join(planned(Evidence(views, previous_views=views, nodes=ADDRESSES)))
     assert ("--node valkey3 FLUSHALL" in advice) == is_flushed
     assert advice.count("FLUSHALL") == int(is_flushed)
-    assert ("decide which count" in advice) != is_flushed
+    assert ("decide which to keep" in advice) != is_flushed
 
 
 def test_a_renamed_container_still_runs() -> None:
     renamed = {"valkey3": Server("missing", container="valkey3")}
     assert causes(Evidence(healthy(), servers=renamed, cluster="valkey")) == [("valkey3", "container-renamed")]
-    gone = healthy() | {"valkey3": PollFailure("does not answer in time")}
+    gone = healthy() | {"valkey3": PollFailure("does not respond in time")}
     assert causes(Evidence(gone, servers=renamed, cluster="valkey")) == [("valkey3", "server-missing")]
 
 
@@ -288,10 +288,10 @@ def test_a_slot_that_its_owner_gave_to_a_primary_that_has_not_taken_it(answers: 
     theirs = replace(theirs, slots=((first, first), *theirs.slots))
     views["shop0"] = replace(source, peers={**source.peers, source.id: mine, target.id: theirs})
     if not answers:
-        views["shop2"] = PollFailure("does not answer in time", "no-answer")
+        views["shop2"] = PollFailure("does not respond in time", "no-answer")
     by_cause = {finding.cause: finding for finding in diagnose(Evidence(views, cluster="shop"))}
     if answers:
-        assert by_cause["slots-uncovered"].repair == "give them to a primary: `valkey-bootstrap start shop`"
+        assert by_cause["slots-uncovered"].repair == "assign them to a primary: `valkey-bootstrap start shop`"
     else:
         assert by_cause.keys() == {"no-answer"}
 
@@ -387,7 +387,7 @@ def test_a_replica_that_could_not_authenticate_either_if_its_primary_responded()
     assert isinstance(replica, NodeView)
     primary = next(node.primary for node in PLAN.nodes if node.name == "valkey3")
     assert primary is not None
-    views |= {"valkey3": replace(replica, link="down"), primary: PollFailure("does not answer in time")}
+    views |= {"valkey3": replace(replica, link="down"), primary: PollFailure("does not respond in time")}
     log = "Unable to AUTH to PRIMARY: -ERR AUTH <password> called without any password configured for the default user."
     findings = diagnose(Evidence(views, servers={"valkey3": Server("running", log=log)}, cluster="valkey"))
     repairs = {each.cause: each.repair for each in findings}
@@ -423,7 +423,9 @@ def test_a_server_whose_directory_was_deleted_is_not_stopped_before_its_data_is_
         assert repair(name, views).endswith(ending)
     save = "`valkey-bootstrap save valkey valkey-rescued`"
     assert repair(replica.primary, views, replica.name).endswith(save), "the replica would end, too"
-    assert f"leave it until the keys of {replica.primary} are saved" in repair(replica.name, views, replica.primary)
+    assert f"leave it running until the keys on {replica.primary} are saved" in repair(
+        replica.name, views, replica.primary
+    )
     del views[replica.name]
     assert repair(replica.primary, views).endswith(save)
     # `save` would fail, since another primary is down.
@@ -454,7 +456,9 @@ def certificate_error(node: str, words: str) -> PortProbe:
 
 def test_a_wrong_certificate_is_reported_once() -> None:
     expired = "certificate has expired"
-    views = healthy() | {"valkey1": PollFailure(f"shows a certificate that is not accepted: {expired}", "certificate")}
+    views = healthy() | {
+        "valkey1": PollFailure(f"presents a certificate that fails verification: {expired}", "certificate")
+    }
     assert causes(Evidence(views, (certificate_error("valkey1", expired),))) == [("valkey1", "certificate-expired")]
     mismatch = certificate_error("valkey1", "Hostname mismatch, certificate is not valid for 'cache'")
     (finding,) = (finding for finding in diagnose(Evidence(healthy(), (mismatch,))) if finding.level == "error")
@@ -485,7 +489,7 @@ def test_a_node_that_has_moved_is_met_at_its_data_port() -> None:
 
 def test_commands_for_a_single_server_have_the_flags_of_the_connection() -> None:
     tls = Credentials(tls=True, ca_file="ca.crt", password_file="all.txt")
-    views = healthy() | {"valkey1": PollFailure("refuses the login: authentication required", "login")}
+    views = healthy() | {"valkey1": PollFailure("rejects the credentials: authentication required", "login")}
     (finding,) = (
         finding for finding in diagnose(Evidence(views, credentials=tls)) if finding.cause == "password-differs"
     )
@@ -520,7 +524,7 @@ def test_two_clusters_that_met(slots: tuple[SlotRange, ...]) -> None:
 
 def test_the_password_of_the_only_node_that_runs() -> None:
     views: dict[str, View] = dict.fromkeys(ADDRESSES, PollFailure("stopped"))
-    refused = PollFailure("refuses the login: authentication required", "login")
+    refused = PollFailure("rejects the credentials: authentication required", "login")
     assert ("valkey1", "password-differs") in causes(Evidence(views | {"valkey1": refused}, cluster="valkey"))
     two = causes(Evidence(views | {"valkey1": refused, "valkey2": refused}, cluster="valkey"))
     assert two.count(("", "login-refused")) == 1
@@ -560,7 +564,7 @@ def test_the_keys_of_a_server_without_a_directory_are_saved_first() -> None:
     assert (second.node, second.cause) == (replica, "server-stopped")
     saving, waiting = planned(Evidence(views, servers=servers, nodes=ADDRESSES, cluster="valkey"))
     assert saving.endswith("`valkey-bootstrap save valkey valkey-rescued`")
-    assert waiting.startswith("change nothing until the keys of valkey0 are saved; afterwards end valkey0 with")
+    assert waiting.startswith("change nothing until the keys on valkey0 are saved; next, stop valkey0 with")
     # A stopped primary still has its keys, so its replica has nothing to save.
     views, servers = without("valkey0") | {"valkey0": PollFailure("stopped")}, {"valkey0": Server("stopped")}
     known = Evidence(views, servers={**servers, replica: Server("missing")}, nodes=ADDRESSES, cluster="valkey")
@@ -569,23 +573,23 @@ def test_the_keys_of_a_server_without_a_directory_are_saved_first() -> None:
 
 def test_slots_of_a_dead_primary() -> None:
     (replica,) = (node.name for node in PLAN.nodes if node.primary == "valkey1")
-    frozen = without("valkey1") | {"valkey1": PollFailure("does not answer in time", "no-answer")}
+    frozen = without("valkey1") | {"valkey1": PollFailure("does not respond in time", "no-answer")}
     servers = {"valkey1": Server("paused", "pid 4711", pid=4711)}
     assert causes(Evidence(frozen, nodes=ADDRESSES, servers=servers)) == [("valkey1", "server-paused")], "says enough"
 
     def repair(views: dict[str, View]) -> list[str]:
         return [text for text in planned(Evidence(views, nodes=ADDRESSES)) if "`valkey-bootstrap" in text]
 
-    lost_power = without("valkey1") | {"valkey1": PollFailure("does not answer in time", "no-answer")}
+    lost_power = without("valkey1") | {"valkey1": PollFailure("does not respond in time", "no-answer")}
     assert "failover" in repair(lost_power)[0], "its machine may be off"
     dead = PollFailure("cannot be reached: connection refused")
-    gone = "if valkey1 is gone for good, "
-    takeover = f"let {replica} take over, and give up the writes that it has not received: "
+    gone = "if valkey1 is permanently gone, "
+    takeover = f"let {replica} take over, and discard any writes it has not received: "
     assert repair(without("valkey1") | {"valkey1": dead}) == [
         f"{gone}{takeover}`valkey-bootstrap failover -c valkey0 valkey1`",
         f"{gone}remove it: `valkey-bootstrap remove-node -c valkey0 valkey1`",
     ]
-    split = f"{gone}and the network is not just split, {takeover}"
+    split = f"if valkey1 is permanently gone and this is not just a network partition, {takeover}"
     both = without("valkey1") | {"valkey1": dead, "valkey0": dead}
     assert repair(both)[0] == f"{split}`valkey-bootstrap call --node {replica} CLUSTER FAILOVER TAKEOVER`"
     reachable = healthy()
@@ -593,7 +597,7 @@ def test_slots_of_a_dead_primary() -> None:
     assert repair(reachable | {"valkey1": dead})[-1].startswith("announce an address"), "other nodes reach it"
     stale = without("valkey1") | {"valkey1": dead}
     stale[replica] = replace(view_of(stale, replica), synced=False)
-    assert repair(stale)[0].startswith(f"{gone}let {replica} take over, and give up the writes since its last start")
+    assert repair(stale)[0].startswith(f"{gone}let {replica} take over, and discard the writes since it last started")
 
 
 def test_a_dead_node_that_owns_slots_is_not_forgotten() -> None:
@@ -610,12 +614,12 @@ def test_a_node_that_was_reset_is_introduced_to_the_others() -> None:
     (finding,) = (
         finding for finding in diagnose(Evidence(views, nodes=ADDRESSES, cluster="valkey")) if finding.level == "error"
     )
-    assert (finding.node, finding.cause, finding.text) == ("valkey3", "unknown", "knows no other node")
+    assert (finding.node, finding.cause, finding.text) == ("valkey3", "unknown", "has no peers")
     assert finding.repair.endswith("`valkey-bootstrap start valkey --timeout 120`")
 
 
 def test_who_can_allow_a_user_all_commands() -> None:
-    views = healthy() | {"valkey1": PollFailure("refuses a command: NOPERM User app has no permissions", "forbidden")}
+    views = healthy() | {"valkey1": PollFailure("rejects a command: NOPERM User app has no permissions", "forbidden")}
     app = Credentials(user="app")
 
     def repair(evidence: Evidence) -> str:
@@ -626,7 +630,7 @@ def test_who_can_allow_a_user_all_commands() -> None:
     assert own.startswith("restart it, which restores its users: `")
     for details in (saved, {}):
         assert "restart it" not in repair(Evidence(views, credentials=app, cluster="valkey", details=details))
-    by_another = "allow them, where ADMIN is a user who may run `ACL`: `valkey-bootstrap call -c valkey"
+    by_another = "allow them, where ADMIN is a user who can run `ACL`: `valkey-bootstrap call -c valkey"
     other = f"{by_another}0 --user ADMIN --node valkey1 ACL SETUSER app +info "
     assert repair(Evidence(views, credentials=app)).startswith(other)
     assert repair(Evidence(views, credentials=app, cluster="valkey", watcher="app")).startswith(by_another), (
@@ -668,7 +672,7 @@ def test_a_dead_node_does_not_make_others_suspicious() -> None:
     evidence = Evidence(views, tuple(probe(name, "bus", "silent") for name in views), nodes=ADDRESSES)
     assert errors(evidence).keys() == {(replica, "silent")}
     remove = f"remove it: `valkey-bootstrap remove-node -c valkey0 {replica}`"
-    assert planned(evidence)[-1] == f"if {replica} is gone for good, {remove}"
+    assert planned(evidence)[-1] == f"if {replica} is permanently gone, {remove}"
 
 
 def test_only_the_node_without_links_has_a_blocked_bus_port() -> None:
@@ -707,7 +711,7 @@ def test_an_external_node_that_others_look_for_at_a_wrong_address(announced: str
         ("127.0.0.1 -::1 10.0.0.5", "`valkey-bootstrap call --node valkey1 CONFIG SET cluster-announce-ip 10.0.0.5`"),
         (
             "127.0.0.1 -::1",
-            "write `bind 127.0.0.1 -::1 10.0.0.9` in its configuration file, or `bind *` if its machine ",
+            "set `bind 127.0.0.1 -::1 10.0.0.9` in its configuration file, or `bind *` if its machine ",
         ),
     ],
 )
@@ -724,17 +728,17 @@ def test_a_host_name_for_clients_that_this_machine_cannot_resolve() -> None:
     unknown = replace(probe("valkey1", "data", "unresolvable"), address=Address(name, 6380))
     details = {"valkey1": NodeDetails(settings={"cluster-announce-hostname": name})}
     repair = errors(Evidence(healthy(), (unknown,), details=details))["valkey1", "announce-host-unresolvable"]
-    assert repair.startswith("let clients map addresses: add `--client LIBRARY`")
+    assert repair.startswith("map addresses in your clients: add `--client LIBRARY`")
     assert "cluster-announce-ip" not in repair
 
 
 def test_a_protected_cluster_with_one_open_node_keeps_its_passwords() -> None:
-    refused = PollFailure("refuses the login: NOAUTH Authentication required.", "login")
+    refused = PollFailure("rejects the credentials: NOAUTH Authentication required.", "login")
     views = healthy()
     unauthenticated = Evidence({name: view if name == "valkey1" else refused for name, view in views.items()})
     assert causes(unauthenticated)[0] == ("", "login-refused")
     assert "password-differs" not in {cause for _, cause in causes(unauthenticated)}
-    words = "refuses the login: AUTH <password> called without any password configured for the default user"
+    words = "rejects the credentials: AUTH <password> called without any password configured for the default user"
     credentials = Credentials("secret", "default", "all.txt")
     repairs = errors(Evidence(views | {"valkey1": PollFailure(words, "login")}, credentials=credentials))
     command = '`valkey-bootstrap call --node valkey1 CONFIG SET requirepass "$(head -n 1 all.txt)"`'
@@ -759,7 +763,7 @@ def test_two_nodes_with_one_id_are_distinguished_by_their_keys() -> None:
     original = replace(view_of(views, "valkey1"), keys={"db0": 7})
     evidence = Evidence(views | {"valkey1": original, "copy": replace(original, keys={}, run_id="another")})
     (finding,) = (finding for finding in diagnose(evidence) if finding.cause == "same-node-id")
-    assert finding.text == "has the same node id as valkey1: the nodes.conf of one of them is a copy"
+    assert finding.text == "has the same node ID as valkey1: one nodes.conf is a copy of the other"
     assert finding.evidence == ("copy has 0 keys, and valkey1 has 7",)
 
 
@@ -792,7 +796,7 @@ def test_waiting_helps_only_if_the_unknown_name_exists(hostname: str, lasts: boo
 
 def test_a_setting_of_an_external_server_is_changed_in_its_file_too() -> None:
     known = name_unknown("")
-    assert errors(known)["valkey0", "no-hostname"].endswith("`, and change the configuration file, too")
+    assert errors(known)["valkey0", "no-hostname"].endswith("`, and update the configuration file to match")
     assert "configuration file" not in errors(replace(known, cluster="valkey"))["valkey0", "no-hostname"]
 
 

@@ -32,7 +32,7 @@ SOFTWARE = {"flavor": "valkey", "version": (9, 1, 0)}
 PORTS = {"a": 7000, "b": 7001, "s": 27000, "t": 27001}
 DOWN = ("s_down", "disconnected")
 UNREACHABLE = PollFailure("cannot be reached")
-REFUSES = PollFailure("refuses the login", "login")
+REFUSES = PollFailure("rejects the credentials", "login")
 
 
 def server(name, follows=None, **fields):
@@ -202,7 +202,7 @@ def test_servers_may_have_another_password_than_the_sentinels(sentinels_locked, 
         {"a": REFUSES, "b": REFUSES}, cluster="", requires_auth=locked, credentials=Credentials("secret")
     )
     assert [(finding.cause, finding.level) for finding in diagnose(observed)] == [("login-refused", level)]
-    assert ("none for the Sentinels" in observed.notes[0]) != sentinels_locked
+    assert ("not for the Sentinels" in observed.notes[0]) != sentinels_locked
 
 
 def test_a_wrong_masterauth_of_the_primary_is_a_warning():
@@ -297,7 +297,7 @@ def test_reset_is_advised_only_if_the_last_copy_cannot_be_repaired(repairs, rese
 
 
 @pytest.mark.parametrize(
-    ("lost", "words"), [("", "start it again:"), ("a", "fills it from a server"), ("ab", "give them up")]
+    ("lost", "words"), [("", "start it again:"), ("a", "resync it from a server"), ("ab", "discard them")]
 )
 def test_the_plan_says_whether_a_start_loses_data(lost, words):
     stopped = dict.fromkeys("ab", Server("stopped"))
@@ -376,7 +376,7 @@ def test_the_only_server_with_the_keys_is_promoted_and_not_emptied(views):
 
 def test_keys_that_clients_may_have_deleted_only_cause_a_caution():
     observed = evidence({"a": server("a", keys={"db0": 1}), "b": server("b", offset=9, **FULL)}, cluster="")
-    assert plan(observed)[0].startswith("if they still count, stop here")
+    assert plan(observed)[0].startswith("if you still need them, stop here")
     assert commands(observed) == ["-p 7001 REPLICAOF 127.0.0.1 7000"]
 
 
@@ -412,7 +412,7 @@ def test_without_enough_votes_the_failover_is_forced():
     views = {**NO_FAILOVER, "s": alone, "t": UNREACHABLE}
     assert commands(evidence(views, cluster=""))[0] == "-p 27000 SENTINEL FAILOVER m"
     views["s"] = replace(alone, replicas={})
-    assert "delete the lines `sentinel known-replica`" in "".join(plan(evidence(views, cluster="")))
+    assert "delete the `sentinel known-replica` lines" in "".join(plan(evidence(views, cluster="")))
 
 
 def test_a_replica_that_a_sentinel_has_just_promoted_is_not_demoted():
@@ -444,7 +444,7 @@ def test_the_hint_of_a_failed_command_does_not_delete_the_last_copy():
     observed = evidence({"b": replace(ORPHAN, **FULL)}, auth_failures={"b": "refused"})
     first, second = find_permanent_failures(observed, diagnose(observed))
     assert (first.repair, second.cause) == (
-        "see which commands repair it: `valkey-bootstrap doctor q`",
+        "get the repair commands: `valkey-bootstrap doctor q`",
         "replica-login",
     )
 
@@ -463,7 +463,7 @@ def test_waiting_is_advised_only_while_the_primary_serves_a_full_sync(state, fac
     assert causes(observed) == [("b", cause)]
 
 
-@pytest.mark.parametrize(("waited", "words"), [(False, "wait until"), (True, "waiting does not help")])
+@pytest.mark.parametrize(("waited", "words"), [(False, "wait up to 10 s"), (True, "waiting will not help")])
 def test_waiting_is_not_advised_for_a_sentinel_that_has_had_its_time(waited, words):
     [advice] = plan(evidence({"s": sentinel("s", others={})}, cluster="", waited_for_sentinels=waited))
     assert advice.startswith(words)

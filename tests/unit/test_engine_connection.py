@@ -107,7 +107,7 @@ async def test_a_context_that_does_not_exist_is_named(
         (tmp_path / chosen_by).write_text('{"currentContext": "far"}')
     else:
         monkeypatch.setenv(chosen_by, "far")
-    with pytest.raises(RuntimeUnavailable, match='there is no Docker context "far"') as caught:
+    with pytest.raises(RuntimeUnavailable, match='Docker context "far" not found') as caught:
         await EngineRuntime().describe()
     assert caught.value.exit_code == 3
     assert caught.value.code != "no-engine", "with this code, local processes would be started instead"

@@ -327,7 +327,7 @@ def test_archives_hold_what_was_packed_for_the_server_alone() -> None:
 
 
 def test_an_archive_without_a_file() -> None:
-    with pytest.raises(ValueError, match="holds no file"):
+    with pytest.raises(ValueError, match="contains no file"):
         unpack_file([pack_files("server", {})])
 
 

@@ -98,7 +98,7 @@ def test_a_port_that_is_taken_is_named(message: str, port: int) -> None:
     assert isinstance(error, Taken), "a new plan may choose another port"
     assert list(error.ports) == [port]
     assert f"port {port} of valkey0 was taken by " in error.message
-    assert error.cli_hint == "free it, and run the same command again"
+    assert error.cli_hint == "free it and run the same command again"
 
 
 def test_the_holder_of_a_port_is_named() -> None:
@@ -114,21 +114,21 @@ def test_the_holder_of_a_port_is_named() -> None:
 @pytest.mark.parametrize(
     ("status", "message", "kind", "code", "words"),
     [
-        (403, "Address already in use", Conflict, "address-taken", "another container has the address"),
+        (403, "Address already in use", Conflict, "address-taken", "another container is using"),
         (
             500,
             EXTERNAL
             + "Error starting userland proxy: listen tcp4 203.0.113.7:6379: bind: cannot assign requested address",
             RuntimeUnavailable,
             "bad-publish",
-            "ports cannot be published at 203.0.113.7",
+            "ports cannot be published on 203.0.113.7",
         ),
         (
             500,
             "ports" + EXPOSE + "can't assign requested address",
             RuntimeUnavailable,
             "bad-publish",
-            "ports cannot be published at 127.0.0.1",
+            "ports cannot be published on 127.0.0.1",
         ),
         (
             400,
@@ -149,7 +149,7 @@ def test_the_holder_of_a_port_is_named() -> None:
             f"No such image: {DEFAULT_IMAGE}",
             RuntimeUnavailable,
             "no-image",
-            f"{DEFAULT_IMAGE} was removed meanwhile",
+            f"{DEFAULT_IMAGE} has since been removed",
         ),
         (
             409,
@@ -277,7 +277,7 @@ def test_an_invalid_image_name() -> None:
     error = image_name_error("Valkey", refusal(500, "invalid reference format: repository name must be lowercase"))
     assert isinstance(error, UsageError)
     assert error.code == "invalid-image"
-    assert error.message == "Valkey is not the name of an image: repository name must be lowercase"
+    assert error.message == "Valkey is not a valid image name: repository name must be lowercase"
     assert image_name_error("valkey", refusal(500, "whatever")) is None
 
 
@@ -322,7 +322,7 @@ async def test_no_engine_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch, tm
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
         for _ in range(2):
-            with pytest.raises(RuntimeUnavailable, match="no Docker Engine answers") as caught:
+            with pytest.raises(RuntimeUnavailable, match="cannot connect to the Docker Engine") as caught:
                 await EngineRuntime().describe()
             assert caught.value.code == "no-engine"
             del caught
@@ -334,7 +334,7 @@ async def test_no_engine_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch, tm
 def test_no_engine_at_a_socket_that_is_not_there(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     error = failed_to_reach(f"unix://{tmp_path}/nope.sock", monkeypatch)
     assert error.code == "no-engine"
-    assert "no Docker Engine answers" in error.message
+    assert "cannot connect to the Docker Engine" in error.message
     assert "DOCKER_HOST" in error.cli_hint
 
 
@@ -399,15 +399,15 @@ def test_an_engine_that_does_not_respond(unix_socket: socket.socket, monkeypatch
     unix_socket.listen()
     error = failed_to_reach(f"unix://{unix_socket.getsockname()}", monkeypatch)
     assert error.code == "engine-silent"
-    assert "did not answer within 1 s" in error.message
+    assert "did not respond within 1 s" in error.message
 
 
 @with_sdk
 @pytest.mark.parametrize(
     ("answer", "words"),
     [
-        (b"", "ended the connection"),
-        (b'HTTP/1.1 200 OK\r\nContent-Length: 400\r\n\r\n{"ApiVersion"', "ended the connection"),
+        (b"", "closed the connection"),
+        (b'HTTP/1.1 200 OK\r\nContent-Length: 400\r\n\r\n{"ApiVersion"', "closed the connection"),
         (b"SSH-2.0-OpenSSH_9.6\r\n\r\n", "cannot be used: "),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nnope", "cannot be used: "),
     ],

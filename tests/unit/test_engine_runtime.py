@@ -382,7 +382,7 @@ def progress(numbers: Iterable[int]) -> Iterator[dict[str, Any]]:
 
 
 async def test_a_pull_without_progress_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(RuntimeUnavailable, match="no data arrived"):
+    with pytest.raises(RuntimeUnavailable, match="no data received"):
         await pull_from(progress(itertools.repeat(7, 20)), monkeypatch)
     await pull_from(progress(range(1, 20)), monkeypatch)
 

@@ -188,13 +188,13 @@ def test_sentinels_get_the_password_only_if_they_ask_for_it_and_never_the_user(c
 
 
 def test_glide_has_no_snippet_for_sentinels() -> None:
-    with pytest.raises(UsageError, match="GLIDE cannot ask Sentinels") as refused:
+    with pytest.raises(UsageError, match="GLIDE does not support Sentinel") as refused:
         snippet("glide", ACCESSES["sentinel-plain"])
     assert refused.value.code == "no-such-client"
 
 
 def test_java_in_the_documentation_has_no_syntax_error() -> None:
-    text = (PROJECT / "docs" / "image.md").read_text()
+    text = (PROJECT / "docs/integrations/compose.md").read_text()
     (shown,) = re.findall(r"```java\n(.*?)```", text, re.DOTALL)
     assert not Parser(Language(tree_sitter_java.language())).parse(shown.encode()).root_node.has_error
 
@@ -211,7 +211,7 @@ EACH: dict[str, Any] = {"name": "shop", "nodes": 4, "replicas": 1, "base_port": 
 
 
 def test_the_documentation_shows_the_usual_compose_file() -> None:
-    text = (PROJECT / "docs" / "image.md").read_text()
+    text = (PROJECT / "docs/integrations/compose.md").read_text()
     (shown,) = re.findall(r"```yaml\n(services:.*?)```", text, re.DOTALL)
     document = yaml.safe_load(shown)
     assert document["services"].pop("web")["ports"]

@@ -69,7 +69,7 @@ def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("nodes: 3", "is not TOML"),
+        ("nodes: 3", "is not valid TOML"),
         ("maxmemory 1gb\nsave '900 1", "line 2: a quotation mark is missing"),
         ("include missing.conf", "missing.conf` cannot be read: No such file"),
     ],
@@ -93,7 +93,7 @@ def test_a_password_that_was_written_on_windows(tmp_path: Path, encoding: str) -
     ("content", "words"),
     [
         (bytes(MAX_MEGABYTES * 10**6 + 1), f"is larger than {MAX_MEGABYTES} MB"),
-        (b"0\x82\x03\xe8", "is not text in UTF-8"),
+        (b"0\x82\x03\xe8", "is not UTF-8 text"),
     ],
     ids=["large", "binary"],
 )

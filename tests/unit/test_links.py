@@ -9,7 +9,9 @@ import pytest
 
 from tests.support.paths import PROJECT
 
-PAGES = [path for pattern in ("*.md", "docs/*.md", "tests/*.md", "examples/*/*.md") for path in PROJECT.glob(pattern)]
+PAGES = [
+    path for pattern in ("*.md", "docs/**/*.md", "tests/*.md", "examples/*/*.md") for path in PROJECT.glob(pattern)
+]
 LINK = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([^)]+))?\)")
 
 
@@ -28,13 +30,15 @@ def test_links(page: Path) -> None:
 
 
 def test_the_architecture_names_existing_files() -> None:
-    text = "".join((PROJECT / "docs" / page).read_text() for page in ("architecture.md", "formation.md", "runtimes.md"))
+    text = "".join(page.read_text() for page in PROJECT.glob("docs/internals/*.md"))
     named = re.findall(r"`([\w/]+(?:\.py|/))`", text)
     assert len(named) > 30
     files = [f"{path}{'/' * path.is_dir()}" for top in ("bootstrap", "tests") for path in (PROJECT / top).rglob("*")]
     assert [name for name in named if not any(f"/{name}" in file for file in files)] == []
 
 
-def test_the_readme_links_to_every_page() -> None:
-    linked = {PROJECT / path for path, _ in LINK.findall((PROJECT / "README.md").read_text())}
-    assert set((PROJECT / "docs").glob("*.md")) <= linked
+def test_the_start_page_and_the_navigation_list_every_page():
+    docs = PROJECT / "docs"
+    pages = {str(page.relative_to(docs)) for page in docs.glob("*/*.md")}
+    assert pages <= {path for path, _ in LINK.findall((docs / "index.md").read_text())}
+    assert pages == set(re.findall(r"\S+/\S+\.md", (PROJECT / "mkdocs.yml").read_text()))

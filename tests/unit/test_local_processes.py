@@ -193,9 +193,9 @@ async def test_servers_that_cannot_be_seen_from_here_keep_their_files(
     # As on another machine that has the same home directory.
     monkeypatch.setattr(daemons, "find_running", lambda _: {})
     monkeypatch.setattr(daemons, "LOG_RELEASE_SECONDS", 0.01)
-    with pytest.raises(Conflict, match="t0 runs on another machine"):
+    with pytest.raises(Conflict, match="t0 is running on another machine"):
         await runtime.start("t", record.nodes[0], {})
-    with pytest.raises(Conflict, match="t0 runs on another machine"):
+    with pytest.raises(Conflict, match="t0 is running on another machine"):
         await runtime.remove("t")
     assert (directory / daemons.PROCESS_FILE).exists()
     assert daemons.kill_processes([pid]) == ()
@@ -214,7 +214,10 @@ async def test_a_new_cluster_keeps_its_directory_while_one_with_a_shorter_name_i
 def test_a_directory_of_another_user_is_refused_with_both_users(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 999)
     error = state_error(Path("/"), PermissionError(errno.EACCES, "Permission denied", "/missing/file"))
-    assert error.message == "cannot store files in /missing/file: / belongs to user 0, and this is user 999"
+    assert (
+        error.message
+        == "cannot store files in /missing/file: / is owned by user 0, but this command is running as user 999"
+    )
     assert "make user 999 the owner" in error.hint
 
 

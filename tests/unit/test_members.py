@@ -126,8 +126,8 @@ def test_the_nodes_of_any_plan_make_the_same_plan(nodes: int, replicas: int, zon
     [
         ((replace(FIVE[0], primary="valkey9"), *FIVE[1:]), "a replica without a primary"),
         ((replace(FIVE[0], primary="valkey3"), *FIVE[1:]), "a replica without a primary"),
-        ((replace(FIVE[0], index=0), *FIVE[1:]), "two nodes with one index"),
-        ((replace(FIVE[0], addresses=FIVE[1].addresses), *FIVE[1:]), "two nodes with one port"),
+        ((replace(FIVE[0], index=0), *FIVE[1:]), "two nodes with the same index"),
+        ((replace(FIVE[0], addresses=FIVE[1].addresses), *FIVE[1:]), "two nodes with the same port"),
         ((replace(FIVE[0], slots=((0, 1),)), *FIVE[1:]), "a replica with slots, a slot with two owners"),
         (FIVE[:1], "no primary, a replica without a primary"),
     ],
@@ -185,7 +185,7 @@ def test_bus_ports_of_further_nodes_are_not_data_ports() -> None:
 
 
 def test_too_few_free_ports_are_an_error() -> None:
-    with pytest.raises(Conflict, match="not enough free ports for 3 more nodes from port 55534 on") as caught:
+    with pytest.raises(Conflict, match="not enough free ports for 3 more nodes starting at port 55534") as caught:
         next_ports(HERE, (), 3, "all", base=55534)
     assert caught.value.code == "no-free-ports"
     assert next_ports(HERE, (), 2, "all", base=55534) == (55534, 55535)

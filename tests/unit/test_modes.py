@@ -211,7 +211,7 @@ def test_each_row_of_the_table_works_in_every_mode_or_is_refused(row):
     require_supported_mode(row, "shop", "cluster")
     for mode in ("standalone", "sentinel"):
         if row in CLUSTER_ONLY_ROWS:
-            with pytest.raises(UsageError, match=f"`{row.split()[0]}` is only for clusters"):
+            with pytest.raises(UsageError, match=f"`{row.split()[0]}` requires cluster mode"):
                 require_supported_mode(row, "shop", mode)
         else:
             require_supported_mode(row, "shop", mode)

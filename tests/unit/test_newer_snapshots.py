@@ -44,12 +44,12 @@ def test_a_newer_format_with_known_types_is_read(tmp_path):
 @pytest.mark.parametrize(
     ("magic", "kind", "words"),
     [
-        (b"VALKEY081", 23, "Valkey's type 23"),
-        (b"VALKEY081", 24, "Valkey's type 24"),
-        (b"REDIS0015", 22, "Redis's type 22"),
-        (b"REDIS0010", 246, "release candidate of Redis 7.0"),
-        (b"REDIS0014", 243, "metadata of a module"),
-        (b"VCS\x01\x01\x00\x01\x00\x00", 0, "compressed as a whole"),
+        (b"VALKEY081", 23, "Valkey data of type 23"),
+        (b"VALKEY081", 24, "Valkey data of type 24"),
+        (b"REDIS0015", 22, "Redis data of type 22"),
+        (b"REDIS0010", 246, "Redis 7.0 release candidate"),
+        (b"REDIS0014", 243, "module metadata"),
+        (b"VCS\x01\x01\x00\x01\x00\x00", 0, "whole-file compression"),
     ],
 )
 def test_what_is_not_known_is_named_and_still_saved(tmp_path, magic, kind, words):

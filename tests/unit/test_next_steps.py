@@ -351,7 +351,7 @@ def test_a_node_that_was_polled_before_its_failover_is_not_reset() -> None:
     assert layout is not None
     assert "valkey3" in [shard.primary for shard in layout.shards]
     decision = next_steps(Goal(PLAN.nodes, layout), views)
-    assert (decision.steps, decision.waiting_for) == ((), "valkey3 follows valkey0, which is a replica itself")
+    assert (decision.steps, decision.waiting_for) == ((), "valkey3 replicates valkey0, which is a replica itself")
 
 
 def test_the_best_copy_is_one_that_was_in_sync_and_has_received_most() -> None:

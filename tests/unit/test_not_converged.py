@@ -29,5 +29,5 @@ def test_the_error_says_if_the_cluster_is_ready_by_now() -> None:
     plan, simulation = planned()
     settle(plan, simulation)
     error = not_converged_error(plan, simulation.views(), seconds=1.5, causes={}, hint="")
-    assert str(error) == '"valkey" was not ready after 1.5 s: it took a little longer'
+    assert str(error) == '"valkey" was not ready after 1.5 s: it needed slightly more time'
     assert "--timeout" in error.cli_hint

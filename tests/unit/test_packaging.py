@@ -58,7 +58,7 @@ def test_a_wheel_has_the_whole_package(symlinks, through_sdist, windows_clone, t
 def test_the_sdist_has_the_lock_files_and_the_manual_and_no_symlink(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(PROJECT)
     sdist = unpacked_sdist(tmp_path)
-    needed = [*PROJECT.glob("scripts/requirements/*.lock"), *PROJECT.glob("docs/*.md")]
+    needed = [*PROJECT.glob("scripts/requirements/*.lock"), *PROJECT.glob("docs/**/*.md")]
     assert [path for path in needed if not (sdist / path.relative_to(PROJECT)).exists()] == []
     assert [path for path in sdist.rglob("*") if path.is_symlink() or path.name == "node_modules"] == []
 

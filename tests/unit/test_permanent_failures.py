@@ -15,7 +15,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
-AUTH_FAILURE = Finding("valkey2", "replica-login", "cannot log in to its primary", setting="masterauth")
+AUTH_FAILURE = Finding("valkey2", "replica-login", "cannot authenticate to its primary", setting="masterauth")
 PORT = Finding("valkey0", "data-port-blocked", "its data port refuses connections")
 
 

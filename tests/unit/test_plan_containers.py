@@ -175,7 +175,7 @@ def test_an_existing_cluster_keeps_its_ports_and_subnet_though_they_are_taken() 
 def test_an_existing_cluster_gets_no_warnings_about_its_creation() -> None:
     full = replace(site(), engine=Engine("local", "28.0.0", neighbours=10))
     fresh = plan(full, announce="fixed-address")
-    assert any("neighbour table" in warning for warning in fresh.warnings)
+    assert any("neighbor table" in warning for warning in fresh.warnings)
     kept = RetainedChoices(6379, fresh.announcement, fresh.network, fresh.nodes)
     assert not build_plan(ClusterSpec(announce="fixed-address"), full, retained=kept).warnings
 

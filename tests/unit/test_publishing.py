@@ -36,7 +36,7 @@ def release(checkout: Path, *args: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_all_docs_name_the_image_that_export_prints() -> None:
-    texts = [page.read_text() for page in (PROJECT / "README.md", *(PROJECT / "docs").glob("*.md"))]
+    texts = [page.read_text() for page in (PROJECT / "README.md", *(PROJECT / "docs").rglob("*.md"))]
     assert set(re.findall(r"[\w./-]*valkey-bootstrap:\d[\w.]*", "".join(texts))) == {TOOL_IMAGE}
 
 
@@ -44,12 +44,12 @@ def test_a_release_says_what_is_published(checkout: Path) -> None:
     for repository in ("someone/else", REPOSITORY):
         assert release(checkout, "names", repository).returncode == 0
     assert f'TOOL_IMAGE = "{PUBLISHED}"' in (checkout / "bootstrap/planning/spec.py").read_text()
-    assert f"6379-6384:6379-6384 {PUBLISHED}\n" in (checkout / "docs/image.md").read_text()
+    assert f"6379-6384:6379-6384 {PUBLISHED}\n" in (checkout / "docs/integrations/compose.md").read_text()
     assert "pip install pytest valkey-bootstrap\n" in (checkout / "examples/github-actions.yml").read_text()
     assert f"uses: {REPOSITORY}@main\n" in (checkout / "examples/github-actions.yml").read_text()
     readme = (checkout / "README.md").read_text()
     assert "\npip install 'valkey-bootstrap[embedded]' pytest " in readme
-    pages = readme + "".join(page.read_text() for page in (checkout / "docs").glob("*.md"))
+    pages = readme + "".join(page.read_text() for page in (checkout / "docs").rglob("*.md"))
     assert re.findall(r"until released|[Cc]lone this repository|OWNER|git pull|'\.\[embedded", pages) == []
     done = release(checkout, "prepare", "v1.2.3", REPOSITORY)
     image = PUBLISHED.removesuffix(":9.1")
@@ -83,7 +83,7 @@ def test_a_release_without_notes_is_refused(checkout: Path, changelog: str) -> N
 def test_the_manual_names_the_lines_that_a_release_builds() -> None:
     done = subprocess.run([PROJECT / "scripts/release_image.py", "lines"], capture_output=True, text=True, check=True)
     lines = json.loads(done.stdout)
-    table = (PROJECT / "docs/image.md").read_text().partition("## Server versions")[2].partition("\n## ")[0]
+    table = (PROJECT / "docs/reference/image.md").read_text().partition("## Server versions")[2].partition("\n## ")[0]
     rows = [re.findall(r"`(.+?)`", row.split("|")[2]) for row in table.splitlines() if row.startswith("| ")][1:]
     assert rows == [[line["tag"] for line in lines if line["needs_consent"] == redis] for redis in (False, True)]
     assert TOOL_IMAGE.rpartition(":")[2] in rows[0]

@@ -1,13 +1,17 @@
-"""The manual has every flag, every error code and every cause that the doctor finds."""
+"""The manual has every exported name, every flag, every error code and every cause that the doctor finds."""
 
 from __future__ import annotations
 
+import dataclasses
+import re
+
 import pytest
 
-from scripts._reference import codes, errors, flags
+import valkey_bootstrap
+from scripts._reference import api, codes, errors, flags
 from tests.support.paths import PROJECT
 
-DOCS = PROJECT / "docs"
+DOCS = PROJECT / "docs" / "reference"
 
 # One worker reads the source once for all of these tests.
 pytestmark = pytest.mark.xdist_group("reference")
@@ -26,16 +30,35 @@ def test_a_code_or_cause_without_an_explanation_is_noticed(monkeypatch: pytest.M
     assert lacking <= set(" ".join(codes.problems()).split())
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/doctor.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/guides/troubleshooting.md"])
 def test_the_example_of_a_finding_is_one_that_real_servers_cause(page: str) -> None:
-    blocks = (DOCS.parent / page).read_text().split("```")
+    blocks = (PROJECT / page).read_text().split("```")
     (example,) = [block for block in blocks if block.startswith("\n✗")]
-    assert example in (DOCS.parent / "tests/integration/golden/findings.md").read_text()
+    assert example in (PROJECT / "tests/integration/golden/findings.md").read_text()
 
 
 def test_flags_are_up_to_date() -> None:
-    assert (DOCS / "flags.md").read_text() == flags.page(), "run scripts/reference"
+    assert (DOCS / "commands.md").read_text() == flags.page(), "run scripts/reference"
 
 
 def test_errors_are_up_to_date() -> None:
     assert (DOCS / "errors.md").read_text() == errors.page(), "run scripts/reference"
+
+
+def test_the_api_reference_is_up_to_date():
+    assert (DOCS / "api.md").read_text() == api.page(), "run scripts/reference"
+
+
+def test_the_api_reference_is_complete():
+    page = (DOCS / "api.md").read_text()
+    headings = set(re.findall(r"(?m)^### (?:class )?`(\w+)", page))
+    assert set(valkey_bootstrap.__all__) - headings == {"__version__"}  # it is in the introduction
+
+    def described_members(name):
+        section = page.partition(f"\n### class `{name}`")[2].partition("\n### ")[0]
+        return {*re.findall(r"(?m)^- `(\w+)[^`]*`: ", section), *re.findall(r"(?m)^#### `\w+\.(\w+)", section)}
+
+    assert {field.name for field in dataclasses.fields(valkey_bootstrap.ClusterSpec)} <= described_members(
+        "ClusterSpec"
+    )
+    assert {name for name in dir(valkey_bootstrap.Cluster) if not name.startswith("_")} <= described_members("Cluster")

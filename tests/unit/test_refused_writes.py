@@ -33,7 +33,7 @@ def test_every_primary_that_serves_is_tried_with_a_key_of_its_own() -> None:
         assert first <= key_slot(probes[node.name][1]) <= last
     down = views["shop1"]
     assert isinstance(down, NodeView)
-    views |= {"shop0": PollFailure("does not answer"), "shop1": replace(down, state="fail")}
+    views |= {"shop0": PollFailure("does not respond"), "shop1": replace(down, state="fail")}
     assert list(write_probes(views)) == ["shop1", "shop2"], "a cluster that is down may refuse writes for other reasons"
 
 
@@ -103,7 +103,7 @@ def test_no_server_is_allowed_more_memory_than_its_machine_has() -> None:
     details = {"shop1": NodeDetails({"used_memory": "2200000", "total_system_memory": "6000000"})}
     alone = Evidence(healthy(), refusals={"shop1": "OOM command not allowed"}, details=details)
     (finding,) = diagnose(alone)
-    assert "maxmemory 5mb`, and change the configuration file, too" in finding.repair
+    assert "maxmemory 5mb`, and update the configuration file to match" in finding.repair
     nodes = {node.name: node.addresses for node in PLAN.nodes}
     (finding,) = diagnose(replace(alone, nodes=nodes, cluster="shop", recorded_settings={"maxmemory": "2mb"}))
     assert finding.repair == "delete keys, or add primaries on other machines"
@@ -112,7 +112,7 @@ def test_no_server_is_allowed_more_memory_than_its_machine_has() -> None:
 def test_no_command_is_given_for_a_full_disk() -> None:
     words = "MISCONF Errors writing to the AOF file: No space left on device"
     (finding,) = diagnose(Evidence(healthy(), refusals={"shop1": words}, cluster="shop"))
-    assert finding.repair == "free some space, and make its folder writable"
+    assert finding.repair == "free up disk space and make its directory writable"
 
 
 def test_a_snapshot_that_fails_is_not_an_error_where_writes_succeed() -> None:
@@ -121,10 +121,10 @@ def test_a_snapshot_that_fails_is_not_an_error_where_writes_succeed() -> None:
     servers = {"shop1": Server("running", log=f"* 1 changes in 3600 seconds. Saving...\n{last}\n")}
     (finding,) = diagnose(Evidence(healthy(), details=details, servers=servers))
     assert (finding.node, finding.cause, finding.level, finding.text) == (
-        "shop1", "cannot-save", "warning", "cannot write a snapshot to its disk"
+        "shop1", "cannot-save", "warning", "cannot write a snapshot to disk"
     )  # fmt: skip
     assert finding.evidence == (last,)
-    assert finding.repair.endswith("or, if its log says `fork`, set `vm.overcommit_memory=1` on its machine")
+    assert finding.repair.endswith("or, if its log mentions `fork`, set `vm.overcommit_memory=1` on its machine")
 
 
 def test_an_external_cluster_is_named_by_a_node_that_responds() -> None:

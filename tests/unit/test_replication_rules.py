@@ -134,25 +134,25 @@ def test_ready():
 @pytest.mark.parametrize(
     ("view", "text", "healthy"),
     [
-        (primary("b"), "is a second primary beside a", False),
-        (replica("b", of="other:6379"), "follows other:6379 instead of a", False),
+        (primary("b"), "is a second primary alongside a", False),
+        (replica("b", of="other:6379"), "replicates other:6379 instead of a", False),
         (replica("b", link="down"), "replication link is down", False),
         (replica("b", link="down", copying=True), "replication link is down", True),
-        (replica("b", writes_files=True), "still writes its append-only files", True),
+        (replica("b", writes_files=True), "is still rewriting its AOF", True),
         (sentinel("s", "t", tilt=True), "TILT", False),
-        (sentinel("s", "t", leader=None), "does not watch the primary", False),
-        (sentinel("s", "t", leader=monitored_instance("b")), "names b as the primary instead of a", False),
-        (sentinel("s", "t", leader=monitored_instance("a", run="")), "has had no report from a", False),
+        (sentinel("s", "t", leader=None), "is not monitoring the primary", False),
+        (sentinel("s", "t", leader=monitored_instance("b")), "reports b as the primary instead of a", False),
+        (sentinel("s", "t", leader=monitored_instance("a", run="")), "has not heard from a", False),
         (sentinel("s", "t", leader=monitored_instance("a", faults=("s_down",))), "reports a as s_down", False),
-        (sentinel("s", "t", replicas={}), "does not know the replica b", False),
+        (sentinel("s", "t", replicas={}), "has not discovered replica b", False),
         (
             sentinel("s", "t", replicas={"b": monitored_instance("b", None)}),
-            "does not know yet that b is in sync",
+            "does not yet know that b is in sync",
             False,
         ),
         (
             sentinel("s", "t", replicas={"b": monitored_instance("b", "a", linked=False)}),
-            "does not know yet that b",
+            "does not yet know that b",
             False,
         ),
         (sentinel("s", "t", others={"t": monitored_instance("t", faults=("s_down",))}), "reports t as s_down", False),
@@ -161,8 +161,8 @@ def test_ready():
             "reports t",
             False,
         ),
-        (sentinel("s", "t", others={}), "does not know t", False),
-        (sentinel("s", "t", others={"t": monitored_instance("t", pinged=True)}), "waits for a pong of t", True),
+        (sentinel("s", "t", others={}), "has not discovered t", False),
+        (sentinel("s", "t", others={"t": monitored_instance("t", pinged=True)}), "is waiting for a pong from t", True),
     ],
 )
 def test_what_is_not_ready_and_whether_users_call_that_healthy(view, text, healthy):
@@ -190,8 +190,8 @@ def test_sentinels_may_begin_a_failover(change):
 
 def test_clients_need_a_primary_and_a_sentinel_that_names_it():
     assert replication_unserved_reason({**READY, "b": STOPPED, "s": STOPPED}, {}, ["s", "t"]) == ""
-    assert replication_unserved_reason({**READY, "a": STOPPED}, {}, ["s", "t"]) == "no primary answers"
-    assert "no Sentinel names" in replication_unserved_reason({**READY, "s": STOPPED, "t": STOPPED}, {}, ["s", "t"])
+    assert replication_unserved_reason({**READY, "a": STOPPED}, {}, ["s", "t"]) == "no primary is responding"
+    assert "no Sentinel reports" in replication_unserved_reason({**READY, "s": STOPPED, "t": STOPPED}, {}, ["s", "t"])
 
 
 def test_replicas_that_may_not_be_promoted_are_a_gap():
@@ -208,12 +208,12 @@ def test_the_old_vote_of_a_peer_is_not_a_fault():
 
 def test_a_quorum_that_cannot_be_reached_is_a_gap():
     [gap] = find_replication_gaps(READY | {"s": sentinel("s", "t", quorum=3), "t": sentinel("t", "s", quorum=2)})
-    assert (gap.node, gap.text) == ("s", "begins no failover: its quorum is 3, of 2 Sentinels")
+    assert (gap.node, gap.text) == ("s", "cannot start a failover: its quorum is 3, with only 2 Sentinels")
 
 
 def test_without_sentinels_clients_only_need_a_primary_that_accepts_writes():
     assert replication_unserved_reason({"a": primary("a")}, {}, []) == ""
-    assert replication_unserved_reason({"a": primary("a")}, {"a": "OOM"}, []) == "a refuses writes: OOM"
+    assert replication_unserved_reason({"a": primary("a")}, {"a": "OOM"}, []) == "a rejects writes: OOM"
 
 
 @pytest.mark.parametrize(
@@ -236,8 +236,8 @@ def test_which_nodes_have_a_gap(views, nodes):
         (["a", "b"], {}, "has no replica"),
         (["a"], {"b": replica("b", link="down")}, "has no replica"),
         (["a"], {"b": replica("b", priority=0)}, "has no replica"),
-        (["a", "t"], {}, "votes of 2 Sentinels"),
-        (["a"], {name: replace(READY[name], quorum=3) for name in "st"}, "votes of 3 Sentinels"),
+        (["a", "t"], {}, "votes from 2 Sentinels"),
+        (["a"], {name: replace(READY[name], quorum=3) for name in "st"}, "votes from 3 Sentinels"),
     ],
 )
 def test_a_fault_is_refused_if_no_failover_can_follow(victims, change, reason):

@@ -120,7 +120,7 @@ def test_the_others_elect_the_replica_of_a_dead_primary_where_they_can(nodes: in
     simulation.set_up(first, up=False)
     replica = successor(plan, first)
     assert forced(plan, simulation.views(), absent=False) == NextSteps(
-        waiting_for=f"the primary of {replica} does not answer"
+        waiting_for=f"the primary of {replica} does not respond"
     )
     (step,) = forced(plan, simulation.views()).steps
     assert step == (Failover(replica, forced=True) if elected else TakeOver(replica))
@@ -199,7 +199,7 @@ def test_a_node_with_keys_does_not_become_a_replica() -> None:
 def test_a_node_that_others_reach_is_not_given_up() -> None:
     plan, simulation = formed(3, 0)
     gone, *others = plan.nodes
-    views: dict[str, View] = {**simulation.views(), gone.name: PollFailure("does not answer in time")}
+    views: dict[str, View] = {**simulation.views(), gone.name: PollFailure("does not respond in time")}
     shards = [shard for shard in plan.layout.shards if shard.primary != gone.name]
     first = replace(shards[0], slots=(*plan.layout.shards[0].slots, *shards[0].slots))
     goal = Goal(others, make_layout([first, *shards[1:]]), leaving=[gone], abandoned=frozenset({gone.name}))

@@ -39,7 +39,7 @@ class Listing:
 
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         if self.kind == "docker" and not self.machine.engine:
-            raise RuntimeUnavailable("no Docker Engine answers", code="no-engine")
+            raise RuntimeUnavailable("cannot connect to the Docker Engine", code="no-engine")
         names = [each for each, kind in self.machine.clusters.items() if kind == self.kind and name in (None, each)]
         return [Record(each, self.kind, {}, 6379, (), "", "") for each in names]
 

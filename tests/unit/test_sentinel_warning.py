@@ -15,8 +15,8 @@ OPEN = ClusterSpec(name="queue", mode="sentinel", runtime="process", bind="192.0
 def test_the_plan_warns(fields):
     (warning,) = plan(replace(OPEN, **fields)).warnings
     assert warning == (
-        "the Sentinels have no password: anyone who reaches 192.0.2.1 can reconfigure or stop them; "
-        "pass --sentinel-auth at creation, or afterwards run `valkey-bootstrap set queue --sentinel-auth`"
+        "the Sentinels have no password: anyone who can reach 192.0.2.1 can reconfigure or stop them; "
+        "pass --sentinel-auth at creation, or later run `valkey-bootstrap set queue --sentinel-auth`"
     )
 
 

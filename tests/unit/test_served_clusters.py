@@ -29,7 +29,7 @@ def plan(*, server: ServerInfo = NEW, kept: RetainedChoices | None = None, **fie
 def test_every_slot_needs_a_primary_that_accepts_writes() -> None:
     views = healthy_views(plan())
     assert cluster_unserved_reason(views, {}) == ""
-    assert cluster_unserved_reason(views, {"shop1": "OOM x"}) == "shop1 refuses writes: OOM x"
+    assert cluster_unserved_reason(views, {"shop1": "OOM x"}) == "shop1 rejects writes: OOM x"
     assert cluster_unserved_reason({**views, "shop4": PollFailure("x")}, {}) == "", "a lost replica does not matter"
     assert (
         cluster_unserved_reason({**views, "shop1": PollFailure("x")}, {})

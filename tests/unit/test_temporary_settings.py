@@ -104,7 +104,7 @@ async def test_settings_that_did_not_arrive_are_sent_again(monkeypatch: pytest.M
         async def lose_one(name: str, *commands: Command) -> Sequence[Reply]:
             if not lost and commands[0][:2] == ("CONFIG", "SET"):
                 lost.append(name)
-                raise Unreachable(f"{name} does not answer in time", code="no-answer")
+                raise Unreachable(f"{name} does not respond in time", code="no-answer")
             return await run(name, *commands)
 
         async with apply_override(managed_override(PLAN), clients, Reporter("test")):
@@ -176,7 +176,7 @@ async def test_after_a_failed_change_the_same_process_restores_the_settings(jour
                 await external_override(clients, Reporter("test"), "again"), clients, Reporter("test")
             ):
                 servers["valkey1"].paused = True
-                raise NodeFailed("valkey1 does not answer")
+                raise NodeFailed("valkey1 does not respond")
 
         with pytest.raises(NodeFailed):
             await fail()
@@ -216,7 +216,7 @@ async def test_a_user_who_may_only_read_settings_can_form_a_cluster(journals: Pa
             assert settings(servers) == before
         assert journal_count(journals) == 0
     names = "valkey0, valkey1, valkey2, valkey3"
-    assert messages == [f"`CONFIG` is not allowed on {names}: this takes longer than usual"]
+    assert messages == [f"`CONFIG` is not allowed on {names}: this will take longer than usual"]
 
 
 async def test_the_interrupted_command_is_found_by_the_servers_that_it_changed() -> None:
@@ -251,7 +251,7 @@ async def test_nothing_is_changed_if_no_journal_can_be_written(journals: Path, m
         async with apply_override(await external_override(clients, reporter, "again"), clients, reporter):
             assert settings(servers) == before
     assert messages == [
-        "cannot store files in /dev/null/valkey-bootstrap: not a directory: this takes longer than usual"
+        "cannot store files in /dev/null/valkey-bootstrap: not a directory: this will take longer than usual"
     ]
 
 

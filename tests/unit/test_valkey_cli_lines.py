@@ -19,7 +19,7 @@ HERE = {
     "import A:1 --cluster-from B:1 --cluster-copy --cluster-replace": "load -c A:1 B:1 --replace",
     "restore folder": "load folder",
     "backup A:1 folder": "save -c A:1 folder",
-    "backup A:1": "save -c A:1 FOLDER",
+    "backup A:1": "save -c A:1 DIR",
     "info A:1": "status A:1",
     "del-node A:1 1f0c": "remove-node -c A:1 1f0c",
     "set-timeout A:1 5000": "call -c A:1 CONFIG SET cluster-node-timeout 5000",
@@ -38,7 +38,7 @@ HERE = {
 def test_the_line_that_does_the_same(typed: str, right: str) -> None:
     error = valkey_cli_syntax_error(shlex.split(typed), COMMANDS)
     assert error is not None
-    assert error.hint == f"here use `valkey-bootstrap {right}`"
+    assert error.hint == f"use `valkey-bootstrap {right}`"
 
 
 @pytest.mark.parametrize(

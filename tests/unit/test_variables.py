@@ -26,7 +26,7 @@ def test_the_variables_of_all_commands_are_known() -> None:
 )  # fmt: skip
 def test_a_mistyped_variable(written: str, meant: str) -> None:
     (warning,) = find_env_typos([PREFIX + written])
-    assert warning == f"the variable {PREFIX}{written} has no effect: did you mean {PREFIX}{meant}?"
+    assert warning == f"environment variable {PREFIX}{written} has no effect: did you mean {PREFIX}{meant}?"
 
 
 def test_other_variables() -> None:

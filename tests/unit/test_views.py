@@ -189,7 +189,7 @@ def test_lines_that_no_server_writes(line: str) -> None:
     view = parse_poll(replies)
     assert isinstance(view, PollFailure)
     assert view.code == "garbage"
-    assert view.reason.startswith("its replies cannot be read: ")
+    assert view.reason.startswith("its replies cannot be parsed: ")
 
 
 @pytest.mark.parametrize(("pong", "links"), [(1_000_900, 0), (1_001_100, 1)])

@@ -32,11 +32,11 @@ def test_a_dead_primary_is_replaced_and_comes_back():
         {"a": node(replica=True), "b": node(*ALL)},
         {"a": node(*ALL), "b": node(replica=True, run="second")},
     ) == [
-        "a stopped answering; b took over after 2.0 s",
+        "a stopped responding; b took over after 2.0 s",
         "all slots are served again after 2.0 s",
-        "a answers again after 3.0 s",
+        "a is responding again after 3.0 s",
         "b has restarted",
-        "b handed over to a",
+        "b failed over to a",
     ]
 
 

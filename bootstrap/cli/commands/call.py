@@ -32,20 +32,20 @@ if TYPE_CHECKING:
 @click.option("--primaries", is_flag=True, help="Send the command to primaries only.")
 @click.option("--replicas", is_flag=True, help="Send the command to replicas only.")
 @options.node_option("Send the command to this node only. Repeatable.")
-@options.timeout_option("Seconds that a node may take to answer.")
+@options.timeout_option("Seconds to wait for each node's reply.")
 @options.auth_options
 @options.location_options
-@options.output_options("text", "json", quiet="Print only the answers.")
+@options.output_options("text", "json", quiet="Print only the replies.")
 def call(
     command: tuple[str, ...], primaries: bool, replicas: bool, nodes: tuple[str, ...], timeout: float, **flags: Any
 ) -> None:
-    """Send a server command, such as DBSIZE, to all nodes at the same time, and print their answers.
+    """Send a server command, such as DBSIZE, to all nodes concurrently and print their replies.
 
-    A command with a key, such as GET, goes only to the primary that has the key, unless a flag chooses the nodes.
+    A command with a key, such as GET, goes only to the primary that owns the key, unless a flag selects the nodes.
 
-    All flags come before the server command.
+    Flags must come before the server command.
 
-    The exit code is 5 if a node refused the command or did not answer.
+    The exit code is 5 if a node rejects the command or does not respond.
     """
     ctx = ClusterCliContext(flags, *nodes)
     refuse_database(ctx.urls, "call")
@@ -55,7 +55,7 @@ def call(
     if command and is_address(command[0]):
         raise misplaced_cluster_error(raw_args(), command[0])
     if sum((primaries, replicas, bool(nodes))) > 1:
-        raise UsageError("--primaries, --replicas and --node cannot be combined", hint="give only one of them")
+        raise UsageError("--primaries, --replicas and --node cannot be combined", hint="pass only one of them")
 
     targets: NodeSelector | tuple[str, ...]
     if primaries:
@@ -80,7 +80,7 @@ def call(
         elif [arg.upper() for arg in command[:2]] == ["CONFIG", "REWRITE"] and ":" not in cluster.name:
             set_hint = f"`valkey-bootstrap set {cluster.name} KEY=VALUE`"
             show_warning(
-                ctx.output, f"the configuration files are written anew at each start; to keep a setting: {set_hint}"
+                ctx.output, f"the configuration files are regenerated on every start; to persist a setting: {set_hint}"
             )
         return cluster.name, replies
 

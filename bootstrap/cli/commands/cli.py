@@ -44,7 +44,7 @@ def cli(
     Redirections are followed. KEYS, SCAN, DBSIZE, FLUSHALL and MONITOR cover all primaries. SUBSCRIBE and MONITOR run
     until you press Ctrl-C.
 
-    All flags come before the server command. The exit code is 5 if a reply is an error, except at the prompt.
+    Flags must come before the server command. The exit code is 5 if a reply is an error, except at the prompt.
     """
     if _begins_with_cluster(command, flags):
         _reparse_with_cluster_flag(command)

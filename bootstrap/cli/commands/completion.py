@@ -18,19 +18,21 @@ from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 SHELLS = ("bash", "zsh", "fish")
 
 
-@click.command(short_help="Let the Tab key complete commands, flags and names.")
+@click.command(short_help="Install shell completion for commands, flags and names.")
 @click.argument("shell", type=click.Choice(SHELLS), required=False)
-@click.option("--print", "only_print", is_flag=True, help="Print the script for the shell, and install nothing.")
+@click.option("--print", "only_print", is_flag=True, help="Print the completion script without installing it.")
 @click.pass_context
 def completion(context: click.Context, shell: str | None, only_print: bool) -> None:
-    """Install the completion of commands, flags, clusters and nodes for your shell, or for the named one.
+    """Install tab completion for commands, flags, clusters and nodes. Defaults to your current shell.
 
-    It writes one file. For bash and zsh, it also adds a line to ~/.bashrc or ~/.zshrc that reads this file.
+    This writes one file. For bash and zsh, it also adds a line to ~/.bashrc or ~/.zshrc that sources that file.
     """
     shell = shell or Path(os.environ.get("SHELL", "")).name
     completion_class = get_completion_class(shell) if shell in SHELLS else None
     if completion_class is None:
-        raise UsageError("the shell is not known", hint="name it: `valkey-bootstrap completion bash`, or zsh, or fish")
+        raise UsageError(
+            "cannot detect a supported shell", hint="specify bash, zsh or fish: `valkey-bootstrap completion bash`"
+        )
     script = completion_class(context.find_root().command, {}, PROGRAM, "_VALKEY_BOOTSTRAP_COMPLETE").source()
     if shell == "zsh":
         script = f"(( $+functions[compdef] )) || {{ autoload -Uz compinit && compinit }}\n{script}"
@@ -40,12 +42,12 @@ def completion(context: click.Context, shell: str | None, only_print: bool) -> N
     try:
         file = _install_script(shell, script)
     except OSError as error:
-        hint = f"put the script where your shell finds it: `valkey-bootstrap completion {shell} --print`"
+        hint = f"install the script manually: `valkey-bootstrap completion {shell} --print`"
         raise RuntimeUnavailable(f"`{error.filename}` cannot be written: {error.strerror}", hint=hint) from error
     output = OutputOptions()
-    output.print_message(f"New shells complete {PROGRAM}. For this one, run `source {shlex.quote(str(file))}`")
+    output.print_message(f"Installed {PROGRAM} completion. To use it now, run `source {shlex.quote(str(file))}`")
     if shutil.which(PROGRAM) is None:
-        show_warning(output, f"{PROGRAM} is not on the PATH: names are only completed in an environment that has it")
+        show_warning(output, f"{PROGRAM} is not on the PATH: completion only works in environments where it is")
 
 
 def _install_script(shell: str, script: str) -> Path:

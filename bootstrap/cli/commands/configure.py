@@ -27,46 +27,47 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.state.preview import Preview
     from valkey_bootstrap.reconcile.deployment import Deployment
 
-_TIMEOUT_OPTION = options.timeout_option("Give up if a server has not joined again after this many seconds.")
+_TIMEOUT_OPTION = options.timeout_option("Give up if a server has not rejoined after this many seconds.")
 
 
-@click.command("set", short_help="Change server settings, users or the password, for good.")
+@click.command("set", short_help="Permanently change server settings, ACL users or the password.")
 @options.cluster_argument("[CLUSTER] [KEY=VALUE]...")
-@click.option("--unset", multiple=True, metavar="KEY", help="Give this setting its default again. Repeatable.")
+@click.option("--unset", multiple=True, metavar="KEY", help="Reset this setting to its default. Repeatable.")
 @click.option(
     "--password-file", "new_password", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-    help="File with a new password on its first line. Nodes accept it beside the old one.",
+    help="File with a new password on its first line. The old password remains valid.",
 )  # fmt: skip
 @click.option("--generate-password", "generate", is_flag=True, help="Generate a new password.")
-@click.option("--retire-old", is_flag=True, help="Refuse the old password from now on.")
-@click.option("--sentinel-auth", is_flag=True, help="Let the Sentinels ask for the password, too. They restart.")
+@click.option("--retire-old", is_flag=True, help="Stop accepting the old password.")
+@click.option("--sentinel-auth", is_flag=True, help="Require the password on the Sentinels too. Restarts them.")
 @click.option(
     "--acl-file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-    help="Replace the users by those of this ACL file.",
+    help="Replace the users with those in this ACL file.",
 )  # fmt: skip
 @click.option(
     "--user", "new_user", metavar="NAME",
-    help="With --acl-file: the user of this tool and the replicas from now on. It has the cluster's password.",
+    help="With --acl-file: the new admin user for this tool and replication. It uses the cluster password.",
 )  # fmt: skip
-@click.option("--keep-users", is_flag=True, help="Store the users that all nodes have now, also at restarts.")
-@click.option("--node", metavar="NODE", help="With --keep-users: give all nodes the users of this node.")
-@click.option("--dry-run", is_flag=True, help="Only check the changes, and print them with the restarts they need.")
+@click.option("--keep-users", is_flag=True, help="Persist the nodes' current ACL users across restarts.")
+@click.option("--node", metavar="NODE", help="With --keep-users: copy this node's users to all nodes.")
+@click.option("--dry-run", is_flag=True, help="Only validate and print the changes and any required restarts.")
 @_TIMEOUT_OPTION
 @options.location_options
 @options.output_options("text", "json", quiet="Print only the result.")
 def set_values(dry_run: bool, timeout: float, **flags: Any) -> None:
-    """Change settings, users or the password on all nodes, and keep them at restarts. Without any, list them.
+    """Change settings, ACL users or the password on all nodes. With no changes specified, list the settings and users.
 
-    One node tries first. If it refuses, nothing is changed. For a setting that servers only take when they start, they
-    restart one after the other, as with `restart`. Users need no restart.
+    Changes persist across restarts. They are tried on one node first; if it rejects them, nothing is changed. Settings
+    that servers only read at startup trigger a rolling restart, as with `restart`. User changes need no restart.
 
-    A new password takes two steps: give it with --password-file, and run --retire-old when all clients use it.
+    Password rotation takes two steps: set the new password with --password-file, then run `set --retire-old` once all
+    clients use it.
     """
     request = _SetRequest.pop_from(flags)
     request.validate()
     ctx = ClusterCliContext(flags, *filter(None, [request.node]))
     if dry_run:
-        ctx.dry_run("Changes of", partial(_dry_run, ctx, request, timeout))
+        ctx.dry_run("Changes to", partial(_dry_run, ctx, request, timeout))
     elif request.acl_file or request.keep_users:
         _set_users(ctx, request, timeout)
     elif request.sentinel_auth:
@@ -103,7 +104,9 @@ class _SetRequest:
         flags["unset"] = tuple(key.lower() for key in flags["unset"])
         flags["words"] = tuple(arg for arg in flags["words"] if "=" not in arg)
         if len(flags["words"]) > 1:
-            raise UsageError("a setting and its value are one word", hint="use KEY=VALUE, such as maxmemory=100mb")
+            raise UsageError(
+                "a setting and its value must be a single argument", hint="use KEY=VALUE, such as maxmemory=100mb"
+            )
         return cls(**{field.name: flags.pop(field.name) for field in fields(cls)})
 
     @property
@@ -118,17 +121,17 @@ class _SetRequest:
 
     def validate(self) -> None:
         if self.acl_file and (self.new_password or self.generate):
-            hint = "first set the password; then give --acl-file, and --user if that password is for another user"
-            raise UsageError("a new password and users each need a command of their own", hint=hint)
+            hint = "set the password first, then pass --acl-file, and --user if that password is for another user"
+            raise UsageError("the password and users must be changed in separate commands", hint=hint)
         auth_flags = (self.new_password, self.generate, self.retire_old, self.acl_file, self.keep_users)
         if sum(map(bool, (self.settings or self.unset, *auth_flags))) > 1:
-            raise UsageError("settings, users, a new password and --retire-old each need a command of their own")
+            raise UsageError("settings, users, a new password and --retire-old each require a separate command")
         if self.sentinel_auth and any((self.settings, self.unset, *auth_flags)):
-            raise UsageError("--sentinel-auth needs a command of its own")
+            raise UsageError("--sentinel-auth cannot be combined with other changes")
         if self.new_user is not None and not self.acl_file:
-            raise UsageError("--user needs --acl-file here", hint="write the users into a file, and give both flags")
+            raise UsageError("--user needs --acl-file here", hint="put the users in an ACL file and pass both flags")
         if self.node is not None and not self.keep_users:
-            hint = "leave it out; `valkey-bootstrap call --node NODE CONFIG SET` changes one node until it restarts"
+            hint = "omit it; `valkey-bootstrap call --node NODE CONFIG SET` changes one node until it restarts"
             raise UsageError("--node needs --keep-users here: all nodes get the same settings", hint=hint)
 
 
@@ -194,7 +197,7 @@ def _set_password(ctx: ClusterCliContext, password: str | None, *, retire: bool)
         messages.append(f"The password is in {status.credentials.password_file}")
     if old_password_valid:
         messages.append(
-            f"The old one works, too. When no client needs it: `valkey-bootstrap set {status.name} --retire-old`"
+            f"The old one still works. Once no client needs it: `valkey-bootstrap set {status.name} --retire-old`"
         )
     ctx.show(status.as_dict(), messages=messages)
 
@@ -227,7 +230,7 @@ def _drift_cell(user: User) -> str:
     if not user.by_hand:
         return "differs between nodes: see `doctor`" if user.differs else ""
     kinds = " or ".join(dict.fromkeys(user.by_hand.values()))
-    return f"{kinds} by hand on {listing(list(user.by_hand), limit=2)}; undone at a restart"
+    return f"{kinds} manually on {listing(list(user.by_hand), limit=2)}; undone on restart"
 
 
 def _settings_table(settings: Settings) -> list[str]:
@@ -241,10 +244,10 @@ def _setting_rows(settings: Settings) -> Iterator[Sequence[str]]:
         for pair in values.items():
             nodes.setdefault(pair, []).append(name)
     for (key, value), names in nodes.items():
-        yield key, escape_control_chars(value) or '""', f"set by hand on {listing(names, limit=2)}; lost at a restart"
+        yield key, escape_control_chars(value) or '""', f"set manually on {listing(names, limit=2)}; lost on restart"
 
 
-@click.command(short_help="Move a cluster to another server version.")
+@click.command(short_help="Perform a rolling upgrade to another server version.")
 @options.cluster_argument()
 @click.option("--image", "new_image", metavar="IMAGE", help="New image, for a cluster in containers.")
 @click.option("--server", "new_server", metavar="PATH", help="New server binary, for local processes.")
@@ -252,17 +255,18 @@ def _setting_rows(settings: Settings) -> Iterator[Sequence[str]]:
     "--pull", type=click.Choice(get_args(Pull)), default="missing", envvar=options.env_var("pull"),
     help="When to pull the image.  [default: missing]",
 )  # fmt: skip
-@click.option("--dry-run", is_flag=True, help="Only show in which order the nodes would restart.")
+@click.option("--dry-run", is_flag=True, help="Only show the order in which the nodes would restart.")
 @_TIMEOUT_OPTION
 @options.location_options
 @options.output_options("text", "json")
 def upgrade(
     new_image: str | None, new_server: str | None, pull: Pull, dry_run: bool, timeout: float, **flags: Any
 ) -> None:
-    """Move a cluster to another server version, one node after the other, while clients keep working.
+    """Perform a rolling upgrade to another server version, one node at a time, while clients keep working.
 
-    Replicas come first. Then each primary hands over to a replica, and follows. A version that cannot read the data is
-    refused. If the first node does not come up, it is put back. After an interruption, run the same command again.
+    Replicas are upgraded first. Each primary then fails over to a replica and is upgraded. A version that cannot read
+    the data is rejected. If the first node fails to start, it is rolled back. If the upgrade is interrupted, run the
+    same command again.
     """
     ctx = ClusterCliContext(flags)
     result = ctx.run_on_cluster(

@@ -37,14 +37,14 @@ if TYPE_CHECKING:
 @click.option("--dry-run", is_flag=True, help="Only print what would be created. -v adds the commands.")
 @click.option(
     "--survey", is_flag=True,
-    help="With --dry-run: look at this machine, instead of assuming that Docker and all ports are available.",
+    help="With --dry-run: inspect this machine instead of assuming that Docker and all ports are available.",
 )  # fmt: skip
-@click.option("--retain", is_flag=True, help="Keep the unfinished cluster if the creation fails or is interrupted.")
+@click.option("--retain", is_flag=True, help="Keep the unfinished cluster if creation fails or is interrupted.")
 @options.output_options("text", "json", "env")
 def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: Any) -> None:
-    """Create a cluster, and wait until all nodes are ready.
+    """Create a cluster and wait until all nodes are ready.
 
-    If a cluster of this name exists, it is started or completed if necessary, and checked.
+    If a cluster with this name already exists, it is started or completed as needed, then verified.
     """
     flags["name"] = pop_name(flags)
     ctx = CliContext(flags)
@@ -60,7 +60,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
 
         spec = with_default_user(spec, login)
         if sources["from_"]:
-            ctx.output.print_message("note: a dry run does not read the data of --from")
+            ctx.output.print_message("note: a dry run does not read the --from sources")
         plan = ctx.run(lambda: _surveyed_plan(spec, explicit_fields)) if survey else _assumed_plan(spec)
         show_plan(plan, ctx.output)
         return
@@ -80,37 +80,37 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     show_created(ctx.run(work, abort_hint=RERUN_HINT), ctx.output)
 
 
-@click.command(short_help="Form a cluster from servers that run already.")
+@click.command(short_help="Form a cluster from servers that are already running.")
 @click.argument("servers", nargs=-1, metavar="[HOST:PORT[@MACHINE[/ZONE]]]...")
 @click.option(
     "--replicas",
     type=click.IntRange(min=0),
     metavar="R",
-    help="Number of replicas of each primary.  [default: 1 from 6 servers on, otherwise 0]",
+    help="Number of replicas per primary.  [default: 1 with 6 or more servers, otherwise 0]",
 )
 @click.option(
     "--shard", "shards", multiple=True, metavar="HOST:PORT,...",
-    help="A primary and its replicas, instead of single servers and --replicas. Repeatable.",
+    help="A primary and its replicas, instead of individual servers and --replicas. Repeatable.",
 )  # fmt: skip
-@click.option("--wait", is_flag=True, help="Wait until --timeout for servers that do not run yet.")
+@click.option("--wait", is_flag=True, help="Wait up to --timeout for servers that are not running yet.")
 @options.auth_options
 @options.timeout_option()
-@click.option("--dry-run", is_flag=True, help="Only print the plan, without asking the servers. -v adds the commands.")
+@click.option("--dry-run", is_flag=True, help="Only print the plan, without connecting. -v adds the commands.")
 @options.output_options("text", "json", "env")
 def form(
     servers: tuple[str, ...], shards: tuple[str, ...], replicas: int | None, wait: bool, dry_run: bool, **flags: Any
 ) -> None:
-    """Form a cluster from servers that run already, as `valkey-cli --cluster create` does.
+    """Form a cluster from servers that are already running, as `valkey-cli --cluster create` does.
 
     The servers must be empty and in cluster mode.
 
-    MACHINE and ZONE say where a server runs, so that replicas are placed on another machine than their primary. Without
-    them, servers with the same HOST count as one machine.
+    MACHINE and ZONE specify where a server runs, so that replicas are placed on a different machine from their primary.
+    Without them, servers with the same HOST count as one machine.
 
-    With --shard, some of the servers may be a cluster already. The empty ones join it, but get no slots yet.
+    With --shard, some of the servers may already form a cluster. The empty ones join it, but get no slots yet.
     """
     if not (servers or shards):
-        raise UsageError("no server is given", hint="give the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
+        raise UsageError("no servers specified", hint="pass the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
     ctx = CliContext(flags)
     credentials = options.pop_credentials(flags)
     if dry_run:
@@ -126,20 +126,20 @@ def form(
     show_created(ctx.run(work, abort_hint=RERUN_HINT), ctx.output)
 
 
-@click.command(short_help="Tell clients which published ports to use.")
+@click.command(short_help="Announce published ports to clients.")
 @click.argument("ports", nargs=-1, required=True, type=click.IntRange(1, 65535), metavar="PORT...")
 @options.cluster_option
 @click.option(
     "--announce-host", "host", envvar=options.env_var("announce_host"), metavar="HOST",
-    help="Host name or address that clients use.  [default: the present one, at first 127.0.0.1]",
+    help="Hostname or address that clients use.  [default: the current one, initially 127.0.0.1]",
 )  # fmt: skip
 @options.timeout_option()
 @options.location_options
 @options.output_options("text", "json", "env")
 def announce(ports: tuple[int, ...], host: str | None, timeout: float, **flags: Any) -> None:
-    """Tell clients which published ports to use: one for each node, in the order of the nodes.
+    """Announce published ports to clients: one port per node, in node order.
 
-    This is for a cluster in one container, if Docker chose the published ports. It needs Valkey 9.0 or newer.
+    Use this for a single-container cluster whose published ports were assigned by Docker. Requires Valkey 9.0 or newer.
     """
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.operations.lifecycle.announce import announce as announce_ports
@@ -162,7 +162,7 @@ def pop_name(flags: dict[str, Any]) -> str | None:
         # Without this, `--timeout 90 statsu` would create a cluster called "statsu".
         hint = f"for a new cluster use {format_command_hint('create', *argv)}"
         raise misplaced_command_error(argv, COMMAND_NAMES) or UsageError(
-            f"there is no command {positionals[0]!r}", hint=hint
+            f"unknown command {positionals[0]!r}", hint=hint
         )
     reject_positional_count(positionals, flags["nodes"])
     # A positional argument overrides a name from the environment.

@@ -17,8 +17,8 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.urls import refuse_database
 
 
-@click.command(short_help="Save the data of a cluster in a folder.")
-@click.argument("words", nargs=-1, type=click.Path(readable=False), metavar="[CLUSTER] FOLDER")
+@click.command(short_help="Save a backup of a cluster's data to a directory.")
+@click.argument("words", nargs=-1, type=click.Path(readable=False), metavar="[CLUSTER] DIR")
 @options.cluster_option
 @click.option("--same-moment", is_flag=True, help="Pause writes on all primaries until every snapshot has begun.")
 @options.auth_options
@@ -26,20 +26,20 @@ from valkey_bootstrap.reconcile.urls import refuse_database
 @options.location_options
 @options.output_options("text", "json", quiet="Print only warnings and errors.")
 def save(same_moment: bool, timeout: float, **flags: Any) -> None:
-    """Save a snapshot of each primary in a new or empty folder, while clients keep working.
+    """Create a backup: save an RDB snapshot of each primary to a new or empty directory while clients keep working.
 
-    `create --from FOLDER` and `load FOLDER` bring the data into a cluster with any number of nodes.
+    `create --from DIR` and `load DIR` restore the backup into a cluster with any number of nodes.
     """
     directory = _pop_directory(flags)
     if "://" in directory:
-        hint = "name a folder; to save the servers at that address, add -c HOST:PORT"
-        raise UsageError(f"`{directory}` is a URL, and no folder", code="bad-folder", hint=hint)
+        hint = "specify a directory; to back up the servers at that address, add -c HOST:PORT"
+        raise UsageError(f"`{directory}` is a URL, not a directory", code="bad-folder", hint=hint)
     ctx = ClusterCliContext(flags)
     saved = ctx.run_on_cluster(
         lambda cluster: cluster.save(directory, same_moment=same_moment, timeout=timeout, observer=ctx.progress)
     )
     megabytes = sum(saved.files.values()) / 1e6
-    message = f'Saved {plural(saved.keys, "key")} of "{saved.name}" in {directory}: {megabytes:.1f} MB'
+    message = f'Saved {plural(saved.keys, "key")} of "{saved.name}" to {directory}: {megabytes:.1f} MB'
     if saved.paused is not None:
         message += f"; writes were paused for {saved.paused * 1000:.0f} ms"
     ctx.show(saved.as_dict(), messages=[message])
@@ -49,37 +49,38 @@ def _pop_directory(flags: dict[str, Any]) -> str:
     """Pop and return the last positional argument of `save`. An argument before it names the cluster."""
     if not flags["words"]:
         raise UsageError(
-            "the folder is missing", hint=f"name a new or empty one: {format_command_hint(*raw_args(), 'FOLDER')}"
+            "no directory specified", hint=f"pass a new or empty one: {format_command_hint(*raw_args(), 'DIR')}"
         )
     *flags["words"], directory = flags["words"]
     if Path(directory).is_file():
-        raise UsageError(f"`{directory}` is a file, and no folder", hint="name a new or empty folder")
+        raise UsageError(f"`{directory}` is a file, not a directory", hint="specify a new or empty directory")
     return str(directory)
 
 
-@click.command(short_help="Load data into a running cluster.")
+@click.command(short_help="Load seed data or restore a backup into a running cluster.")
 @click.argument("sources", nargs=-1, required=True, type=click.Path(readable=False), metavar="[CLUSTER] SOURCE...")
 @options.cluster_option
-@click.option("--replace", is_flag=True, help="Overwrite keys and function libraries that exist.")
-@click.option("--keep-going", is_flag=True, help="Run all commands, name those that failed, and then exit with 5.")
+@click.option("--replace", is_flag=True, help="Overwrite existing keys and function libraries.")
+@click.option("--keep-going", is_flag=True, help="Run all commands, then list any failures and exit with code 5.")
 @options.eviction_option()
-@click.option("--dry-run", is_flag=True, help="Only check the sources, and print what would be loaded.")
+@click.option("--dry-run", is_flag=True, help="Only check the sources and print what would be loaded.")
 @options.source_auth_options
 @options.auth_options
-@options.timeout_option("Give up if a server does not answer for this many seconds.")
+@options.timeout_option("Give up if a server does not respond for this many seconds.")
 @options.location_options
 @options.output_options("text", "json", quiet="Print only warnings and errors.")
 def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool, timeout: float, **flags: Any) -> None:
-    """Load data into a running cluster.
+    """Load seed data or restore a backup into a running cluster.
 
-    Keys that exist stay, so a snapshot can be loaded again after an interruption. Commands would run a second time: a
-    message says which lines are left.
+    Existing keys are kept, so an interrupted snapshot load is safe to repeat. Commands would run twice, so an
+    interrupted load reports which lines remain.
 
-    SOURCE is a folder of `save`, a snapshot such as dump.rdb, HOST:PORT or the URL of a running server or cluster, a
-    file of commands, or `-` for standard input. Files may be packed with gzip. Sources are loaded in this order and are
-    not changed. All are checked before anything is loaded.
+    SOURCE is a backup directory from `save`, an RDB snapshot such as dump.rdb, the HOST:PORT or URL of a running server
+    or cluster, a command file, or `-` for standard input. Files may be gzip-compressed. Sources are loaded in order and
+    are never modified. All of them are validated before anything is loaded.
 
-    The first word counts as CLUSTER only if it is the name of one, and of no file. Otherwise use -c.
+    The first argument is treated as CLUSTER only if it matches a cluster name and is not an existing path. Otherwise
+    use -c.
     """
     credentials = options.pop_source_credentials(flags)
     allow_eviction = bool(flags.pop("allow_eviction"))
@@ -114,7 +115,7 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     )
     messages = []
     if result.existing:
-        messages.append(f"Kept {plural(result.existing, 'key')} that the cluster had; --replace overwrites them")
+        messages.append(f"Kept {plural(result.existing, 'key')} already in the cluster; --replace overwrites them")
     ctx.show(result.as_dict(), messages=messages)
 
 

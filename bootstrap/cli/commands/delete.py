@@ -25,7 +25,7 @@ from valkey_bootstrap.runtimes.base import Record
 @click.command(short_help="Delete a cluster and its data.")
 @options.cluster_argument("[CLUSTER]...")
 @click.option("--all", "all_", is_flag=True, help="Delete all clusters that this tool created.")
-@click.option("--orphans", is_flag=True, help="Delete clusters that a killed `run` or program left behind.")
+@click.option("--orphans", is_flag=True, help="Delete clusters left behind by a killed `run` or application.")
 @click.option("--dry-run", is_flag=True, help="Only print which clusters would be deleted.")
 # The command never asks, but scripts pass these out of habit.
 @click.option("--yes", "-y", is_flag=True, hidden=True, expose_value=False)
@@ -36,14 +36,14 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
 
     Without a name, it deletes the only cluster.
 
-    A cluster that does not exist is no error, unless its name looks like a typing mistake.
+    Deleting a cluster that does not exist is not an error, unless the name looks like a typo.
     """
     ctx = CliContext(flags)
     clusters, default = pop_clusters(flags)
     clusters = tuple(map(url_to_address, clusters))
     default = url_to_address(default)
     if sum((bool(clusters), all_, orphans)) > 1:
-        raise UsageError("the name of a cluster, --all and --orphans cannot be combined", hint="give only one of them")
+        raise UsageError("a cluster name, --all and --orphans cannot be combined", hint="pass only one of them")
     # Several names are all looked up in the regular runtime and state root, even under `run`.
     runtime, state_root = pop_location(flags, ClusterQuery(clusters if len(clusters) == 1 else ()))
     deleter = _ClusterDeleter(runtime, state_root, dry_run=dry_run)
@@ -175,7 +175,7 @@ class _ClusterDeleter:
         target = await find_cluster_or_seeds(query, self._runtime, state_root=self._state_root, stopped=False)
         if isinstance(target, tuple):
             raise UsageError(
-                f"no cluster that this tool created runs at {target[0]}",
+                f"no cluster that this tool created is running at {target[0]}",
                 code="not-ours",
                 hint="only clusters that this tool created can be deleted: see `valkey-bootstrap list`",
             )

@@ -23,32 +23,32 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.advice.doctor import Diagnosis
 
 
-@click.command(short_help="Find out what is wrong with a cluster.")
+@click.command(short_help="Diagnose problems with a cluster.")
 @options.cluster_argument("[CLUSTER | HOST:PORT...]")
-@click.option("--quick", is_flag=True, help="Only ask the nodes what they know of each other. Test no connections.")
+@click.option("--quick", is_flag=True, help="Only query each node's view of the cluster. Skip connectivity tests.")
 @click.option(
     "--client",
     type=click.Choice(CLIENTS),
-    help="Client library for the example that is shown if clients need an address map.  [default: redis-py]",
+    help="Client library for the example shown when clients need an address map.  [default: redis-py]",
 )
 @click.option(
     "--primary-name",
     "--master-name",
     metavar="NAME",
-    help="Which primary to examine, if HOST:PORT is a Sentinel that watches several.",
+    help="Which primary to examine, if HOST:PORT is a Sentinel that monitors several.",
 )
 @options.auth_options
 @options.location_options
 @options.output_options("text", "json", quiet="Print only the node and the cause of each problem.")
 def doctor(quick: bool, client: Client | None, primary_name: str | None, **flags: Any) -> None:
-    """Find out what is wrong with a cluster, and how to fix it. Nothing is changed.
+    """Diagnose problems with a cluster and suggest repairs. Nothing is changed.
 
-    The doctor asks every node, and tests the connections to all nodes from this machine and from inside the containers.
+    `doctor` queries every node and tests connectivity to all nodes from this machine and from inside the containers.
 
-    For a cluster that this tool did not create, give HOST:PORT of several nodes, since nodes may have lost each other.
-    HOST:PORT may also be a Sentinel: the doctor then finds its primary, the replicas and the other Sentinels.
+    For external servers, pass the HOST:PORT of several nodes, since they may have lost contact with each other.
+    HOST:PORT can also be a Sentinel, in which case its primary, the replicas and the other Sentinels are discovered.
 
-    The exit code is 7 if the cluster does not work. Warnings do not change the exit code.
+    The exit code is 7 if the cluster is not healthy. Warnings do not affect the exit code.
     """
     ctx = ClusterCliContext(flags)
     diagnosis = ctx.run(lambda: _diagnose(ctx, primary_name, quick=quick))
@@ -73,8 +73,8 @@ async def _diagnose(ctx: ClusterCliContext, primary_name: str | None, *, quick: 
     if isinstance(deployment, SentinelSeeds):
         deployment = await discover_monitored(deployment, primary_name)
     elif primary_name not in (None, deployment.discovery.primary_name):
-        message = f'"{deployment.name}" has no Sentinels that watch "{primary_name}"'
-        raise UsageError(message, code="no-such-cluster", hint="leave out --primary-name")
+        message = f'"{deployment.name}" has no Sentinels that monitor "{primary_name}"'
+        raise UsageError(message, code="no-such-cluster", hint="omit --primary-name")
     return await Cluster(deployment).doctor(quick=quick, observer=ctx.progress)
 
 
@@ -110,7 +110,7 @@ def _format_diagnosis(diagnosis: Diagnosis, client: Client | None, stdout: style
         yield Prose("Clients on this machine need no address map: they can reach the announced addresses")
     yield from map(Prose, diagnosis.notes)
     for origin in diagnosis.evidence.skipped_checks:
-        yield Prose(f"not tried {origin}")
+        yield Prose(f"not checked: {origin}")
     yield Prose(_summary_line(diagnosis))
 
 

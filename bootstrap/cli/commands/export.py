@@ -40,19 +40,19 @@ _COMMON_PARAMS = (
 )  # fmt: skip
 
 
-@click.command(short_help="Print code for a client, or a file for Compose or Kubernetes.")
+@click.command(short_help="Print a client snippet, Compose file or Kubernetes manifests.")
 @options.cluster_argument()
 @click.option(
     "--client",
     type=click.Choice(CLIENTS),
     default="redis-py",
-    help="Client library of the program.  [default: redis-py]",
+    help="Client library for the snippet.  [default: redis-py]",
 )
 @click.option(
     "--audience",
     type=click.Choice(get_args(Audience)),
     default="host",
-    help="Where the program runs: on this machine (host), or in a container on the cluster's network (network)."
+    help="Where the snippet runs: on this machine (host), or in a container on the cluster's network (network)."
     "  [default: host]",
 )
 @click.option(
@@ -60,78 +60,76 @@ _COMMON_PARAMS = (
     "kind",
     type=click.Choice(("program", *FORMAT_PARAMS)),
     default="program",
-    help="Print a program, or the file of a new cluster for Compose or Kubernetes.  [default: program]",
+    help="A client snippet (program), or a Compose file or Kubernetes manifests for a new cluster.  [default: program]",
 )
 @click.option(
     "--no-files",
     is_flag=True,
     envvar=options.env_var("no_files"),
-    help="The program runs where the files of this machine are missing. It reads the password from VALKEY_PASSWORD, and"
-    " the paths for TLS from VALKEY_CA_FILE, VALKEY_CERT_FILE and VALKEY_KEY_FILE.",
+    help="For a snippet that cannot access this machine's files. It reads the password from VALKEY_PASSWORD, and"
+    " the TLS paths from VALKEY_CA_FILE, VALKEY_CERT_FILE and VALKEY_KEY_FILE.",
 )
-@click.option("--per-node", is_flag=True, default=None, help="In a compose file: give each node its own container.")
-@click.option("--nodes", metavar="N", help="In a file: number of nodes.  [default: 6 for a cluster]")
-@click.option("--primaries", metavar="N", help="In a file: number of primaries, in place of --nodes.")
-@click.option("--replicas", metavar="R", help="In a file: replicas of each primary.  [default: as in `create`]")
+@click.option("--per-node", is_flag=True, default=None, help="Compose: give each node its own container.")
+@click.option("--nodes", metavar="N", help="Compose, Kubernetes: number of nodes.  [default: 6 for a cluster]")
+@click.option("--primaries", metavar="N", help="Compose, Kubernetes: number of primaries, instead of --nodes.")
+@click.option("--replicas", metavar="R", help="Compose, Kubernetes: replicas per primary.  [default: as in `create`]")
 @click.option(
     "--base-port",
     "--port",
     "base_port",
     metavar="PORT",
-    help="In a compose file: port of the first node.  [default: 6379]",
+    help="Compose: port of the first node.  [default: 6379]",
 )
-@click.option(
-    "--mode", metavar="cluster|standalone|sentinel", help="In a compose file: as in `create`.  [default: cluster]"
-)
-@click.option(
-    "--sentinels", metavar="N", help=f"In a compose file: number of Sentinels.  [default: {DEFAULT_SENTINELS}]"
-)
-@click.option("--quorum", metavar="N", help="In a compose file: quorum of the Sentinels.  [default: the majority]")
+@click.option("--mode", metavar="cluster|standalone|sentinel", help="Compose: as in `create`.  [default: cluster]")
+@click.option("--sentinels", metavar="N", help=f"Compose: number of Sentinels.  [default: {DEFAULT_SENTINELS}]")
+@click.option("--quorum", metavar="N", help="Compose: Sentinel quorum.  [default: a majority]")
 @click.option(
     "--sentinel-port", metavar="PORT",
-    help=f"In a compose file: port of the first Sentinel.  [default: {DEFAULT_SENTINEL_PORT}]",
+    help=f"Compose: port of the first Sentinel.  [default: {DEFAULT_SENTINEL_PORT}]",
 )  # fmt: skip
 @click.option(
     "--primary-name", "--master-name", metavar="NAME",
-    help=f"In a compose file: name by which Sentinels know the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
+    help=f"Compose: name under which the Sentinels monitor the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
 )  # fmt: skip
 @click.option(
     "--sentinel-set", "sentinel_settings", multiple=True, metavar="KEY=VALUE",
-    help="In a compose file: a setting of the Sentinels. Repeatable.",
+    help="Compose: a Sentinel setting. Repeatable.",
 )  # fmt: skip
 @click.option(
     "--sentinel-auth", is_flag=True, default=None,
-    help="In a compose file: servers and Sentinels ask for the password that Compose finds in VALKEY_PASSWORD.",
+    help="Compose: servers and Sentinels require the password that Compose reads from VALKEY_PASSWORD.",
 )  # fmt: skip
-@click.option("--image", metavar="IMAGE", help=f"In Kubernetes: image of the servers.  [default: {DEFAULT_IMAGE}]")
-@click.option("--memory", metavar="SIZE", help="In Kubernetes: memory of each server, such as 256m.")
-@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="In a file: a server setting. Repeatable.")
-@click.option("--module", "modules", multiple=True, metavar="PATH", help="In Kubernetes: a module. Repeatable.")
-@click.option("--storage", metavar="SIZE", help="In Kubernetes: size of each disk.  [default: 1Gi]")
-@click.option("--storage-class", metavar="NAME", help="In Kubernetes: class of the disks, if not the default one.")
+@click.option("--image", metavar="IMAGE", help=f"Kubernetes: server image.  [default: {DEFAULT_IMAGE}]")
+@click.option("--memory", metavar="SIZE", help="Kubernetes: memory per server, such as 256m.")
+@click.option(
+    "--set", "settings", multiple=True, metavar="KEY=VALUE", help="Compose, Kubernetes: a server setting. Repeatable."
+)
+@click.option("--module", "modules", multiple=True, metavar="PATH", help="Kubernetes: a module to load. Repeatable.")
+@click.option("--storage", metavar="SIZE", help="Kubernetes: size of each persistent volume.  [default: 1Gi]")
+@click.option("--storage-class", metavar="NAME", help="Kubernetes: storage class, if not the default.")
 @click.option(
     "--single-machine", is_flag=True, default=None,
-    help="In Kubernetes: let the nodes of a shard share a machine, as kind and minikube need it.",
+    help="Kubernetes: let the nodes of a shard share a machine, as required on kind and minikube.",
 )  # fmt: skip
 @click.option(
-    "--openshift", is_flag=True, default=None, help="In Kubernetes: name no user ids, since OpenShift assigns its own."
+    "--openshift", is_flag=True, default=None, help="Kubernetes: omit user IDs, since OpenShift assigns its own."
 )
-@click.option("--insecure", is_flag=True, default=None, help="In Kubernetes: use no password.")
-@click.option("--tool-image", metavar="IMAGE", help=f"In Kubernetes: image of this tool.  [default: {TOOL_IMAGE}]")
+@click.option("--insecure", is_flag=True, default=None, help="Kubernetes: disable authentication.")
+@click.option("--tool-image", metavar="IMAGE", help=f"Kubernetes: image of this tool.  [default: {TOOL_IMAGE}]")
 @options.auth_options
 @options.location_options
-@options.output_options("text", "json", quiet="Print only the program.")
+@options.output_options("text", "json", quiet="Print only the snippet or file.")
 def export(client: Client, audience: Audience, kind: str, no_files: bool, **flags: Any) -> None:
-    """Print a program that connects to the cluster with a client library, and writes and reads a key.
+    """Print a code snippet that connects to the cluster with a client library, then writes and reads a key.
 
-    The program contains the addresses and the user name. It does not contain the password, but reads it from its file.
+    The snippet contains the addresses and the username, but reads the password from the password file.
 
-    With Sentinels, the program asks them for the primary. In the mode standalone, it names the server that leads now.
+    In Sentinel mode, it asks the Sentinels for the primary. In standalone mode, it connects to the current primary.
 
-    The cluster may be stopped if you give its name. If you give HOST:PORT, it must run.
+    If you specify the cluster by name, it does not have to be running. With HOST:PORT, it does.
 
-    With `--format compose` or `--format kubernetes`, print the file of a new cluster called CLUSTER. It begins with the
-    commands that use it. In Kubernetes, --tls takes the certificates from a secret.
+    With `--format compose` or `--format kubernetes`, print a Compose file or Kubernetes manifests for a new cluster
+    named CLUSTER. The output starts with usage instructions. On Kubernetes, --tls reads the certificates from a Secret.
     """
     _check_format_flags(kind)
     if kind == "kubernetes":
@@ -197,10 +195,10 @@ def _check_format_flags(kind: str) -> None:
         formats = [file_format for file_format, names in FORMAT_PARAMS.items() if name in names]
         if formats and kind not in formats:
             hint = " or ".join(f"--format {file_format}" for file_format in formats)
-            raise UsageError(f"{flag} is for {' or '.join(formats)} files", hint=f"add {hint}")
+            raise UsageError(f"{flag} only applies to {' or '.join(formats)} files", hint=f"add {hint}")
         if kind == "kubernetes" and not formats and name not in _COMMON_PARAMS:
-            hint = "leave it out; the file says how to create the secrets for the password and for --tls"
-            raise UsageError(f"{flag} has no effect on a file for Kubernetes", hint=hint)
+            hint = "omit it; the file explains how to create the secrets for the password and for --tls"
+            raise UsageError(f"{flag} has no effect on Kubernetes manifests", hint=hint)
 
 
 def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> ClusterSpec:
@@ -233,7 +231,7 @@ async def _check_existing(spec: ClusterSpec, flags: dict[str, Any], ctx: CliCont
         mode = listed.record.discovery.mode
         if mode != "cluster" and not has_mode:
             hint = f"add --mode {mode} and the other flags that it was created with; or --mode cluster"
-            raise UsageError(f'"{name}" exists with --mode {mode}, but only flags count for a file', hint=hint)
+            raise UsageError(f'"{name}" exists with --mode {mode}, but the file is built from flags only', hint=hint)
         show_warning(ctx.output, f'the file does not copy the existing "{name}": pass its size and settings as flags')
 
 

@@ -15,25 +15,27 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.maintain.faults import Fault
 
 _FAILOVER_HELP = (
-    "It returns when a replica has taken over from each primary among them, and all other nodes serve clients. Where no"
-    " replica can take over, it is refused, unless you add --no-wait or there is only one standalone server."
+    "Returns once a replica has taken over from each affected primary and all other nodes are serving clients. If no"
+    " replica can take over, the command fails, unless you pass --no-wait or there is only one standalone server."
 )
 
 _KEY_OR_NODES = options.combine(
     options.node_arguments("[CLUSTER] [NODE]..."),
-    click.option("--key", metavar="KEY", help="Take the primary that has this key, instead of a NODE."),
+    click.option("--key", metavar="KEY", help="Target the primary that owns this key, instead of a NODE."),
 )
 _WITH_PROMOTE = options.combine(
     _KEY_OR_NODES,
     click.option(
-        "--promote", is_flag=True, help="Promote the most current replica at once, without failure detection or votes."
+        "--promote",
+        is_flag=True,
+        help="Promote the most up-to-date replica immediately, without failure detection or an election.",
     ),
 )
 _ONLY_KEY = options.combine(
     # Nodes are parsed but not documented, so that the operation can explain why it rejects them.
     click.argument("node_words", nargs=-1, metavar="--key KEY"),
     click.option("--node", "nodes", multiple=True, hidden=True),
-    click.option("--key", metavar="KEY", help="A key of the slot.  [required]"),
+    click.option("--key", metavar="KEY", help="A key that hashes to the slot.  [required]"),
 )
 
 
@@ -41,9 +43,15 @@ def _make_fault_command(
     name: str, summary: str, details: str = "", *, target: Callable[[Any], Any] = _KEY_OR_NODES, waits: bool = True
 ) -> click.Command:
     """Build a fault command. `target` adds the flags that select nodes; `waits` is whether a failover may follow."""
-    default = "" if target is _ONLY_KEY else "With one primary, that is the default NODE."
-    paragraphs = (summary, details, default, _FAILOVER_HELP if waits else "", "`valkey-bootstrap heal` undoes it.")
-    no_wait_help = "Do not wait for a takeover, and go on if no replica can take over."
+    default = "" if target is _ONLY_KEY else "NODE defaults to the primary if there is only one."
+    paragraphs = (
+        summary,
+        details,
+        default,
+        _FAILOVER_HELP if waits else "",
+        "Run `valkey-bootstrap heal` to undo this fault injection.",
+    )
+    no_wait_help = "Do not wait for a failover, and proceed even if no replica can take over."
 
     @click.command(name, short_help=summary, help="\n\n".join(filter(None, paragraphs)))
     @target
@@ -69,34 +77,32 @@ def _make_fault_command(
     return command
 
 
-kill = _make_fault_command("kill", "Kill nodes, as a crash would.", target=_WITH_PROMOTE)
-freeze = _make_fault_command(
-    "freeze", "Freeze nodes: they accept connections, and answer nothing.", target=_WITH_PROMOTE
-)
-cut = _make_fault_command("cut", "Take the containers of nodes off their network.")
+kill = _make_fault_command("kill", "Kill nodes to simulate a crash.", target=_WITH_PROMOTE)
+freeze = _make_fault_command("freeze", "Freeze nodes: they accept connections but never respond.", target=_WITH_PROMOTE)
+cut = _make_fault_command("cut", "Disconnect node containers from their network.")
 partition = _make_fault_command(
     "partition",
-    "Keep a group of nodes from the others. Clients reach both.",
-    "This needs containers, and root on their machine.",
+    "Create a network partition. Clients can still reach both sides.",
+    "Isolates the specified nodes from the rest. Requires containers, and root access on their host.",
 )
 fill_memory = _make_fault_command(
-    "fill-memory", "Let nodes refuse writes for lack of memory.", "No key is evicted.", waits=False
+    "fill-memory", "Make nodes reject writes with out-of-memory (OOM) errors.", "No keys are evicted.", waits=False
 )
 hold_slot = _make_fault_command(
     "hold-slot",
-    "Leave the slot of a key in the middle of a move.",
-    "Clients get ASK for keys that its primary does not have, and TRYAGAIN for several keys of which it has some.",
+    "Hold a key's slot in a partially migrated state.",
+    "Clients get ASK for keys missing from the source primary, and TRYAGAIN if it has only some of a command's keys.",
     target=_ONLY_KEY,
     waits=False,
 )
 
 
-@click.command(short_help="Undo all faults, and wait until the cluster is as before.")
+@click.command(short_help="Undo all injected faults and wait for the cluster to recover.")
 @options.cluster_argument()
 @options.timeout_option()
 @options.location_options
 @options.output_options("text", "json")
 def heal(timeout: float, **flags: Any) -> None:
-    """Undo `kill` and all other faults. Return when the cluster is healthy, and its old primaries lead again."""
+    """Undo `kill` and all other injected faults, and wait until the cluster is healthy with its original primaries."""
     ctx = ClusterCliContext(flags)
     ctx.show_status(ctx.run_on_cluster(lambda cluster: cluster.heal(timeout=timeout, observer=ctx.progress)))

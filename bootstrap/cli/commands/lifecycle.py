@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import Status
 
 
-@click.command(short_help="Stop the servers of a cluster, and keep the data.")
+@click.command(short_help="Stop a cluster and keep its data.")
 @options.cluster_argument()
 @options.node_option("Stop only this node. Repeatable.")
 @options.location_options
 @options.output_options("text", "json", quiet="Print only warnings and errors.")
 def stop(nodes: tuple[str, ...], **flags: Any) -> None:
-    """Stop the servers of a cluster. Their data is kept, and `valkey-bootstrap start` starts them again."""
+    """Stop a cluster's servers. Their data is kept, and `valkey-bootstrap start` starts them again."""
     ctx = ClusterCliContext(flags, *nodes, for_one_node="stop --node")
 
     async def work(cluster: Cluster) -> tuple[str, tuple[str, ...]]:
@@ -45,7 +45,7 @@ def stop(nodes: tuple[str, ...], **flags: Any) -> None:
 @options.location_options
 @options.output_options("text", "json")
 def start(nodes: tuple[str, ...], timeout: float, **flags: Any) -> None:
-    """Start the stopped servers of a cluster, and wait until it is ready.
+    """Start a cluster's stopped servers and wait until it is ready.
 
     The cluster keeps its nodes, ports, password and data.
     """
@@ -54,18 +54,18 @@ def start(nodes: tuple[str, ...], timeout: float, **flags: Any) -> None:
     ctx.show_status(status)
 
 
-@click.command(short_help="Restart the servers of a cluster one by one.")
+@click.command(short_help="Perform a rolling restart of a cluster.")
 @options.cluster_argument()
 @options.node_option("Restart only this node. Repeatable.")
-@click.option("--dry-run", is_flag=True, help="Only print in which order the nodes would restart.")
-@options.timeout_option("Give up if a server has not joined again after this many seconds.")
+@click.option("--dry-run", is_flag=True, help="Only print the order in which the nodes would restart.")
+@options.timeout_option("Give up if a server has not rejoined after this many seconds.")
 @options.location_options
 @options.output_options("text", "json")
 def restart(nodes: tuple[str, ...], dry_run: bool, timeout: float, **flags: Any) -> None:
-    """Restart the servers of a cluster one by one, so that the cluster stays available.
+    """Perform a rolling restart, one server at a time, so that the cluster stays available.
 
-    Replicas restart first. Each primary hands over to a replica before it stops. The slots of a primary without a
-    replica are not available while it restarts.
+    Replicas restart first. Each primary fails over to a replica before it stops. The slots of a primary without a
+    replica are unavailable while it restarts.
     """
     ctx = ClusterCliContext(flags, *nodes, for_one_node="restart --node")
     if dry_run:
@@ -85,7 +85,7 @@ def restart(nodes: tuple[str, ...], dry_run: bool, timeout: float, **flags: Any)
     ctx.show_status(ctx.run_disruptive(work))
 
 
-@click.command(short_help="Let a replica take over from its primary.")
+@click.command(short_help="Promote a replica with a manual failover.")
 @options.node_arguments("[CLUSTER] [NODE]")
 @options.cluster_option
 @options.auth_options
@@ -93,18 +93,18 @@ def restart(nodes: tuple[str, ...], dry_run: bool, timeout: float, **flags: Any)
 @options.location_options
 @options.output_options("text", "json")
 def failover(timeout: float, **flags: Any) -> None:
-    """Let a replica take over from its primary, and wait until all nodes agree.
+    """Perform a manual failover: promote a replica to primary and wait until all nodes agree.
 
     NODE is the replica that takes over. If NODE is a primary, its most up-to-date replica takes over. No data is lost
-    if the primary runs. If it is dead, writes that the replica had not received are lost.
+    if the primary is running. If it is down, writes that the replica had not received are lost.
 
-    With one primary, NODE can be left out.
+    NODE is optional if there is only one primary.
     """
     arguments = pop_optional_nodes(flags)
     nodes = [node for node in arguments if node]
     if len(nodes) > 1:
-        hint = "name one; a cluster needs its flag, -c CLUSTER"
-        raise UsageError(f"one node is expected, and {len(nodes)} are named: {listing(nodes)}", hint=hint)
+        hint = "specify a single node; to select a cluster, use -c CLUSTER"
+        raise UsageError(f"expected one node, got {len(nodes)}: {listing(nodes)}", hint=hint)
     ctx = ClusterCliContext(flags, *nodes)
 
     async def work(cluster: Cluster) -> Status:

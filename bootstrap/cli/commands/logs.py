@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.runtimes.base import Runtime
 
 
-@click.command(short_help="Print the logs of the nodes.")
+@click.command(short_help="Print node logs.")
 @options.node_arguments("[CLUSTER] [NODE]...")
 @options.cluster_option
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new lines until Ctrl-C.")
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
     "export",
     type=click.Path(file_okay=False),
     metavar="DIR",
-    help="Write the log of every node to a file in this folder.",
+    help="Write each node's log to a file in this directory.",
 )
 @options.location_options
 @options.output_options("text", quiet="Print only the logs.")
 def logs(follow: bool, tail: int | None, export: str | None, **flags: Any) -> None:
-    """Print the log of one node. With several nodes or all of them, each line begins with the name of its node."""
+    """Print node logs, by default for all nodes. With several nodes, each line starts with the node name."""
     nodes = [node for node in pop_optional_nodes(flags) if node]
     ctx = ClusterCliContext(flags, *nodes)
 

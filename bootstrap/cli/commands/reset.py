@@ -22,32 +22,32 @@ if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.deployment import Deployment
 
 
-@click.command(short_help="Delete all keys, and load the cluster's first data again.")
+@click.command(short_help="Delete all keys and reload the cluster's seed data.")
 @options.cluster_argument(
     "CLUSTER", "Name of the cluster. Required, except with --config or for a cluster that `run` created."
 )
 @click.option(
     "--from", "given", multiple=True, metavar="SOURCE",
-    help="Load this data instead, this time. A SOURCE is the same as for `load`. Repeatable.",
+    help="Load this data instead, for this reset only. SOURCE is the same as for `load`. Repeatable.",
 )  # fmt: skip
-@click.option("--empty", is_flag=True, help="Load no data.")
+@click.option("--empty", is_flag=True, help="Leave the cluster empty.")
 @options.eviction_option()
-@click.option("--dry-run", is_flag=True, help="Only check the sources, and print what would be deleted and loaded.")
+@click.option("--dry-run", is_flag=True, help="Only check the sources and print what would be deleted and loaded.")
 @options.source_auth_options
 @options.timeout_option()
 @options.location_options
 @options.output_options("text", "json", quiet="Print only warnings and errors.")
 def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **flags: Any) -> None:
-    """Delete all keys, functions and scripts, and load the data that the cluster was created from.
+    """Delete all keys, functions and scripts, then reload the seed data that the cluster was created from.
 
-    Faults end, stopped servers start, and nodes get their planned roles again. What `scale` and `set` changed stays.
-
-    The sources are read and checked before a key is deleted. If the file of --config has `from`, that counts.
+    Injected faults are undone, stopped servers are started, and nodes return to their planned roles. Changes made with
+    `scale` and `set` are kept. The sources are read and validated before any key is deleted. If the --config file sets
+    `from`, that data is loaded instead.
     """
     from valkey_bootstrap.operations.lifecycle import reset as operation
 
     if given and empty:
-        raise UsageError("--from and --empty cannot be combined", hint="give only one of them")
+        raise UsageError("--from and --empty cannot be combined", hint="pass only one of them")
     config: ConfigFile | None = flags["config"]
     credentials = options.pop_source_credentials(flags)
     allow_eviction = flags.pop("allow_eviction")
@@ -94,9 +94,9 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
         ctx.dry_run("Reset of", work)
         return
     title, loaded = ctx.run_on_deployment(work)
-    state = f"has the data of {listing(loaded)}" if loaded else "is empty"
+    state = f"contains the data from {listing(loaded)}" if loaded else "is empty"
     document = {"format_version": FORMAT_VERSION, "name": name, "sources": loaded}
-    ctx.show(document, messages=[f'{title} "{name}" is reset, and {state}'])
+    ctx.show(document, messages=[f'{title} "{name}" is reset and {state}'])
 
 
 def _implied_run_cluster(flags: Mapping[str, Any]) -> RunCluster | None:
@@ -114,7 +114,7 @@ def _name_required_error() -> UsageError:
     return UsageError(
         "`reset` deletes all keys, so it needs the name of the cluster",
         code="which-cluster",
-        hint="give the name, which `valkey-bootstrap list` shows, or --config FILE",
+        hint="pass the name (see `valkey-bootstrap list`) or --config FILE",
     )
 
 
@@ -131,7 +131,7 @@ def _default_sources(deployment: Deployment, config: ConfigFile | None) -> Seque
 def _unreadable_source_hint(error: BootstrapError) -> str:
     """Return the hint for unreadable default sources. A hint about a source server comes first."""
     from_command = with_option(raw_args(), "--from", "SOURCE")
-    hint = f"name the data: {from_command}; or load none: {with_option(raw_args(), '--empty')}"
+    hint = f"specify the seed data: {from_command}; or load none: {with_option(raw_args(), '--empty')}"
     if error.cli_hint and not isinstance(error, UsageError):
         return f"{error.cli_hint}; or {hint}"
     return hint

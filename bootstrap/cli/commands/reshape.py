@@ -42,11 +42,9 @@ def _reshape_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
             "--slots-at-once",
             type=click.IntRange(1, SLOTS),
             metavar="N",
-            help="Move at most this many slots of a primary at the same time.  [default: depends on the data]",
+            help="Maximum number of slots to migrate concurrently per primary.  [default: depends on the data]",
         ),
-        click.option(
-            "--allow-eviction", is_flag=True, help="Move slots even if their keys will not fit into the memory."
-        ),
+        click.option("--allow-eviction", is_flag=True, help="Move slots even if their keys will not fit in memory."),
         options.location_options,
         options.output_options("text", "json"),
     )
@@ -54,24 +52,24 @@ def _reshape_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
 
 @click.command("add-node", short_help="Add nodes to a cluster.")
 @click.argument("new", nargs=-1, metavar="[HOST:PORT[@MACHINE[/ZONE]]]...")
-@click.option("--node", "flagged", multiple=True, metavar="HOST:PORT", help="Name a server by this flag instead.")
+@click.option("--node", "flagged", multiple=True, metavar="HOST:PORT", help="Alternative to the HOST:PORT argument.")
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Number of servers to start.  [default: 1]")
-@click.option("--primary", is_flag=True, help="Add primaries, and move slots to them.")
+@click.option("--primary", is_flag=True, help="Add primaries and move slots to them.")
 @click.option(
     "--replica-of",
     multiple=True,
     metavar="NODE",
     shell_complete=options.complete_nodes,
-    help="Add replicas of this primary. Repeatable: the primaries get new replicas in turn.",
+    help="Add replicas of this primary. Repeatable: new replicas are assigned round-robin.",
 )
 @_reshape_options(options.cluster_option)
 def add_node(new: tuple[str, ...], count: int | None, primary: bool, replica_of: tuple[str, ...], **flags: Any) -> None:
-    """Start servers, and add them to a cluster.
+    """Start servers and add them to a cluster.
 
-    The new nodes become replicas of the primaries with the fewest replicas, unless you give --primary or --replica-of.
+    The new nodes become replicas of the primaries with the fewest replicas, unless you pass --primary or --replica-of.
 
-    For a cluster that this tool did not create, start the servers yourself, empty and in cluster mode, and give their
-    HOST:PORT. The functions and users of the cluster are copied to them.
+    For a cluster that this tool did not create, start the servers yourself, empty and in cluster mode, and pass their
+    HOST:PORT. The cluster's functions and ACL users are copied to them.
     """
     flag_servers = flags.pop("flagged")
     bad_address = next((arg for arg in new if not is_address(arg)), "")
@@ -82,10 +80,10 @@ def add_node(new: tuple[str, ...], count: int | None, primary: bool, replica_of:
         # `valkey-cli --cluster add-node` takes the new node, followed by an existing one.
         member = new[1]
         suggestion = format_command_hint("add-node", "-c", member, *(arg for arg in raw_args()[1:] if arg != member))
-        raise UsageError("the cluster is not given", hint=f"if {member} belongs to it, use {suggestion}")
+        raise UsageError("no cluster specified", hint=f"if {member} belongs to it, use {suggestion}")
     new = (*new, *flag_servers)
     if new and count is not None:
-        raise UsageError("--count cannot be combined with HOST:PORT", hint="leave out --count")
+        raise UsageError("--count cannot be combined with HOST:PORT", hint="omit --count")
     _change_topology(
         lambda cluster, kwargs: cluster.add_node(
             *new, number=count or 1, primary=primary, replica_of=replica_of, **kwargs
@@ -106,7 +104,7 @@ def remove_node(fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
     Primaries move their slots to the other primaries first. Their replicas become replicas of the primaries with the
     fewest replicas.
 
-    Servers that this tool started are deleted. Other servers keep running, but are emptied and reset.
+    Servers that this tool started are deleted. External servers keep running, but are flushed and reset.
     """
     nodes = options.pop_nodes(flags)
 
@@ -118,10 +116,10 @@ def remove_node(fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
     _change_topology(remove, flags, *nodes)
 
 
-@click.command(short_help="Spread the slots evenly over the primaries.")
+@click.command(short_help="Distribute slots evenly across the primaries.")
 @click.option(
     "--weight", "weights", multiple=True, metavar="NODE=N",
-    help="Give this primary N times the slots of a normal one. 0 takes all its slots away. Repeatable.",
+    help="Give this primary N times the normal share of slots. 0 drains it. Repeatable.",
 )  # fmt: skip
 @click.option(
     "--threshold", type=click.FloatRange(0, 100), default=2.0, show_default=True, metavar="PERCENT",
@@ -129,13 +127,13 @@ def remove_node(fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
 )  # fmt: skip
 @_reshape_options(options.cluster_argument())
 def rebalance(weights: tuple[str, ...], threshold: float, **flags: Any) -> None:
-    """Spread the slots evenly over the primaries, and move as few slots as possible.
+    """Distribute slots evenly across the primaries, moving as few slots as possible.
 
-    Clients can read and write during the move.
+    Clients can read and write during slot migration.
     """
     node_weights = dict(map(_parse_weight, weights))
     if len(node_weights) < len(weights):
-        raise UsageError("a weight is given twice", hint="give each node once")
+        raise UsageError("duplicate --weight for a node", hint="specify each node only once")
     _change_topology(
         lambda cluster, kwargs: cluster.rebalance(node_weights, threshold=threshold, **kwargs), flags, *node_weights
     )
@@ -156,7 +154,7 @@ def rebalance(weights: tuple[str, ...], threshold: float, **flags: Any) -> None:
     multiple=True,
     metavar="NODE",
     shell_complete=options.complete_nodes,
-    help="Primary that gives up slots. Repeatable.  [default: all others]",
+    help="Primary to take slots from. Repeatable.  [default: all others]",
 )
 @click.option("--count", type=click.IntRange(1, SLOTS), metavar="N", help="Number of slots to move.")
 @click.option("--slots", metavar="A-B,C", help="Slots to move, such as 0-99,500.")
@@ -164,9 +162,9 @@ def rebalance(weights: tuple[str, ...], threshold: float, **flags: Any) -> None:
 def reshard(
     targets: tuple[str, ...], sources: tuple[str, ...], count: int | None, slots: str | None, **flags: Any
 ) -> None:
-    """Move slots to other primaries. Give either the number of slots (--count) or the slots (--slots).
+    """Move slots to other primaries. Pass either a number of slots (--count) or specific slots (--slots).
 
-    Clients can read and write during the move.
+    Clients can read and write during slot migration.
     """
     slot_set = _parse_slots(slots) if slots is not None else frozenset[int]()
 
@@ -177,42 +175,42 @@ def reshard(
 
     resume_hint = RERUN_HINT
     if count:
-        resume_hint += "; if this tool did not start the servers, with the number of slots that are still missing"
+        resume_hint += "; for external servers, set --count to the number of slots still to move"
     _change_topology(move, flags, *targets, *sources, resume_hint=resume_hint)
 
 
-@click.command(short_help="Change the number of nodes of a cluster.")
+@click.command(short_help="Change the number of nodes in a cluster.")
 @click.option(
     "--nodes",
     type=click.IntRange(min=1),
     metavar="N",
-    help="New number of nodes, primaries and replicas together.",
+    help="New total number of nodes, including replicas.",
 )
 @click.option(
-    "--primaries", type=click.IntRange(min=1), metavar="N", help="New number of primaries, in place of --nodes."
+    "--primaries", type=click.IntRange(min=1), metavar="N", help="New number of primaries, instead of --nodes."
 )
 @click.option(
     "--replicas", type=click.IntRange(min=0), metavar="R",
-    help="New number of replicas of each primary.  [default: as now]",
+    help="New number of replicas per primary.  [default: unchanged]",
 )  # fmt: skip
 @_reshape_options(options.cluster_argument())
 def scale(nodes: int | None, primaries: int | None, replicas: int | None, **flags: Any) -> None:
-    """Change the number of nodes of a cluster.
+    """Change the number of nodes in a cluster.
 
-    The command starts or deletes servers, and spreads the slots and the replicas again. The nodes with the highest
-    numbers are deleted first. Clients can read and write meanwhile.
+    Starts or deletes servers, then rebalances slots and replicas. The highest-numbered nodes are deleted first. Clients
+    can read and write throughout.
 
     If the command is interrupted, run it again to continue.
     """
     reject_positional_count(flags["words"], nodes or primaries)
     if primaries is not None:
         if nodes is not None:
-            raise UsageError("--primaries cannot be combined with --nodes", hint="leave out one of them")
+            raise UsageError("--primaries cannot be combined with --nodes", hint="omit one of them")
         _change_topology(partial(_scale_primaries, primaries, replicas), flags)
         return
     if nodes is None:
         raise UsageError(
-            "--nodes is missing", hint=f"give the new number of nodes: {with_option(raw_args(), '--nodes', 'N')}"
+            "--nodes is missing", hint=f"pass the new number of nodes: {with_option(raw_args(), '--nodes', 'N')}"
         )
     _change_topology(lambda cluster, kwargs: cluster.scale(nodes, replicas, **kwargs), flags)
 
@@ -261,7 +259,7 @@ def _change_topology(
 
 
 def _summary_line(result: ShapeChange) -> str:
-    outcome = "already has this shape: nothing was changed"
+    outcome = "already has this topology: nothing was changed"
     if result.changed:
         outcome = f"has {_describe_topology(result)}"
     return f'Cluster "{result.deployment.name}" {outcome} ({result.seconds:.1f}s)\n'
@@ -309,7 +307,7 @@ def _parse_weight(text: str) -> tuple[str, float]:
     except (ValueError, ZeroDivisionError, OverflowError):
         weight = None
     if not node or weight is None or weight < 0:
-        raise UsageError(f"--weight {text!r} is not NODE=N", code="bad-weight", hint="such as valkey0=2")
+        raise UsageError(f"--weight {text!r} is not NODE=N", code="bad-weight", hint="use a value such as valkey0=2")
     return node, weight
 
 
@@ -318,7 +316,11 @@ def _parse_slots(text: str) -> frozenset[int]:
     for part in text.split(","):
         slot_range = _parse_range(part)
         if slot_range is None:
-            raise UsageError(f"--slots {text!r}: {part!r} is no range", code="bad-slots", hint="such as 0-99,500")
+            raise UsageError(
+                f"--slots {text!r}: {part!r} is not a valid range",
+                code="bad-slots",
+                hint="use a value such as 0-99,500",
+            )
         ranges.append(slot_range)
     return expand(ranges)
 

@@ -55,7 +55,7 @@ class CommandNotFound(UsageError):
     # Flags before the command name belong to this tool; flags after it belong to the command.
     context_settings={"allow_interspersed_args": False},
 )
-@options.spec_options(*options.CLUSTER_FLAGS, name="a random one", base_port="auto")
+@options.spec_options(*options.CLUSTER_FLAGS, name="a random name", base_port="auto")
 @click.option(
     "--url-env", "url_variables", multiple=True, metavar="NAME",
     help="Set this environment variable, such as REDIS_URL, to the URL with credentials and TLS settings. Repeatable.",
@@ -66,12 +66,11 @@ class CommandNotFound(UsageError):
 def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float, **flags: Any) -> None:
     """Create a cluster, run a command that uses it, and delete the cluster.
 
-    The command finds the cluster in environment variables such as VALKEY_URL and VALKEY_CLUSTER_NODES.
+    The command receives the connection details in environment variables such as VALKEY_URL and VALKEY_CLUSTER_NODES.
 
-    If a cluster of the given name exists already, the command uses it, and it is not deleted.
+    If a cluster with the specified name already exists, the command uses it, and it is not deleted.
 
-    The exit code is that of the command. It is 126 or 127 if the command cannot be run, and 128 + N if signal N ended
-    it.
+    Exits with the command's exit code, with 126 or 127 if it cannot be run, or with 128 + N if signal N terminated it.
     """
     ctx = CliContext(flags)
     config = choose_config(flags, ctx)
@@ -121,7 +120,7 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
         if create_output.get_create_result(cluster).made:
             ctx.output.print_message(f'Deleted cluster "{cluster.name}"')
         else:
-            ctx.output.print_message(f'Kept cluster "{cluster.name}": it was there before')
+            ctx.output.print_message(f'Kept cluster "{cluster.name}": it already existed')
         return code
 
     exit_code = ctx.run(work, abort_hint=signals.RERUN_HINT)
@@ -149,7 +148,7 @@ def _check_variable_names(names: Sequence[str]) -> None:
     for name in names:
         if not re.fullmatch(r"[A-Za-z_][\w.-]*", name):
             hint = "pass only the name, without a dollar sign: --url-env REDIS_URL"
-            raise UsageError(f"--url-env: {name!r} is not the name of an environment variable", hint=hint)
+            raise UsageError(f"--url-env: {name!r} is not a valid environment variable name", hint=hint)
 
 
 def _url_with_credentials(cluster: Cluster) -> str:
@@ -247,18 +246,18 @@ def _check_command(argv: Sequence[str]) -> None:
     path = program if is_path and Path(program).exists() else shutil.which(program, os.F_OK)
     if path is None:
         suffix = "" if is_path else " on the PATH"
-        raise CommandNotFound(f"there is no command `{program}`{suffix}", hint="give its path, or install it")
+        raise CommandNotFound(f"command `{program}` not found{suffix}", hint="specify its path, or install it")
     if Path(path).is_dir():
-        raise CommandNotExecutable(f"`{path}` is a folder", hint="give the path of a program in it")
+        raise CommandNotExecutable(f"`{path}` is a directory", hint="specify the path to an executable")
     raise CommandNotExecutable(f"`{path}` is not executable", hint=platforms.not_executable_hint(path))
 
 
 def _exec_error(program: str, error: OSError) -> CommandNotExecutable:
     hints = {
-        errno.ENOEXEC: "begin the script with a line that names its interpreter, such as `#!/bin/sh`",
+        errno.ENOEXEC: "start the script with a shebang line, such as `#!/bin/sh`",
         errno.ENOENT: "check that the interpreter in its first line is installed",
     }
     return CommandNotExecutable(
         f"`{program}` cannot be executed: {error.strerror}",
-        hint=hints.get(error.errno or 0, "run it by hand to see why"),
+        hint=hints.get(error.errno or 0, "run it manually to see why"),
     )

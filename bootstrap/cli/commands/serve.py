@@ -40,16 +40,16 @@ CONTAINER_ONLY_PARAMS = {
 @options.timeout_option()
 @click.option(
     "--healthy-file", type=click.Path(dir_okay=False, path_type=Path), envvar=options.env_var("healthy_file"),
-    metavar="FILE", help="File that exists while clients can write to every slot. Health checks look for it.",
+    metavar="FILE", help="Marker file for health checks. Exists while clients can write to every slot.",
 )  # fmt: skip
-@options.output_options(quiet="Print only the addresses of the nodes, and the logs.")
+@options.output_options(quiet="Print only the node addresses and the logs.")
 def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
     """Run a cluster of local processes in the foreground, for example in a container, and print the logs.
 
-    If a cluster of this name exists, it is started again with its data. --set, --module and --announce-host apply to
-    this start only. SIGTERM and Ctrl-C stop the servers.
+    If a cluster with this name already exists, it is restarted with its data. --set, --module and --announce-host apply
+    to this start only. SIGTERM and Ctrl-C stop the servers.
 
-    A server that ends stays down until `start` brings it back. The command fails when no server is left.
+    A server that exits stays down until `start` brings it back. The command fails when no servers are left running.
     """
     positionals = flags["words"]
     flags["name"] = pop_name(flags)
@@ -111,7 +111,7 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
         # A signal is the normal way to stop a cluster that is in use, so it is not an error.
         if not tracker.in_use:
             raise
-        output.print_message(f'Stopped cluster "{spec.name}", and kept its data')
+        output.print_message(f'Stopped cluster "{spec.name}" and kept its data')
 
 
 def _is_main_process_of_container() -> bool:
@@ -129,10 +129,10 @@ def _check_positional_name(name: str, output: OutputOptions) -> None:
 
     command = f"in a running container: `docker exec CONTAINER valkey-bootstrap {name}`"
     if name in RESERVED_SERVE_NAMES:
-        hint = f"{command}; or for a cluster of this name: --name {name}"
-        raise UsageError(f"{name!r} is a command, and no name for a cluster", hint=hint)
+        hint = f"{command}; or to use it as the cluster name: --name {name}"
+        raise UsageError(f"{name!r} is a command, not a cluster name", hint=hint)
     if name in COMMAND_NAMES:
-        show_warning(output, f"{name!r} is taken as the cluster's name; if you mean the command, run it {command}")
+        show_warning(output, f"{name!r} is treated as the cluster name; if you meant the command, run it {command}")
 
 
 class _InUseTracker:
@@ -159,7 +159,7 @@ class HealthyFile:
     def __init__(self, path: Path | None) -> None:
         self._path = path
         if path is not None and not os.access(path.parent, os.W_OK | os.X_OK):
-            message = f"`{path}` cannot be written: {path.parent} is not a folder, or is write-protected"
+            message = f"`{path}` cannot be written: {path.parent} is not a writable directory"
             raise UsageError(message, code="bad-healthy-file", hint="choose another --healthy-file")
         self.set_healthy(False)
 
@@ -208,7 +208,7 @@ class _ForegroundMonitor:
         exited = sorted(set(poll.exited) - self._exited)
         if exited:
             start_command = f"`valkey-bootstrap start {self._deployment.name}`"
-            self._output.print_message(f"{listing(exited)} ended; start again: {start_command}")
+            self._output.print_message(f"{listing(exited)} exited; start again: {start_command}")
         if poll.problem and not self._problem:
             self._output.print_message(f"Not healthy: {poll.problem}")
         elif self._problem and not poll.problem:

@@ -47,10 +47,10 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
     for error in inventory.errors:
         reporter.warn(f"{error.message}: some clusters are not listed")
     if inventory.stopped_engine:
-        ctx.output.print_message("note: Docker does not run: clusters in containers are not listed")
+        ctx.output.print_message("note: Docker is not running: clusters in containers are not listed")
     messages = []
     if not inventory.errors and not inventory.clusters:
-        messages.append("There is no cluster. Create one: `valkey-bootstrap --nodes 6 --replicas 1`")
+        messages.append("No clusters found. Create one: `valkey-bootstrap --nodes 6 --replicas 1`")
     ctx.show(
         {"format_version": FORMAT_VERSION, "clusters": [render.record_dict(record) for record in records]},
         render.format_records(records) if records else (),
@@ -65,15 +65,15 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
 @click.option(
     "--watch",
     is_flag=True,
-    help="Keep showing the nodes, their load and what happens, as text. The key q ends it.",
+    help="Show a live view of nodes, load and events (text output only). Press q to quit.",
 )
 @options.auth_options
 @options.location_options
 @options.output_options("text", "json", "env", "url")
 def status(exit_code: bool, watch: bool, **flags: Any) -> None:
-    """Show the role, health, address and slots of every node of a cluster. Nothing is changed.
+    """Show the role, health, address and slots of every node in a cluster. Nothing is changed.
 
-    -v adds the ids of the nodes, and the addresses that they announce to clients.
+    -v adds the node IDs and the addresses that nodes announce to clients.
 
     `--output env` prints the environment variables that `run` sets, such as VALKEY_URL. `--output url` prints only the
     URL, without credentials.
@@ -111,7 +111,7 @@ def _watch_status(ctx: ClusterCliContext) -> None:
     from valkey_bootstrap.operations.observe.watch import watch
 
     if ctx.output.format != "text":
-        raise UsageError("--watch prints only text", hint="leave out --watch, and repeat the command")
+        raise UsageError("--watch only supports text output", hint="omit --watch and run the command in a loop")
     screen = Screen(ctx.stdout, terminal=ctx.stdout.stream.isatty() and os.environ.get("TERM") != "dumb")
     with screen.activate(), until_ctrl_c():
         ctx.run(lambda: screen.run_until_quit(lambda: watch(ctx.find_deployment, screen)))
@@ -126,7 +126,7 @@ def _watch_status(ctx: ClusterCliContext) -> None:
 @options.location_options
 @options.output_options("text", "json")
 def wait(nodes: int | None, serving: bool, timeout: float, **flags: Any) -> None:
-    """Wait until all nodes answer and agree that the cluster is healthy. Nothing is changed."""
+    """Wait until all nodes respond and agree that the cluster is healthy. Nothing is changed."""
     from valkey_bootstrap.operations.observe.wait import wait_healthy
 
     reject_positional_count(flags["words"], nodes)

@@ -23,8 +23,8 @@ from valkey_bootstrap.reconcile.rules.writes import PROBE_KEY, PROBE_TIMED_OUT
 _USABLE_MEMORY_RATIO = 0.75
 """The fraction of a machine's or container's memory that servers may use."""
 
-DISK_ADVICE = "free some space, and make its folder writable"
-SNAPSHOT_ADVICE = f"{DISK_ADVICE}; or, if its log says `fork`, set `vm.overcommit_memory=1` on its machine"
+DISK_ADVICE = "free up disk space and make its directory writable"
+SNAPSHOT_ADVICE = f"{DISK_ADVICE}; or, if its log mentions `fork`, set `vm.overcommit_memory=1` on its machine"
 
 
 def check_refused_writes(evidence: Evidence) -> Iterator[Finding]:
@@ -52,23 +52,23 @@ def _explain_reply(evidence: Evidence, name: str, reply: str) -> Finding:  # noq
         case "BUSY":
             kind = "FUNCTION" if "FUNCTION KILL" in reply else "SCRIPT"
             repair = f"stop it: {evidence.call_command(kind, 'KILL', nodes=[name])}"
-            repair += "; if it has written already, only `SHUTDOWN NOSAVE` ends it, and the server with it"
-            return Finding(name, "busy", f"runs a {kind.lower()} that does not end", repair)
+            repair += "; if it has already written data, only `SHUTDOWN NOSAVE` stops it, along with the server"
+            return Finding(name, "busy", f"is blocked by a long-running {kind.lower()}", repair)
         case "LOADING":
             # A loading server replies only between chunks of data, so a reply means that it is making progress.
-            action = Wait("wait until it has loaded everything")
+            action = Wait("wait until it has finished loading")
             return Finding(name, "loading", "is still loading its data", needs=(action,))
         case _ if reply == PROBE_TIMED_OUT:
-            repair = f"end the pause: {evidence.call_command('CLIENT UNPAUSE', nodes=[name])}"
-            return Finding(name, "writes-paused", "answers reads, but not writes: they are paused", repair)
+            repair = f"unpause them: {evidence.call_command('CLIENT UNPAUSE', nodes=[name])}"
+            return Finding(name, "writes-paused", "serves reads, but writes are paused", repair)
         case _:
             phase = evidence.phase_if_managed(Turn.START)
-            return Finding(name, "refuses", f"refuses commands: {reply}", log_hint(name), turn=phase)
+            return Finding(name, "refuses", f"rejects commands: {reply}", log_hint(name), turn=phase)
 
 
 def _report_too_few_in_sync(evidence: Evidence, name: str) -> Finding:
     key = "min-replicas-to-write"
-    finding = Finding(name, "too-few-in-sync", "refuses writes: too few of its replicas are in sync", setting=key)
+    finding = Finding(name, "too-few-in-sync", "rejects writes: too few of its replicas are in sync", setting=key)
     lagging = _find_lagging_replicas(evidence, name)
     if not evidence.cluster and not responding_servers(evidence.views).keys() >= set(lagging):
         # Unresponsive external servers may be gone permanently.
@@ -81,7 +81,7 @@ def _report_too_few_in_sync(evidence: Evidence, name: str) -> Finding:
     if evidence.cluster:
         # `set` gives all nodes the same value.
         value = min(possible, _recorded_int(evidence, key), _min_replica_count(evidence))
-    advice = "add replicas, or allow writes with those that it has"
+    advice = "add replicas, or allow writes with its current replicas"
     return replace(finding, needs=(Configure(advice, key, str(value), _affected_shard_nodes(evidence, name, key)),))
 
 
@@ -94,19 +94,19 @@ def _min_replica_count(evidence: Evidence) -> int:
 
 def _report_memory_full(evidence: Evidence, name: str) -> Finding:
     key = "maxmemory"
-    finding = Finding(name, "memory-full", "refuses writes: its memory is full", setting=key)
+    finding = Finding(name, "memory-full", "rejects writes: its memory is full", setting=key)
     nodes = _affected_shard_nodes(evidence, name, key)
     # `set` gives all nodes the same limit, so it must be high enough for each of them.
     affected = evidence.details if evidence.cluster else nodes
     used = max(evidence.details.get(node, NodeDetails()).info_int("used_memory") for node in (name, *affected))
     recorded = _recorded_int(evidence, key)
     if evidence.cluster and (not recorded or used < recorded * _USABLE_MEMORY_RATIO):
-        advice = "replace the limit that was set by hand with that of the cluster"
+        advice = "replace the manually set limit with the cluster's limit"
         return replace(finding, needs=(Configure(advice, key, evidence.recorded_settings.get(key, "0"), nodes),))
     if not _has_memory_capacity(evidence, name, 2 * used):
         return replace(finding, repair="delete keys, or add primaries on other machines")
     limit = f"{2 * used // MEGABYTE + 1}mb"
-    return replace(finding, needs=(Configure("delete keys, or allow it more memory", key, limit, nodes),))
+    return replace(finding, needs=(Configure("delete keys, or raise its memory limit", key, limit, nodes),))
 
 
 def _recorded_int(evidence: Evidence, key: str) -> int:
@@ -121,7 +121,7 @@ def _affected_shard_nodes(evidence: Evidence, primary: str, key: str) -> tuple[s
 
 
 def _report_save_failure(evidence: Evidence, name: str, reply: str) -> Finding:
-    message = "refuses writes: it cannot save data to its disk"
+    message = "rejects writes: it cannot save data to disk"
     if name in evidence.servers and evidence.servers[name].state == "missing":
         # Another finding reports the deleted directory, and how to shut the server down without losing data.
         return Finding(name, "cannot-save", message, setting="dir", needs=(evidence.start_action(name),))
@@ -139,16 +139,16 @@ def _report_write_denied(evidence: Evidence, name: str, reply: str) -> Finding:
         advice = "allow the user to write"
         permission = "+@write"
     elif evidence.cluster and not evidence.watcher:
-        advice = "allow the user all keys"
+        advice = "grant the user access to all keys"
         permission = "~*"
     else:
         # The key patterns that another user needs are unknown.
-        advice = "allow the user its own keys and the key of this test"
+        advice = "grant the user access to its own keys and the test key"
         permission = f"~*{PROBE_KEY}"
     change = evidence.config_command(
         "ACL SETUSER", evidence.user, permission, nodes=nodes_with_same_acl(evidence, name, evidence.user)
     )
-    message = f"refuses writes of the user {evidence.user}"
+    message = f"rejects writes from user {evidence.user}"
     return Finding(name, "acl-no-writes", message, f"{advice}: {change}", "ACL", needs=persist_users_actions(evidence))
 
 

@@ -22,26 +22,26 @@ _LOG_CAUSES: tuple[tuple[str, str, str], ...] = (
     # The log message that precedes the exit, the stable name of the cause, and its description.
     ("Failed opening Unix socket", "socket", "it cannot create its Unix socket"),
     ("Address already in use", "port-taken", "its port is in use"),
-    ("assign requested address", "no-address", "this machine lacks the address at which it listens"),
+    ("assign requested address", "no-address", "its bind address does not exist on this machine"),
     ("can't update cluster config file", "nodes-conf-unsaved", "it could not save its nodes.conf"),
     ("Failed finding TLS support", "no-tls", "it was built without TLS"),
     (">>> 'tls-port", "no-tls", "it was built without TLS"),
     ("No space left on device", "disk-full", "the disk is full"),
-    ("Read-only file system", "read-only", "its folder is on a read-only file system"),
-    ("open the append log file", UNREADABLE_DATA, "its append-only file cannot be opened"),
-    ("Permission denied", "permission", "it may not write to its folder"),
+    ("Read-only file system", "read-only", "its directory is on a read-only file system"),
+    ("open the append log file", UNREADABLE_DATA, "its AOF cannot be opened"),
+    ("Permission denied", "permission", "it has no write permission for its directory"),
     ("Out Of Memory", "memory", "it ran out of memory"),
-    ("Can't handle RDB format version", "foreign-files", "its data files are from a newer or another server"),
-    ("Unknown command '", "foreign-files", "its data files have commands of a newer server, or of a module"),
-    ("Can't open the append-only", UNREADABLE_DATA, "its append-only file cannot be opened"),
-    ("reading the append only file", UNREADABLE_DATA, "its append-only file is damaged"),
-    ("FATAL AOF MANIFEST", UNREADABLE_DATA, "the list of its append-only files is damaged"),
+    ("Can't handle RDB format version", "foreign-files", "its data files are from a newer or different server"),
+    ("Unknown command '", "foreign-files", "its data files contain commands from a newer server or a module"),
+    ("Can't open the append-only", UNREADABLE_DATA, "its AOF cannot be opened"),
+    ("reading the append only file", UNREADABLE_DATA, "its AOF is damaged"),
+    ("FATAL AOF MANIFEST", UNREADABLE_DATA, "its AOF manifest is damaged"),
     ("Short read or OOM loading DB", UNREADABLE_DATA, "its data file is damaged"),
     ("Wrong signature trying to load DB", UNREADABLE_DATA, "its data file is damaged"),
     ("Internal error in RDB reading", UNREADABLE_DATA, "its data file is damaged"),
     ("Unrecoverable error: corrupted cluster config", "nodes-conf", "its nodes.conf is damaged"),
-    ("Unable to obtain the AOF file", UNREADABLE_DATA, "one of its append-only files is missing"),
-    ("FATAL CONFIG FILE ERROR", "bad-setting", "it refuses its configuration"),
+    ("Unable to obtain the AOF file", UNREADABLE_DATA, "one of its AOF files is missing"),
+    ("FATAL CONFIG FILE ERROR", "bad-setting", "it rejected its configuration"),
 )
 
 _MODULE_ERROR = re.compile(
@@ -84,7 +84,7 @@ def find_exit_cause(log: str) -> ExitCause:
     acl_error = _ACL_ERROR.search(log)
     if acl_error:
         lines = re.sub(rf"(/[^:]*/)?{re.escape(ACL_FILE)}:", "line ", acl_error["lines"])
-        return ExitCause("acl-file", f"it refuses its ACL file: {lines}")
+        return ExitCause("acl-file", f"it rejected its ACL file: {lines}")
     for marker, name, description in _LOG_CAUSES:
         if marker.lower() in log.lower():
             return ExitCause(name, description)

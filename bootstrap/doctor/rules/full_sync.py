@@ -118,11 +118,11 @@ def check_full_syncs(evidence: Evidence) -> Iterator[Finding]:
         match sync_progress(evidence, replica):
             case "repeats":
                 yield _report_sync_failure(
-                    evidence, replica, "copy-repeats", f"begins to copy {sync.primary} again and again"
+                    evidence, replica, "copy-repeats", f"keeps restarting its full sync from {sync.primary}"
                 )
             case "stands":
                 yield _report_sync_failure(
-                    evidence, replica, "copy-stands", f"its copy of {sync.primary} does not advance"
+                    evidence, replica, "copy-stands", f"its full sync from {sync.primary} has stalled"
                 )
             case "advances" | "unknown":
                 pass
@@ -134,7 +134,7 @@ def _report_sync_failure(evidence: Evidence, replica: str, cause: str, message: 
         message = f"{message}: {failure.text}"
     actions: tuple[RepairAction, ...] = (failure.action,)
     if isinstance(failure.action, Configure):
-        actions += (Wait("wait until it has its copy"),)
+        actions += (Wait("wait for the full sync to finish"),)
     return Finding(replica, cause, message, setting=failure.setting, evidence=failure.lines, needs=actions)
 
 
@@ -223,41 +223,41 @@ def _find_failure_causes(evidence: Evidence, replica: str, *, repeats: bool) -> 
 
     nodes = responding_servers(evidence.views)
     if replica in nodes and not can_replicate(nodes[replica], nodes[primary]):
-        upgrade = ManualAction(f"run it with {nodes[primary].server}, as its primary")
-        yield _SyncFailure("it cannot read the format", "version", last_replication_errors(evidence, replica), upgrade)
+        upgrade = ManualAction(f"run it with {nodes[primary].server}, like its primary")
+        yield _SyncFailure(
+            "it cannot read the RDB format", "version", last_replication_errors(evidence, replica), upgrade
+        )
     if _is_postponed(sync):
         key = "repl-diskless-sync-delay"
-        message = f"{primary} waits {sync.last.primary.settings[key]} seconds for further replicas"
-        yield _SyncFailure(message, key, (), Configure("let it begin sooner", key, str(DEFAULT_SYNC_DELAY), shard))
+        message = f"{primary} waits {sync.last.primary.settings[key]} seconds for more replicas"
+        yield _SyncFailure(message, key, (), Configure("shorten the delay", key, str(DEFAULT_SYNC_DELAY), shard))
     if _drops_at_current_limit(evidence, replica):
         yield _explain_buffer_overflow(evidence, replica)
     lines = _grep_log(evidence, replica, _CANNOT_STORE)
     if lines:
-        action = Configure(f"{DISK_ADVICE}, or let it load copies at once", "repl-diskless-load", "swapdb", (replica,))
-        yield _SyncFailure("it cannot write the copy to its disk", "dir", lines[-1:], action)
+        action = Configure(f"{DISK_ADVICE}, or enable diskless loading", "repl-diskless-load", "swapdb", (replica,))
+        yield _SyncFailure("it cannot write the snapshot to disk", "dir", lines[-1:], action)
     lines = _grep_log(evidence, primary, _CANNOT_SAVE)
     if lines and sync.last.primary.settings.get("repl-diskless-sync") == "no":
-        action = Configure("let it send copies without a file", "repl-diskless-sync", "yes", shard)
-        yield _SyncFailure(f"{primary} cannot write the copy to its disk", "dir", lines[-1:], action)
+        action = Configure("enable diskless sync", "repl-diskless-sync", "yes", shard)
+        yield _SyncFailure(f"{primary} cannot write the snapshot to disk", "dir", lines[-1:], action)
     lines = _grep_log(evidence, primary, _CANNOT_FORK)
     if lines:
-        manual = ManualAction(f"set `vm.overcommit_memory=1` on the machine of {primary}, or give that more memory")
-        yield _SyncFailure(f"{primary} cannot start the process that writes the copy", "", lines[-1:], manual)
+        manual = ManualAction(f"set `vm.overcommit_memory=1` on the machine running {primary}, or add memory to it")
+        yield _SyncFailure(f"{primary} cannot fork to write the snapshot", "", lines[-1:], manual)
     lines = (*_grep_log(evidence, primary, _TIMED_OUT)[-1:], *_grep_log(evidence, replica, _TIMED_OUT)[-1:])
     timeouts = [int(details.settings.get("repl-timeout", DEFAULT_REPL_TIMEOUT)) for details in sync.last]
     dropped = sync.last.primary.info_int("client_output_buffer_limit_disconnections") >= FAILURE_THRESHOLD
     if lines or (repeats and not dropped and min(timeouts) < DEFAULT_REPL_TIMEOUT):
         new_timeout = max(DEFAULT_REPL_TIMEOUT, 2 * min(timeouts), *timeouts)
-        action = Configure("allow more time", "repl-timeout", str(new_timeout), shard)
-        yield _SyncFailure(
-            f"one of them gives up after {plural(min(timeouts), 'second')}", "repl-timeout", lines, action
-        )
+        action = Configure("increase the timeout", "repl-timeout", str(new_timeout), shard)
+        yield _SyncFailure(f"one side times out after {plural(min(timeouts), 'second')}", "repl-timeout", lines, action)
     if repeats and not evidence.log(primary) and any(_buffer_limits(sync.last.primary)):
         # Nothing else is known, and this is the usual reason.
         yield _explain_buffer_overflow(evidence, replica)
     # A primary kills the child process that writes the snapshot once no replica is waiting for it.
     kill_command = evidence.call_command("CLIENT KILL TYPE replica", nodes=[primary])
-    advice = f"let it begin anew: {kill_command}; if that does not help, see the logs of both nodes"
+    advice = f"restart the sync: {kill_command}; if that does not help, see the logs of both nodes"
     yield _SyncFailure("", "", last_replication_errors(evidence, replica, primary), ManualAction(advice, Turn.FIRST))
 
 
@@ -267,15 +267,15 @@ def _explain_buffer_overflow(evidence: Evidence, replica: str) -> _SyncFailure:
     limit = min(filter(None, _buffer_limits(primary)))
     drops = _drops_at_current_limit(evidence, replica)
     if drops:
-        observed = f"{sync.primary} has logged {plural(len(drops), 'time')} that it cut a replica off for this limit"
+        observed = f"{sync.primary} logged dropping a replica {plural(len(drops), 'time')} because of this limit"
     else:
-        observed = f"{sync.primary} has begun {primary.info_int('sync_full')} full copies since its start"
+        observed = f"{sync.primary} has started {primary.info_int('sync_full')} full syncs since startup"
     # Set no soft limit, because a full sync can take arbitrarily long.
     hard, soft = _buffer_limits(primary)
     limit_mb = max(_DEFAULT_BUFFER_LIMIT, hard, _BUFFER_FACTOR * limit, _BUFFER_FACTOR * soft) // MEGABYTE
-    advice = f"allow {limit_mb} MB for these writes"
+    advice = f"raise the limit to {limit_mb} MB"
     action = Configure(advice, BUFFER_LIMITS, f"replica {limit_mb}mb 0 0", evidence.shard_of(sync.primary))
-    return _SyncFailure("the writes that arrive meanwhile exceed its output buffer", BUFFER_LIMITS, (observed,), action)
+    return _SyncFailure("writes during the sync overflow its output buffer", BUFFER_LIMITS, (observed,), action)
 
 
 def last_replication_errors(evidence: Evidence, *nodes: str) -> tuple[str, ...]:

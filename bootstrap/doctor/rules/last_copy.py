@@ -29,16 +29,18 @@ def check_last_copy(
     name = max(candidates, key=lambda candidate: nodes[candidate].key_count)
     holder = nodes[name]
     keys = plural(holder.key_count, "key")
-    message = f"has {keys}, but the primary {primary_name} only {primary.key_count}: a full sync deletes them"
+    message = f"has {keys}, but the primary {primary_name} has only {primary.key_count}: a full sync will delete them"
 
     # Case 1: the primary is empty.
     if not primary.keys:
-        action = promote("unless they were deleted on purpose, let it take over first", name)
+        action = promote("unless they were deleted intentionally, let it take over first", name)
     # Case 2: the primary is behind its replica, so it has restarted without its latest data.
     elif holder.role == "replica" and holder.synced and primary.offset < holder.offset:
-        loss = f"give up what was written to {primary_name} since its restart"
+        loss = f"discard the writes to {primary_name} since its restart"
         action = promote(f"let it take over first, and {loss}", name)
     # Case 3: clients may have deleted the keys.
     else:
-        action = ManualAction("if they still count, stop here and save them; the next steps give them up", Turn.RESCUE)
+        action = ManualAction(
+            "if you still need them, stop here and save them; the next steps discard them", Turn.RESCUE
+        )
     yield Finding(name, "last-copy", message, needs=(action,))

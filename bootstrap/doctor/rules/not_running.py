@@ -18,9 +18,9 @@ LAST_LOG_LINES = 2
 """The number of trailing log lines shown as evidence of why a server stopped."""
 
 LOST_FILES_MESSAGES: Mapping[LostFiles, str] = {
-    "data": "its data files are gone",
-    "all": "its files are gone",
-    "damaged": "one of its data files is empty or gone",
+    "data": "its data files are missing",
+    "all": "its files are missing",
+    "damaged": "one of its data files is empty or missing",
 }
 
 
@@ -35,18 +35,20 @@ def check_not_running(evidence: Evidence, recovery_actions: RecoveryFactory) -> 
     """Explain the nodes of `Evidence.not_running`, except for local processes that run without their directory."""
     for name, server in evidence.servers.items():
         if server.state == "missing" and name not in responding_nodes(evidence.views):
-            message = f"the {evidence.node_kind(name)} does not exist any more"
+            message = f"the {evidence.node_kind(name)} no longer exists"
             yield Finding(name, "server-missing", message, needs=recovery_actions(name))
         elif server.state == "missing" and server.container:
-            repair = f"replace NAME with its present name, which `docker ps` shows: `docker rename NAME {name}`"
-            yield Finding(name, "container-renamed", "the server answers, but its container was renamed", repair)
+            repair = f"replace NAME with its current name from `docker ps`: `docker rename NAME {name}`"
+            yield Finding(name, "container-renamed", "the server responds, but its container was renamed", repair)
         elif server.state == "paused":
             yield _report_paused(evidence, name, server)
         elif server.state == "stopped":
             yield _report_stopped(evidence, name, server, recovery_actions(name))
         elif name in evidence.detached_containers:
-            finding = Finding(name, "container-disconnected", "its container is not in the cluster's network any more")
-            yield evidence.restart_if_managed(finding, "connects it again")
+            finding = Finding(
+                name, "container-disconnected", "its container is disconnected from the cluster's network"
+            )
+            yield evidence.restart_if_managed(finding, "reconnects it")
 
 
 def _report_paused(evidence: Evidence, name: str, server: Server) -> Finding:
@@ -57,7 +59,7 @@ def _report_paused(evidence: Evidence, name: str, server: Server) -> Finding:
         action = ManualAction(f"resume it: `docker unpause {server.container}`")
     else:
         action = ManualAction(f"resume it: `kill -CONT {server.pid}`")
-    message = f"the {evidence.node_kind(name)} is paused: it accepts connections, but does not answer"
+    message = f"the {evidence.node_kind(name)} is paused: it accepts connections but does not respond"
     return Finding(name, "server-paused", message, evidence=(server.detail,), needs=(action,))
 
 
@@ -69,14 +71,14 @@ def _report_stopped(evidence: Evidence, name: str, server: Server, actions: tupl
         return report_port_taken(name, view, actions)
     if isinstance(view, NodeView) or (view is not None and view.code not in NOT_CONNECTED):
         cause = "port-taken"
-        reason = "another program answers at its port"
+        reason = "another process is listening on its port"
     kind = evidence.node_kind(name)
     if cause == "died":
         message = f"the {kind} is stopped"
         if name in evidence.lost_files:
             message += f", and {LOST_FILES_MESSAGES[evidence.lost_files[name]]}"
         elif evidence.cluster_mode and not unclaimed_slots(responding_servers(evidence.views)):
-            message += ", and the other nodes serve all slots"
+            message += ", and the other nodes are serving all slots"
         detail = (server.detail,) if server.detail else ()
         return Finding(name, "server-stopped", message, evidence=detail, needs=actions)
     log_tail = tuple(line.strip() for line in last_log_lines(server.log, LAST_LOG_LINES))
@@ -92,21 +94,21 @@ def _advice_for_exit_cause(evidence: Evidence, cause: str, name: str, server: Se
     """Return what to do before restarting a stopped server. `cause` is a name from `find_exit_cause`."""
     if cause == "memory" and server.memory:
         size = f"{2 * server.memory // MEGABYTE}m"
-        return f"allow it twice the memory: `docker update --memory {size} --memory-swap {size} {server.container}`"
+        return f"double its memory limit: `docker update --memory {size} --memory-swap {size} {server.container}`"
     if evidence.cluster and cause in (UNREADABLE_DATA, "nodes-conf"):
         # `start` replaces these files.
         return ""
     if cause == "port-taken" and not evidence.cluster_mode:
-        return "free its port, whose user `ss -ltnp` shows"
+        return "free its port (`ss -ltnp` shows what is using it)"
     return {
-        "port-taken": "free its port and its bus port, whose users `ss -ltnp` shows",
-        "disk-full": "free some space",
-        "read-only": "make its folder writable",
-        "permission": "let its user write to its folder",
+        "port-taken": "free its port and bus port (`ss -ltnp` shows what is using them)",
+        "disk-full": "free up disk space",
+        "read-only": "make its directory writable",
+        "permission": "grant its user write access to its directory",
         "nodes-conf-unsaved": DISK_ADVICE,
-        "foreign-files": "give it the server and the modules that wrote them",
-        "nodes-conf": "move its `nodes.conf` away, so that it returns with a new node id",
-        UNREADABLE_DATA: "if another node has taken over, move its data files away; otherwise repair them",
+        "foreign-files": "run it with the server and modules that wrote them",
+        "nodes-conf": "move its `nodes.conf` aside so that it restarts with a new node ID",
+        UNREADABLE_DATA: "if another node has taken over, move its data files aside; otherwise repair them",
     }.get(cause, log_hint(name))
 
 

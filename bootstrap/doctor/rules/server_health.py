@@ -36,7 +36,7 @@ def check_repl_timeouts(evidence: Evidence) -> Iterator[Finding]:
         if 0 < timeout < period:
             message = f"drops its link after {timeout} s without writes, but {primary} pings it only every {period} s"
             action = Configure(
-                "allow more time",
+                "increase the timeout",
                 key,
                 str(max(DEFAULT_REPL_TIMEOUT, 2 * period)),
                 evidence.nodes_with_same_setting(name, key),
@@ -55,7 +55,7 @@ def check_replica_auth(evidence: Evidence, replica: str, primary: str, lines: tu
     # Case 1: the replica's user may not replicate.
     user = evidence.denied_replicas.get(replica) or _find_denied_user(log)
     if primary and user:
-        message = f"does not allow the user {user} to replicate, and {replica} logs in as that one"
+        message = f"does not allow user {user} to replicate, but {replica} authenticates as that user"
         allow = evidence.config_command(
             f"ACL SETUSER {user} +psync +replconf +ping", nodes=nodes_with_same_acl(evidence, primary, user)
         )
@@ -65,18 +65,18 @@ def check_replica_auth(evidence: Evidence, replica: str, primary: str, lines: tu
     # Case 2: the primary does not have this user.
     if failure == "no-user":
         user = evidence.details.get(replica, NodeDetails()).settings.get("masteruser", "USER")
-        message = f"has no user {user} who may log in, but {replica} logs in as that one"
+        message = f"has no enabled user {user}, but {replica} authenticates as that user"
         nodes = nodes_with_same_acl(evidence, primary, user)
         add = evidence.config_command(
             f"ACL SETUSER {user} on +psync +replconf +ping", nodes=nodes, raw_arg="'>'<PASSWORD>"
         )
-        repair = f"add it, with the `masterauth` of {replica} for <PASSWORD>: {add}"
+        repair = f"add it, with the `masterauth` of {replica} as <PASSWORD>: {add}"
         return Finding(primary, "replica-forbidden", message, repair, "ACL", lines)
 
     # Case 3: the replica has a password, but the primary needs none.
     its_primary = f"its primary {primary}".rstrip()
     if failure == "needless" or AUTH_NOT_CONFIGURED in log:
-        message = f"has a password for {its_primary}, which needs none"
+        message = f"has a password for {its_primary}, which does not require one"
         remove = evidence.config_command(
             "CONFIG SET masterauth", "", nodes=_nodes_with_same_masteruser(evidence, replica)
         )
@@ -85,7 +85,7 @@ def check_replica_auth(evidence: Evidence, replica: str, primary: str, lines: tu
     # Case 4: the password is wrong or missing.
     if failure == "refused" or "AUTH" in log:
         repair = _masterauth_advice(evidence, replica, primary)
-        return Finding(replica, "replica-login", f"cannot log in to {its_primary}", repair, "masterauth", lines)
+        return Finding(replica, "replica-login", f"cannot authenticate to {its_primary}", repair, "masterauth", lines)
     return None
 
 
@@ -103,8 +103,8 @@ def _masterauth_advice(evidence: Evidence, replica: str, primary: str) -> str:
         evidence.config_command, "CONFIG SET masterauth", nodes=_nodes_with_same_masteruser(evidence, replica)
     )
     if credentials.password is not None and evidence.user == (evidence.setting(replica, "masteruser") or DEFAULT_USER):
-        return f"give it the password of the cluster: {change(raw_arg=credentials.password_in_shell)}"
-    return f"give it the password of {primary or 'its primary'} for <PASSWORD>: {change(raw_arg='<PASSWORD>')}"
+        return f"configure it with the cluster password: {change(raw_arg=credentials.password_in_shell)}"
+    return f"set the password for {primary or 'its primary'} in place of <PASSWORD>: {change(raw_arg='<PASSWORD>')}"
 
 
 def _find_denied_user(log: str) -> str:
@@ -130,11 +130,11 @@ def _grep_log(evidence: Evidence, node: str, *markers: str) -> tuple[str, ...]:
 
 def check_persistence(evidence: Evidence) -> Iterator[Finding]:
     """Find servers that cannot write to disk. `check_refused_writes` reports those that refuse writes as a result."""
-    files = {"aof_last_write_status": "its append-only file", "rdb_last_bgsave_status": "a snapshot"}
+    files = {"aof_last_write_status": "its AOF", "rdb_last_bgsave_status": "a snapshot"}
     for name, details in evidence.details.items():
         failing = {status: label for status, label in files.items() if details.info.get(status, "ok") != "ok"}
         if failing and not evidence.refusals.get(name, "").startswith("MISCONF"):
-            message = f"cannot write {listing(list(failing.values()))} to its disk"
+            message = f"cannot write {listing(list(failing.values()))} to disk"
             repair = SNAPSHOT_ADVICE if "rdb_last_bgsave_status" in failing else DISK_ADVICE
             lines = _grep_log(evidence, name, "fork: ", "No space left", "Read-only", "Permission denied", "rror")
             yield Finding(name, "cannot-save", message, repair, "dir", lines[-1:], "warning")
@@ -150,9 +150,9 @@ def check_versions(evidence: Evidence) -> Iterator[Finding]:
         by_version.setdefault(f"{view.flavor} {major}.{minor}", []).append(name)
         primary = nodes.get(names.get(view.primary or "", ""))
         if primary is not None and (major, minor) < primary.version[:2]:
-            message = "runs an older version than its primary, and may not understand the data that it receives"
+            message = "runs an older version than its primary, and may be unable to read the data it receives"
             repair = "upgrade replicas before their primaries"
-            line = f"{view.server}, and {names[primary.id]} is {primary.server}"
+            line = f"{view.server}, while {names[primary.id]} runs {primary.server}"
             level: Level = "warning" if view.link == "up" else "error"
             yield Finding(name, "replica-older", message, repair, "version", (line,), level)
     if len(by_version) > 1:

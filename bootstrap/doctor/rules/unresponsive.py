@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, respondin
 
 REQUIRED_ACL_RULES = "+info +ping +config|get +cluster +function|list +setrange"
 
-CREDENTIALS_ADVICE = "give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD, and its user with --user"
+CREDENTIALS_ADVICE = "pass the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD, and its user with --user"
 
 
 def explain_poll_failure(evidence: Evidence, name: str, view: PollFailure) -> Finding:  # noqa: PLR0911 - one per code
@@ -35,17 +35,17 @@ def explain_poll_failure(evidence: Evidence, name: str, view: PollFailure) -> Fi
         case "garbage" | "unreachable" | "no-connection" | "login":
             return Finding(name, "silent", view.reason, log_hint(name), turn=evidence.phase_if_managed(Turn.START))
         case "no-answer":
-            message = "accepts connections, but does not answer in time"
-            repair = "see whether its process is frozen, busy, swapping or out of files (`ulimit -n`)"
+            message = "accepts connections but does not respond in time"
+            repair = "check whether its process is frozen, busy, swapping or out of file descriptors (`ulimit -n`)"
             repair += ", and whether a client has paused all others (`CLIENT PAUSE`)"
             finding = Finding(name, "no-answer", message, repair, evidence=(view.reason,))
             return evidence.restart_if_managed(finding, "also ends a `CLIENT PAUSE`")
         case "full":
-            repair = "close connections of other clients; no command can reach it before that"
-            finding = Finding(name, "maxclients", "accepts no more clients", repair, "maxclients", (view.reason,))
+            repair = "close some client connections; no command can reach it until then"
+            finding = Finding(name, "maxclients", "has reached its client limit", repair, "maxclients", (view.reason,))
             return evidence.restart_if_managed(finding, "restores its settings")
         case "tls":
-            repair = "write the TLS settings of the other nodes in its configuration file, and restart it"
+            repair = "copy the other nodes' TLS settings to its configuration file and restart it"
             finding = Finding(
                 name, "tls-one-side", "does not accept TLS connections", repair, "tls-port", (view.reason,)
             )
@@ -53,7 +53,7 @@ def explain_poll_failure(evidence: Evidence, name: str, view: PollFailure) -> Fi
 
 
 def report_acl_denied(evidence: Evidence, name: str, reason: str) -> Finding:
-    message = "the user may not run all commands that this tool needs"
+    message = "the user lacks permission for some commands that this tool needs"
     finding = Finding(name, "acl-forbidden", message, setting="ACL", evidence=(reason,))
     is_own_user = bool(evidence.cluster and not evidence.watcher)
     if is_own_user and not (evidence.may_persist_users or evidence.persistence_disabled):
@@ -63,13 +63,13 @@ def report_acl_denied(evidence: Evidence, name: str, reason: str) -> Finding:
     repair = f"allow them: {evidence.config_command(command, nodes=[name])}"
     if evidence.user != DEFAULT_USER and not is_own_user:
         admin = replace(evidence, credentials=replace(evidence.credentials, user="ADMIN", password_file=""))
-        repair = f"allow them, where ADMIN is a user who may run `ACL`: {admin.config_command(command, nodes=[name])}"
+        repair = f"allow them, where ADMIN is a user who can run `ACL`: {admin.config_command(command, nodes=[name])}"
     return replace(finding, repair=repair, needs=persist_users_actions(evidence))
 
 
 def report_protected_mode(evidence: Evidence, node: str, observed: str) -> Finding:
     message = "is in protected mode: it refuses clients and replicas on other machines"
-    repair = "write `requirepass` or, if only your machines can reach it, `protected-mode no` in its configuration file"
+    repair = "set `requirepass` or, if only your machines can reach it, `protected-mode no` in its configuration file"
     finding = Finding(node, "protected-mode", message, f"{repair}, and restart it", "protected-mode", (observed,))
     return evidence.restart_if_managed(finding, "restores its settings")
 
@@ -79,22 +79,22 @@ def report_bad_certificate(evidence: Evidence, node: str, observed: str) -> Find
     if "expired" in observed.lower():
         cause = "certificate-expired"
         message = "its certificate has expired"
-        repair = "install a new one, and restart the server, which reads it only then"
+        repair = "install a new one and restart the server to load it"
     elif "mismatch" in observed.lower():
         cause = "certificate-name"
         message = "its certificate is not valid for its address"
-        repair = "use a certificate that lists this address, too (subjectAltName)"
+        repair = "use a certificate that also lists this address (subjectAltName)"
     else:
         cause = "certificate-authority"
-        message = "its certificate is signed by an authority that is not trusted"
-        repair = "use certificates of one authority on all nodes, and name that authority with --tls-ca FILE"
+        message = "its certificate is signed by an untrusted CA"
+        repair = "use certificates from the same CA on all nodes, and specify that CA with --tls-ca FILE"
     finding = Finding(node, cause, message, repair, "tls-cert-file", (observed,))
     if not evidence.cluster:
         return finding
     caveat = "unless it is your own certificate, which `create` replaces with --tls-ca, --tls-cert and --tls-key"
     action: RepairAction = CompleteFormation(f"{caveat}, renew it")
     if cause != "certificate-expired":
-        restart = evidence.restart_action(node, "installs its certificate again")
+        restart = evidence.restart_action(node, "reinstalls its certificate")
         action = replace(restart, advice=f"{caveat}, {restart.advice}")
     return replace(finding, repair="", needs=(action,))
 

@@ -19,9 +19,9 @@ def check_user_consistency(evidence: Evidence) -> Iterator[Finding]:
         action = _sync_users_action(evidence)
     else:
         compare = evidence.call_command("ACL LIST")
-        action = ManualAction(f"compare them: {compare}; make them equal with `ACL SETUSER`{evidence.config_file_hint}")
+        action = ManualAction(f"compare them: {compare}; make them match with `ACL SETUSER`{evidence.config_file_hint}")
     lines = tuple(_describe_difference(name, evidence.users) for name in disputed)
-    message = f"the nodes do not have the same users: {listing(disputed, 10)}"
+    message = f"users differ between nodes: {listing(disputed, 10)}"
     yield Finding("", "users-differ", message, setting="ACL", evidence=lines, level="warning", needs=(action,))
 
 
@@ -34,7 +34,7 @@ def persist_users_actions(evidence: Evidence) -> tuple[RepairAction, ...]:
 
 def _sync_users_action(evidence: Evidence) -> RunCommand:
     node = representative_node(evidence.users)
-    return RunCommand(f"give all nodes the users of {node} for good", "set", ("--keep-users", "--node", node))
+    return RunCommand(f"permanently apply the users on {node} to all nodes", "set", ("--keep-users", "--node", node))
 
 
 def nodes_with_same_acl(evidence: Evidence, node: str, user: str) -> tuple[str, ...]:
@@ -54,4 +54,4 @@ def _describe_difference(name: str, by_node: Mapping[str, Users]) -> str:
         return f"{name} is missing on {listing(groups[None], 3)}"
     majority = max(groups.values(), key=len)
     others = [node for node in by_node if node not in majority]
-    return f"{name} has other passwords or permissions on {listing(others, 3)} than on {listing(majority, 3)}"
+    return f"{name} has different passwords or permissions on {listing(others, 3)} than on {listing(majority, 3)}"

@@ -59,8 +59,8 @@ class ClusterPlanner(Planner[Evidence]):
             self._add_manual_steps(Turn.FIRST, only_cause="folder-deleted")
             servers = listing(unsaved)
             raise RepairBlocked(
-                f"change nothing until the keys of {servers} are saved; afterwards end {servers} with SHUTDOWN NOSAVE,"
-                " and load the keys when the cluster is repaired"
+                f"change nothing until the keys on {servers} are saved; next, stop {servers} with SHUTDOWN NOSAVE,"
+                " and load the keys once the cluster is repaired"
             )
         super()._rescue_data()
 
@@ -87,7 +87,7 @@ class ClusterPlanner(Planner[Evidence]):
             done = {request.finding for request in requests}
             self._completions = [request for request in self._completions if request.finding not in done]
         else:
-            advice = "" if self._completions else "complete the cluster, and prove it"
+            advice = "" if self._completions else "finish forming the cluster and verify it"
             self._completions += [RequestedAction(CompleteFormation(advice), request.finding) for request in requests]
 
     def _start_stopped(self, requests: Sequence[RequestedAction[ReplaceDead]]) -> None:
@@ -111,10 +111,12 @@ class ClusterPlanner(Planner[Evidence]):
                 if not self._checks.may_switch_over(self._views):
                     raise RepairBlocked(f"{action.successor} has to take over, which needs a healthy cluster")
                 failover = self._evidence.cli_command("failover", action.successor)
-                self.steps.add(f"let {action.successor} take over, since it has the only keys: {failover}", requests)
+                self.steps.add(
+                    f"let {action.successor} take over, since it has the only copy of the keys: {failover}", requests
+                )
             self.steps.add_command(self._evidence.call_command("CLUSTER RESET SOFT", nodes=[action.node]), requests)
             self._completions += [
-                RequestedAction(CompleteFormation("fill the empty replica"), request.finding) for request in requests
+                RequestedAction(CompleteFormation("resync the empty replica"), request.finding) for request in requests
             ]
 
     def _completion_command(self, flags: Sequence[str]) -> str:
@@ -129,7 +131,7 @@ class ClusterPlanner(Planner[Evidence]):
         views = self._views
         nodes = responding_servers(views)
         if not self._evidence.cluster and conflicting_claims(nodes, responding_servers(self._evidence.previous_views)):
-            raise RepairBlocked("wait some seconds, until no two primaries claim the same slots")
+            raise RepairBlocked("wait a few seconds until no two primaries claim the same slots")
         if not nodes:
             return
         if any(finding.cause == "foreign-node" for finding in self.steps.findings):
@@ -140,9 +142,7 @@ class ClusterPlanner(Planner[Evidence]):
             # A single non-member server makes `form` object to the keys on all servers.
             faulty = [name for name in error.nodes if nodes[name].alone] or error.nodes
             reasons = listing([f"{name} {error.nodes[name]}" for name in faulty], 3, separator="; ")
-            raise RepairBlocked(
-                f"the cluster cannot be completed while {reasons}: change that, or leave the server out"
-            )
+            raise RepairBlocked(f"the cluster cannot be fully formed while {reasons}: fix that, or omit the server")
 
     def _target_layout(self) -> Layout:
         """Return the layout that the cluster will have once it is complete."""
@@ -167,14 +167,12 @@ class ClusterPlanner(Planner[Evidence]):
             self.steps.add(f"make {name} a replica of {primary}: {replicate}", requests)
         if moved:
             wait = self._evidence.cluster_command("wait")
-            self.steps.add(f"wait until the replicas have their new copies: {wait}", requests)
+            self.steps.add(f"wait until the replicas have resynced: {wait}", requests)
             self._is_verified = True
         colocated = [name for name, primary in after.items() if hosts[name] == hosts[primary]]
         unresolved = [request for request in requests if self.steps.findings[request.finding].node in colocated]
         if unresolved:
-            self.steps.add(
-                f"add a replica on another machine: none can take the place of {listing(colocated)}", unresolved
-            )
+            self.steps.add(f"add a replica on another machine: none can replace {listing(colocated)}", unresolved)
 
 
 def _primary_by_replica(layout: Layout) -> dict[str, str]:

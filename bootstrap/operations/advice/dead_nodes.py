@@ -67,12 +67,12 @@ class DeadNodePlanner:
             command = evidence.call_command("CLUSTER FAILOVER TAKEOVER", nodes=[node.successor])
         replica = responding_servers(evidence.views).get(node.successor)
         if replica is not None and replica.synced:
-            advice = f"let {node.successor} take over, and give up the writes that it has not received"
+            advice = f"let {node.successor} take over, and discard any writes it has not received"
         else:
-            advice = f"let {node.successor} take over, and give up the writes since its last start"
+            advice = f"let {node.successor} take over, and discard the writes since it last started"
         if self.steps:
             # The earlier takeovers may have given the cluster its majority back.
-            advice = f"unless it was elected meanwhile, {advice}"
+            advice = f"unless it has already been elected, {advice}"
         self.steps.append(f"{self._gone_clause([node])}{advice}: {command}")
         self.views = after_takeover(self.views, node.id, node.successor)
 
@@ -83,8 +83,8 @@ class DeadNodePlanner:
             return ""
         verb = "is" if len(names) == 1 else "are"
         if _is_minority(self.evidence.views):
-            return f"if {listing(names)} {verb} gone for good, and the network is not just split, "
-        return f"if {listing(names)} {verb} gone for good, "
+            return f"if {listing(names)} {verb} permanently gone and this is not just a network partition, "
+        return f"if {listing(names)} {verb} permanently gone, "
 
     def _try_remove(self, dead: Sequence[DeadNode]) -> bool:
         """Add a `remove-node` step if possible, and return whether it was added."""
@@ -114,9 +114,9 @@ class DeadNodePlanner:
         self.steps += [f"{corrupt_files_advice(self.evidence, name)}, {rerun}" for name in names]
         request = RemoveNodes(names, fewer_replicas=True, lose_data=True)
         if not self.preflight.may_remove(request, self.views):
-            self.blocker = f"`start` refuses the damaged files of {listing(names)}"
+            self.blocker = f"`start` rejects the damaged files of {listing(names)}"
             return
-        advice = f"only if that fails, delete {listing(names)} with all files{_loss_clause(corrupt)}"
+        advice = f"only if that fails, delete {listing(names)} including all files{_loss_clause(corrupt)}"
         self._add_removal(advice, request, corrupt)
         count = ("--count", str(len(names))) if len(names) > 1 else ()
         self.steps.append(
@@ -148,7 +148,9 @@ class DeadNodePlanner:
         for name, view in responding_servers(self.views).items():
             if view.myself.primary == node.id:
                 reset = self.evidence.call_command("CLUSTER RESET SOFT", nodes=[name])
-                self.steps.append(f"empty {name}, which still follows {node.label}, and has old keys: {reset}")
+                self.steps.append(
+                    f"reset {name}, which still replicates {node.label}, to discard its stale keys: {reset}"
+                )
                 self.views = after_reset(self.views, name)
 
     def _nodes_aware_of(self, node: DeadNode, dead: Sequence[DeadNode]) -> list[str]:
@@ -177,7 +179,7 @@ class DeadNodePlanner:
         meet = self.evidence.call_command(
             *Meet(member, name, address, nodes[name].myself.bus_port).command, nodes=[member]
         )
-        self.steps.append(f"introduce {name} with its keys: {meet}")
+        self.steps.append(f"add {name} to the cluster with its keys: {meet}")
         self.views = after_meet(self.views, member, name)
 
     def _add_flush_step(self, name: str) -> None:
@@ -187,11 +189,11 @@ class DeadNodePlanner:
         owned = sum(nodes[node].key_count for node in owners)
         keys = plural(server.key_count, "key")
         if server.key_count > _STALE_FACTOR * owned:
-            self.blocker = f"{name} has {keys}, and the nodes that own their slots only {owned}: decide which count"
+            self.blocker = f"{name} has {keys}, but the owners of those slots have only {owned}: decide which to keep"
             return
         flush = self.evidence.call_command("FLUSHALL", nodes=[name])
         reset = self.evidence.call_command("CLUSTER RESET SOFT", nodes=[name])
-        self.steps.append(f"delete the {keys} of {name}, an old copy of {listing(owners)}: {flush}, then {reset}")
+        self.steps.append(f"delete the {keys} on {name}, a stale copy of {listing(owners)}: {flush}, then {reset}")
         self.views = after_reset(self.views, name)
 
 
@@ -199,7 +201,7 @@ def _loss_clause(dead: Sequence[DeadNode]) -> str:
     slots = expand(pair for node in dead if node.loses_keys for pair in node.slots)
     if not slots:
         return ""
-    return f", and give up the keys of {slots_text(slots)}, which no other node has"
+    return f", and discard the keys in {slots_text(slots)}, which no other node has"
 
 
 def _is_minority(views: Views) -> bool:

@@ -146,7 +146,7 @@ def _collapse_interrupted_creation(findings: Sequence[Finding]) -> tuple[Finding
     others = [finding for finding in findings if finding.cause not in ("server-stopped", "server-missing")]
     if len(others) == len(findings):
         return tuple(findings)
-    message = "no server has files: the creation was interrupted, or they were deleted"
+    message = "no server has any files: creation was interrupted, or the files were deleted"
     return (Finding("", "unfinished", message, needs=(CompleteFormation("start them empty"),)), *others)
 
 
@@ -156,7 +156,7 @@ def _report_open_nodes(deployment: Deployment, evidence: Evidence, nodes: Sequen
     if evidence.supports_commands:
         advice = require_auth_hint(deployment)
     else:
-        advice = f"switch that user off: {evidence.config_command('ACL SETUSER default off', nodes=nodes)}"
+        advice = f"disable that user: {evidence.config_command('ACL SETUSER default off', nodes=nodes)}"
     actions = (ManualAction(advice, Turn.GROW),)
     return (
         Finding(
@@ -178,7 +178,7 @@ def _check_open_sentinels(deployment: Deployment) -> tuple[Finding, ...]:
     warning = describe_open_sentinels(deployment.spec, deployment.record.announcement)
     if not warning:
         return ()
-    advice = f"give them the servers' password, which their clients then need: {sentinel_auth_command(deployment.name)}"
+    advice = f"set the servers' password on them and in their clients: {sentinel_auth_command(deployment.name)}"
     return (Finding("", "open-sentinels", warning, level="warning", needs=(ManualAction(advice, Turn.GROW),)),)
 
 
@@ -218,7 +218,7 @@ def _with_pending_state(findings: Sequence[Finding], state: ClusterState) -> tup
             actions = (ManualAction(pending.hint, Turn.GROW),)
             unfinished.append(Finding("", "unfinished", pending.message, level="warning", needs=actions))
         if pending.condition in (Condition.RESHAPING, Condition.UPGRADING):
-            finish = CompleteFormation("unless that command is still at work, finish it")
+            finish = CompleteFormation("unless that command is still running, finish it")
             unfinished.append(Finding("", "unfinished", pending.message, level="warning", needs=(finish,)))
             # The temporary settings belong to the interrupted command.
             findings = [finding for finding in findings if finding.cause != "formation-settings"]

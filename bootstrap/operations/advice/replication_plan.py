@@ -43,7 +43,9 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
             self.steps.add(f"start the other nodes again: {self._completion_command(())}", requests)
         if demotes_primary:
             # The other repairs assume the old roles, and some would restore them.
-            raise RepairBlocked("leave the rest until all nodes have their new roles, which takes some seconds")
+            raise RepairBlocked(
+                "postpone the other repairs until all nodes have their new roles, which takes a few seconds"
+            )
 
     def _replace_nodes(self) -> None:
         """Plan `failover` after the repairs that it needs. A stopped managed primary is harmless until `start`."""
@@ -72,7 +74,7 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
             commands.append(evidence.node_command("start", [action.node]))
         elif successor.follows is None:
             commands.append(
-                f"make it a replica of no server with {evidence.call_command(*REPLICAOF_NOWHERE, nodes=[action.node])}"
+                f"make it a detached replica with {evidence.call_command(*REPLICAOF_NOWHERE, nodes=[action.node])}"
             )
         commands.append(evidence.cli_command("failover", action.node))
         self.steps.add_command(", then ".join(commands), requests)
@@ -89,13 +91,13 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
         hold = f"leave {action.old_primary} as it is for now"
         if has_unknown_sentinels(evidence):
             raise RepairBlocked(
-                f"{hold}: further Sentinels watch these servers, and would undo a promotion; stop them, or add their"
+                f"{hold}: other Sentinels monitor these servers and would undo a promotion; stop them, or add their"
                 " addresses to the next command"
             )
         if evidence.sentinel_access.get(action.node, SentinelAccess()).refuses_replicaof:
             raise RepairBlocked(
-                f"{hold}: {action.node} has to take over, but refuses REPLICAOF; pass a user who may run it"
-                " with --user, or promote it under the new name of that command"
+                f"{hold}: {action.node} has to take over, but rejects REPLICAOF; pass a user who can run it"
+                " with --user, or promote it with the renamed command"
             )
 
     def _promote_external(self, requests: Sequence[RequestedAction[Promote]]) -> None:
@@ -110,7 +112,7 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
         if any(view.quorum > len(evidence.sentinels) for view in evidence.responding_sentinels.values()):
             known = listing(evidence.sentinels)
             self.steps.add(
-                f"if there are other Sentinels than {known}, stop here, and pass their addresses, too", requests
+                f"if there are Sentinels other than {known}, stop here and also pass their addresses", requests
             )
         commands = (
             sentinel_remove_commands(evidence, sentinels),
@@ -123,7 +125,7 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
             self.steps.add(f"if {successor} has taken over, make the other servers its replicas: {replicaof}", requests)
         if sentinels:
             monitor = sentinel_monitor_commands(evidence, sentinels, successor)
-            self.steps.add(f"if {successor} has taken over, let the Sentinels watch it: {monitor}", requests)
+            self.steps.add(f"if {successor} has taken over, make the Sentinels monitor it: {monitor}", requests)
         self._reconfigure_unresponsive(requests)
 
     def _reconfigure_unresponsive(self, requests: Sequence[RequestedAction[Promote]]) -> None:
@@ -140,15 +142,15 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
         if sentinels:
             # A Sentinel that lists its primary as a replica, too, makes that server replicate itself.
             change = (
-                f"write {addr.host} {addr.port} into the line `sentinel monitor` of {sentinels}, and delete the lines"
-                " `sentinel known-replica` there"
+                f"set {addr.host} {addr.port} in the `sentinel monitor` line of {sentinels} and delete the"
+                " `sentinel known-replica` lines"
             )
-            self.steps.add(f"if {successor} has taken over, {change}, before the next start", requests)
+            self.steps.add(f"if {successor} has taken over, {change} before the next start", requests)
 
     def _reassign_replicas(self) -> None:
         requests = self.steps.requests_for(Promote)
         if requests and not self._evidence.cluster:
-            advice = "check the result with all addresses, since the Sentinels have forgotten replicas without a link"
+            advice = "check the result with all addresses, since the Sentinels have forgotten disconnected replicas"
             self.steps.add(f"{advice}: {self._evidence.doctor_command}", requests)
 
     def _completion_command(self, flags: Sequence[str]) -> str:
@@ -158,6 +160,6 @@ class ReplicationPlanner(Planner[ReplicationEvidence]):
         remaining = [name for name in self._evidence.without_directory if name not in restarting]
         if remaining:
             raise RepairBlocked(
-                f"leave the rest for now, since `start` refuses while {listing(remaining)} has no directory"
+                f"postpone the other repairs, since `start` will not run while {listing(remaining)} has no directory"
             )
         return super()._completion_command(flags)

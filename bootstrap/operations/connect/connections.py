@@ -50,7 +50,7 @@ class Connections:
             if applied.get(name) != setup:
                 reply = await self._exchange(address, setup)
                 if isinstance(reply, ServerError):
-                    raise NodeFailed(f"{self.name_of(address)} refused `{name}`: {reply}", code="refused")
+                    raise NodeFailed(f"{self.name_of(address)} rejected `{name}`: {reply}", code="refused")
                 applied[name] = setup
         reply = await self._exchange(address, command)
         name = routing.match_command(command, routing.CONNECTION_SETUP)
@@ -98,5 +98,5 @@ class Connections:
             elif error.code == "login-failed":
                 error.cli_hint = "pass the password with --password-file, and its user with --user"
             elif "certificate" in error.message:
-                error.cli_hint = "pass the certificate of its CA with --tls-ca FILE"
+                error.cli_hint = "pass its CA certificate with --tls-ca FILE"
             raise error.with_node(self.name_of(address)) from error

@@ -125,7 +125,9 @@ class Session:
         node = self._transaction or self._watching
         if node and not self._connections.is_open(node):
             name = self._connections.name_of(node)
-            raise Unreachable(f"{name} closed the connection, which ended the transaction", hint="begin it again")
+            raise Unreachable(
+                f"{name} closed the connection, which aborted the transaction", hint="retry the transaction"
+            )
 
     async def _disconnect(self) -> None:
         self._transaction = None
@@ -208,7 +210,7 @@ class Session:
         if isinstance(slots, ServerError):
             if len(connections.deployment.nodes) == 1:
                 return [node]  # an external server without cluster mode
-            message = f"{connections.name_of(node)} refused `CLUSTER SLOTS`: {slots}"
+            message = f"{connections.name_of(node)} rejected `CLUSTER SLOTS`: {slots}"
             raise NodeFailed(message, code="refused", hint="choose one node with --node")
         return [await connections.resolve(owner, node) for owner in routing.parse_slot_owners(slots)] or [node]
 
@@ -242,7 +244,7 @@ class Session:
         if name == b"WATCH":
             if self._watching not in (None, node):
                 hint = "watch keys with the same hash tag, such as {user1}:a and {user1}:b"
-                raise UsageError("the watched keys are on different nodes, so none is watched now", hint=hint)
+                raise UsageError("the watched keys are on different nodes, so all keys were unwatched", hint=hint)
             self._watching = node
         elif name == b"MULTI":
             self._transaction = node
@@ -266,7 +268,7 @@ class Session:
             node = await self._redirect(node, redirection)
             refusal = await connections.request(node, [b"MULTI"])
             if isinstance(refusal, ServerError):
-                raise NodeFailed(f"{connections.name_of(node)} refused `MULTI`: {refusal}", code="refused")
+                raise NodeFailed(f"{connections.name_of(node)} rejected `MULTI`: {refusal}", code="refused")
             self._transaction = node
             reply = await connections.request(node, command)
         self._can_move_transaction = False

@@ -72,23 +72,23 @@ async def announce(
 def _check_ports(record: Record, ports: Sequence[int], server: ServerInfo) -> None:
     if record.network is not None:
         raise UsageError(
-            "the nodes run in containers of their own, whose ports are the same inside and outside",
+            "each node runs in its own container, with the same ports inside and outside",
             code="announce-impossible",
             hint=f"see their addresses: `valkey-bootstrap status {record.name} -v`",
         )
     node_ports = [node.port for node in record.nodes]
     if len(ports) != len(node_ports):
         raise UsageError(
-            f"{plural(len(ports), 'port')} given for {plural(len(node_ports), 'node')}",
-            hint=f"the nodes use the ports {' '.join(map(str, node_ports))}: "
-            "give the published port of each, in this order",
+            f"{plural(len(ports), 'port')} specified for {plural(len(node_ports), 'node')}",
+            hint=f"the nodes use ports {' '.join(map(str, node_ports))}: "
+            "pass the published port for each, in this order",
         )
     if list(ports) != node_ports and not server.has(client_port_setting(tls=False)):
         port_range = f"{node_ports[0]}-{node_ports[-1]}"
         raise UsageError(
-            f"{server} cannot send clients to other ports than its own: that needs Valkey 9.0",
+            f"{server} cannot redirect clients to ports other than its own: that requires Valkey 9.0",
             code="announce-impossible",
-            hint=f"publish the same ports as inside: `docker run -p {port_range}:{port_range}`",
+            hint=f"publish the ports unchanged: `docker run -p {port_range}:{port_range}`",
         )
 
 
@@ -123,7 +123,7 @@ async def _apply_addresses(plan: Plan, clients: Clients, reporter: Reporter, tim
     if not result.missing:
         return result.views
     raise NotConverged(
-        f"some nodes still send clients to the old addresses after {timeout:g} s",
+        f"some nodes still redirect clients to the old addresses after {timeout:g} s",
         nodes=address_issues(result.views).by_node(),
         hint=f"see what is wrong: `valkey-bootstrap doctor {plan.name}`",
     )

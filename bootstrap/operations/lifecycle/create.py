@@ -135,7 +135,7 @@ async def create_locked(
     """Implement `create`. The caller must hold the cluster's lock."""
     record = await find_record(spec.name, runtime)
     if record is not None and record.orphan and options.owner is not None:
-        reporter.emit("note.made", message=f'replacing the cluster "{spec.name}" of a program that was killed')
+        reporter.emit("note.made", message=f'replacing the cluster "{spec.name}" left behind by a killed process')
         await delete_locked(runtime, spec.name)
         record = None
     creator = _ClusterCreator(spec, access, runtime, reporter, options, Deadline.after(options.timeout))
@@ -250,7 +250,7 @@ class _ClusterCreator:
                         raise
                     # The next survey may miss them again: it cannot see all processes on the engine's host.
                     busy_ports |= error.ports
-                self.reporter.emit("note.made", message=f"{error.message}: taking another one")
+                self.reporter.emit("note.made", message=f"{error.message}: trying another port")
         # The error of the last attempt propagates to the user.
         return await self.run(ctx, busy_ports)
 
@@ -286,7 +286,7 @@ class _ClusterCreator:
             return None
         if not (fresh or partly_loaded):
             load_command = f"`valkey-bootstrap load SOURCE -c {plan.name}`"
-            message = f"the cluster exists, and keeps its data; to add some: {load_command}"
+            message = f"the cluster already exists and keeps its data; to load more: {load_command}"
             self.reporter.emit("note.made", message=message, important=True)
             return None
         from valkey_bootstrap.operations.lifecycle.seed_data import read_seed_data
@@ -297,9 +297,9 @@ class _ClusterCreator:
             if self.spec.allow_eviction:
                 reset_command += " --allow-eviction"
             raise Conflict(
-                f'some commands for the data of "{plan.name}" may have run, and must not be repeated',
+                f'some seed data commands for "{plan.name}" may have already run and must not be repeated',
                 code="unfinished",
-                hint=f"delete its keys, and load the data anew: `{reset_command}`",
+                hint=f"delete its keys and reload the data: `{reset_command}`",
             )
         return data
 

@@ -40,7 +40,7 @@ async def delete_locked(runtime: Runtime, name: str) -> bool:
         raise NodeFailed(
             f'parts of "{name}" could not be removed: {listing(leftovers)}',
             code="left-behind",
-            hint=f"try again: `valkey-bootstrap delete {name}`; or remove them by hand",
+            hint=f"try again: `valkey-bootstrap delete {name}`; or remove them manually",
         )
     return existed
 

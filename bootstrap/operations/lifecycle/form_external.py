@@ -43,7 +43,7 @@ def plan_form(targets: Sequence[ServerAddress], replicas: int | None) -> Plan:
     members = [(external_addresses(target.address, target.address.host), target.failure_domain) for target in targets]
     assumed = ServerInfo("valkey", ASSUMED_SERVER, "")
     plan = build_external_plan(members, replicas, assumed, shard_of=_shard_indexes(targets))
-    assumptions = ("every server is empty and in cluster mode; none was asked", *_machine_assumptions(targets))
+    assumptions = ("every server is empty and in cluster mode; none was queried", *_machine_assumptions(targets))
     return replace(plan, assumptions=assumptions)
 
 
@@ -71,7 +71,7 @@ async def form(
     async with open_clients(access.connect, addresses) as clients:
         if wait:
             await _await_servers(clients, reporter, deadline)
-        with reporter.phase("survey", "Asking the servers", "Asked the servers", total=len(addresses)):
+        with reporter.phase("survey", "Querying the servers", "Queried the servers", total=len(addresses)):
             plan, exists = await _plan_from_servers(targets, clients, replicas, deadline, access)
         report_plan(plan, reporter, exists=exists)
         loopback_warning = _loopback_warning(plan)
@@ -128,8 +128,8 @@ def _form_command(targets: Sequence[ServerAddress], plan: Plan) -> str:
 async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadline) -> None:
     """Wait until every server resolves and responds. Other problems are left to `_plan_from_servers`."""
     total = len(clients.names)
-    absent = dict.fromkeys(clients.names, "does not answer")
-    with reporter.phase("appear", "Waiting for the servers", "All servers are there", total=total) as phase:
+    absent = dict.fromkeys(clients.names, "does not respond")
+    with reporter.phase("appear", "Waiting for the servers", "All servers are up", total=total) as phase:
         with anyio.move_on_after(deadline.remaining):
             while True:
                 failures = {
@@ -144,7 +144,7 @@ async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadlin
                 phase.progress(total - len(absent), f"{name} {reason}")
                 await anyio.sleep(_WAIT_POLL_SECONDS)
         raise NodeFailed(
-            f"{listing(list(absent), 3)} did not appear within {deadline.seconds:g} s",
+            f"{listing(list(absent), 3)} did not come up within {deadline.seconds:g} s",
             code="unreachable",
             nodes=absent,
             hint="start the servers, correct the addresses, or wait longer with --timeout",
@@ -187,7 +187,7 @@ async def _plan_from_servers(
 
 def _describe_pending_handshake(views: Views) -> str:
     meeting = any(peer.handshake for view in responding_servers(views).values() for peer in view.peers.values())
-    return "servers are still meeting" if meeting else ""
+    return "handshakes are still in progress" if meeting else ""
 
 
 def _machine_assumptions(targets: Sequence[ServerAddress]) -> tuple[str, ...]:
@@ -195,9 +195,7 @@ def _machine_assumptions(targets: Sequence[ServerAddress]) -> tuple[str, ...]:
     undeclared = sorted({target.address.host for target in targets if not target.machine})
     if len(undeclared) < 2:
         return ()
-    return (
-        f"each address counts as one machine ({listing(undeclared, 3)}); write HOST:PORT@MACHINE/ZONE to group them",
-    )
+    return (f"each address counts as one machine ({listing(undeclared, 3)}); use HOST:PORT@MACHINE/ZONE to group them",)
 
 
 def _loopback_warning(plan: Plan) -> str:
@@ -206,8 +204,8 @@ def _loopback_warning(plan: Plan) -> str:
         specified = node.addresses.host
         resolved = node.addresses.meet
         if resolved.loopback and not specified.loopback:
-            cause = f"{specified.host} is {resolved.host} on this machine"
-            return f"{cause}, so clients on other machines cannot use the cluster; to change that, give its IP address"
+            cause = f"{specified.host} resolves to {resolved.host} on this machine"
+            return f"{cause}, so clients on other machines cannot use the cluster; pass its IP address instead"
     return ""
 
 
@@ -249,4 +247,4 @@ def _oldest_server(views: Views) -> ServerInfo:
 
 def _reject_duplicates(targets: Sequence[ServerAddress]) -> tuple[Rejection, ...]:
     names = [str(target.address) for target in targets]
-    return tuple(Rejection(name, "twice", "is given twice") for name in dict.fromkeys(names) if names.count(name) > 1)
+    return tuple(Rejection(name, "twice", "is listed twice") for name in dict.fromkeys(names) if names.count(name) > 1)

@@ -110,7 +110,7 @@ async def _preview_deletion(ctx: ManagedContext) -> list[PreviewStep]:
     steps = []
     for name in ctx.deployment.addresses:
         if name not in nodes:
-            steps.append(PreviewStep(name, "bring it back, and delete its keys"))
+            steps.append(PreviewStep(name, "recover it and delete its keys"))
         elif nodes[name].slots:
             steps.append(PreviewStep(name, f"delete {plural(nodes[name].key_count, 'key')}"))
     return steps
@@ -137,7 +137,7 @@ async def _check_if_possible(ctx: ManagedContext, check: _CommandCheck) -> None:
     with suppress(Unreachable):
         if await check(await ctx.clients.only(ctx.running).poll_with_retries()):
             return
-    ctx.reporter.warn("no server answers, so none has checked the commands")
+    ctx.reporter.warn("no server responds, so the commands were not validated")
 
 
 async def _recover_and_check(ctx: ManagedContext, check: _CommandCheck) -> None:
@@ -162,9 +162,9 @@ async def _recover_and_check(ctx: ManagedContext, check: _CommandCheck) -> None:
             checked = await check_on([name])
     if not checked:
         raise NodeFailed(
-            "no server answers, so none can check the commands of the data; nothing was deleted",
+            "no server responds, so the seed data commands cannot be validated; nothing was deleted",
             code="no-answer",
-            hint=f"give up the keys with `valkey-bootstrap reset {cluster.name} --empty`, and then reset again",
+            hint=f"discard the keys with `valkey-bootstrap reset {cluster.name} --empty`, then reset again",
         )
 
 
@@ -187,7 +187,7 @@ async def _load_seed_data(
     try:
         await load_data(cluster, data, reporter, options)
     except NodeFailed as error:
-        error.cli_hint = f"the keys from before the reset are deleted; {error.cli_hint}"
+        error.cli_hint = f"the previous keys have already been deleted; {error.cli_hint}"
         raise
     sources.was_loaded = True
 
@@ -295,5 +295,5 @@ def _find_lagging_replicas(replica_counts: Mapping[str, int], replies: Mapping[s
         results = replies[name]
         assert isinstance(results, (list, tuple))
         if replicas and not isinstance(results[-1], ServerError) and results[-1] < replicas:
-            lagging[name] = f"{results[-1]} of {plural(replicas, 'replica')} did"
+            lagging[name] = f"{results[-1]} of {plural(replicas, 'replica')} confirmed"
     return lagging

@@ -95,7 +95,7 @@ async def _roll_back(runtime: Runtime, name: str, reporter: Reporter, error: Bas
     if isinstance(error, BootstrapError) and _CLUSTER_COMMAND.search(error.cli_hint):
         # The hint names a command for the cluster, which is gone now.
         if log_dir:
-            error.cli_hint = f"see the logs of its servers in {log_dir}"
+            error.cli_hint = f"see the server logs in {log_dir}"
         else:
             error.cli_hint = "add --retain to keep the servers"
     reporter.emit_safely("rollback.finished", left=tuple(leftovers), logs=log_dir)

@@ -21,12 +21,12 @@ _PIPE = re.compile(r"-$|/proc/\d+/fd/|/dev/fd/")
 def recorded_sources(record: Record) -> tuple[str, ...]:
     """Return the sources that a cluster was created from. Raises `UsageError` if they cannot be read again."""
     if record.sources is None:
-        message = f'an older version has stored "{record.name}", and has not noted which data it was created from'
+        message = f'"{record.name}" was stored by an older version, which did not record its seed data'
     elif any(map(_PIPE.match, record.sources)):
         message = f'"{record.name}" was created from a pipe, which cannot be read again'
     else:
         return record.sources
-    raise UsageError(message, code="unknown-sources", hint="name the data by `from_`, or none by `from_=()`")
+    raise UsageError(message, code="unknown-sources", hint="pass the data with `from_`, or `from_=()` for no data")
 
 
 async def read_seed_data(

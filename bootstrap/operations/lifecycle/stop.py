@@ -25,6 +25,6 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
         await rewrite_deleted_aof(ctx)
         await warn_of_unsaved_changes(ctx, ctx.clients.only(running), restarts=False)
         if running and deployment.saves_nothing:
-            reporter.warn("these servers save nothing: keys that no running replica has are lost")
+            reporter.warn("persistence is disabled: keys are lost unless a running replica has them")
         await stop_nodes(ctx, running)
         return tuple(running)

@@ -42,6 +42,7 @@ class Answer:
     error: str = ""
 
     def as_dict(self) -> dict[str, Any]:
+        """Return the JSON form."""
         return {"name": self.node, "role": self.role, "reply": self.reply, "error": self.error or None}
 
 
@@ -60,7 +61,7 @@ async def call(
     """
     if not command:
         hint = f"put the command at the end: `valkey-bootstrap call -c {deployment.name} PING`"
-        raise UsageError("the command for the nodes is missing", hint=hint)
+        raise UsageError("no command specified", hint=hint)
     deployment = await deployment.refreshed()
     async with deployment.all_clients() as clients:
         views = await clients.poll()

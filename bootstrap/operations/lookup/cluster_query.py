@@ -123,8 +123,8 @@ def choose_cluster(
             name for name in names if any(_matches_any_index(node, sentinel_name(name, 0)) for node in query.nodes)
         ]
     if len(owners) > 1:
-        message = f"these are nodes of different clusters: {listing(query.nodes)}"
-        raise UsageError(message, hint="name nodes of one cluster")
+        message = f"these nodes belong to different clusters: {listing(query.nodes)}"
+        raise UsageError(message, hint="specify nodes from a single cluster")
     if owners:
         return owners[0]
     addresses = tuple(filter(is_address, query.nodes))
@@ -153,19 +153,19 @@ def choose_cluster(
 
 def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: bool) -> UsageError:
     if argv and argv[0] not in OPTIONAL_NODE_COMMANDS and not has_other_nodes:
-        hint = f"name a node: `valkey-bootstrap status {name}` lists them"
+        hint = f"specify a node: `valkey-bootstrap status {name}` lists them"
     else:
         suggestion = f"-c {name}"
         if name in argv:
             suggestion = with_arg_replaced(argv, name, "-c", name)
-        hint = f"for the cluster use {suggestion.replace(' --node -c ', ' -c ')}"
+        hint = f"to select the cluster, use {suggestion.replace(' --node -c ', ' -c ')}"
     return UsageError(f'"{name}" is a cluster, not a node', code="no-such-node", hint=hint)
 
 
 def _ambiguous_cluster_error(argv: Sequence[str], names: Sequence[str]) -> UsageError:
-    hint = "say which one by its name"
+    hint = "specify one by name"
     if argv:
-        hint = f"say which one: {with_option(argv, '-c', 'NAME')}"
+        hint = f"specify one: {with_option(argv, '-c', 'NAME')}"
     return UsageError(f"there are {len(names)} clusters: {listing(names)}", code="which-cluster", hint=hint)
 
 
@@ -179,7 +179,7 @@ def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> Usag
 
 def _no_cluster_hint(query: ClusterQuery, known: Sequence[KnownCluster]) -> str:
     if query.argv[:1] == ("cli",) and query.name.isupper():
-        return "leave out -c: here it names the cluster, and `cli` always follows redirections"
+        return "omit -c: here it selects the cluster, and `cli` always follows redirections"
     if not known:
         return "create one: `valkey-bootstrap --nodes 6 --replicas 1`"
     owner = next((cluster.name for cluster in known if cluster.has_node(query.name)), "")
@@ -226,7 +226,7 @@ def misplaced_cluster_error(argv: Sequence[str], name: str) -> UsageError:
     """Return the error for a cluster name where a command expects other arguments, as in ``call shop DBSIZE``."""
     index = argv.index(name)
     suggestion = with_option((*argv[:index], *argv[index + 1 :]), "-c", name)
-    return UsageError(f'the cluster "{name}" needs its flag: -c {name}', hint=f"use {suggestion}")
+    return UsageError(f'the cluster "{name}" must be passed with a flag: -c {name}', hint=f"use {suggestion}")
 
 
 def with_arg_replaced(argv: Sequence[str], arg: str, *replacement: str) -> str:
@@ -267,5 +267,5 @@ def missing_node_error(nodes: Sequence[Node], flag: str = "") -> UsageError:
     Args:
         flag: the flag that takes the node, or "" for a positional argument.
     """
-    message = f"{flag} is missing" if flag else "no node is given"
+    message = f"{flag} is missing" if flag else "no node specified"
     return UsageError(message, hint=f"nodes: {listing([node.name for node in nodes], limit=12)}")

@@ -39,16 +39,16 @@ class _ErrorAdvice(NamedTuple):
 
 _ADVICE: Mapping[str, _ErrorAdvice] = {
     # Keyed by the `PollFailure.code` of a node that could not be queried.
-    "login": _ErrorAdvice(code="login-failed", hint="give the password with --password-file"),
+    "login": _ErrorAdvice(code="login-failed", hint="pass the password with --password-file"),
     "certificate": _ErrorAdvice(
         code="certificate",
-        hint="give the certificate of its authority with --tls-ca FILE, and connect to an address that it is valid for;"
+        hint="pass its CA certificate with --tls-ca FILE, and connect to an address that its certificate covers;"
         f" {CA_ONLY_HINT}",
     ),
-    "tls": _ErrorAdvice(code="tls", hint="leave out --tls, or give the server's TLS port"),
+    "tls": _ErrorAdvice(code="tls", hint="omit --tls, or use the server's TLS port"),
     "unreachable": _ErrorAdvice(
         code="unreachable",
-        hint="give an address at which a running node listens (see its `bind` setting); "
+        hint="use an address that a running node listens on (see its `bind` setting); "
         "if the cluster uses TLS, add --tls",
     ),
 }
@@ -63,7 +63,7 @@ def bus_port_hint(seed: Address, reason: str) -> str:
         return ""
     port = seed.port - BUS_OFFSET
     return (
-        f"{seed.port} may be a bus port, which is only for other nodes; give the node's data port: {seed.host}:{port}"
+        f"{seed.port} may be a cluster bus port, which is not for clients; use the node's data port: {seed.host}:{port}"
     )
 
 
@@ -120,10 +120,10 @@ def _hint_for_sentinels(views: Views) -> str:
     """Return a suffix for the doctor's hint. A node that cannot be queried could be a Sentinel."""
     codes = {view.code for view in views.values() if isinstance(view, PollFailure)}
     if "login" in codes:
-        return "; for a Sentinel, that may be another one than the servers have"
+        return "; a Sentinel's password may differ from the server password"
     if "no-answer" in codes:
         return (
-            "; a Sentinel stalls like this if its log says `Failed to resolve hostname`: start the container with that"
+            "; a Sentinel stalls like this if its log shows `Failed to resolve hostname`: start the container with that"
             " name, and give all nodes fixed IP addresses"
         )
     return ""
@@ -206,7 +206,7 @@ def _unreachable_error(views: Views, seeds: Sequence[Address], access: Access) -
     if _has_server_faults(views) and codes.isdisjoint(_ADVICE):
         doctor = shlex.join(["valkey-bootstrap", "doctor", *map(str, seeds), *access.credentials.flags])
         hint = f"see how to repair it: `{doctor}`"
-    message = "none of the given servers answers as a node of a cluster"
+    message = "none of the specified servers responds as a cluster node"
     if len(reasons) == 1:
         message = f"{name} {reason}"
     return Unreachable(

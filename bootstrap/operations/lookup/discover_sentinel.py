@@ -186,19 +186,19 @@ async def _choose_primary_name(seeds: SentinelSeeds, requested: str | None) -> s
     assert identity is not None, "the seeds are named by a Sentinel that answers"
     [reply] = await _run_with_retries(first, seeds.access.with_login(identity.credentials), [("SENTINEL", "MASTERS")])
     if not isinstance(reply, list):
-        hint = "give a user who may run `SENTINEL` with --user"
-        raise NodeFailed(f"{first} refused `SENTINEL MASTERS`: {reply}", code="refused", hint=hint)
+        hint = "specify a user that can run `SENTINEL` with --user"
+        raise NodeFailed(f"{first} rejected `SENTINEL MASTERS`: {reply}", code="refused", hint=hint)
     names = sorted(str(as_map(entry).get("name")) for entry in reply)
     if requested in names or (requested is None and len(names) == 1):
         return requested or names[0]
     if not names:
-        hint = "write a line `sentinel monitor NAME HOST PORT QUORUM` in its configuration file, and restart it"
-        raise UsageError(f"the Sentinel {first} watches no primary", code="no-such-cluster", hint=hint)
+        hint = "add `sentinel monitor NAME HOST PORT QUORUM` to its configuration file and restart it"
+        raise UsageError(f"the Sentinel {first} is not monitoring any primary", code="no-such-cluster", hint=hint)
     hint = f"choose one, for example with --primary-name {names[0]}"
     if requested is None:
-        raise UsageError(f"the Sentinel {first} watches {listing(names, 12)}", code="which-cluster", hint=hint)
-    message = f'the Sentinel {first} does not watch "{requested}", but {listing(names, 12)}'
-    raise UsageError(message, code="no-such-cluster", hint=f"{hint}, and give clients the same name")
+        raise UsageError(f"the Sentinel {first} monitors {listing(names, 12)}", code="which-cluster", hint=hint)
+    message = f'the Sentinel {first} does not monitor "{requested}", only {listing(names, 12)}'
+    raise UsageError(message, code="no-such-cluster", hint=f"{hint}, and use the same name in your clients")
 
 
 async def _query_sentinels(

@@ -72,7 +72,7 @@ def _raise_if_engine_failed(
     """Raise an engine failure in preference to `error`, since that engine may be running the cluster."""
     if error.code == "which-cluster" and known:
         for failure in failures:
-            failure.cli_hint = f"name the cluster, for example `-c {known[0].name}`; or {failure.cli_hint}"
+            failure.cli_hint = f"specify the cluster, for example `-c {known[0].name}`; or {failure.cli_hint}"
     raise_engine_error(failures)
 
 
@@ -153,7 +153,7 @@ def require_single_cluster(clusters: Sequence[ListedCluster], name: str) -> List
         return clusters[0]
     runtimes = listing([cluster.record.runtime for cluster in clusters])
     raise UsageError(
-        f'there are {len(clusters)} clusters "{name}": {runtimes}',
+        f'there are {len(clusters)} clusters named "{name}": {runtimes}',
         code="which-cluster",
         hint=f"choose one with --runtime {clusters[0].record.runtime} or --runtime {clusters[1].record.runtime}",
     )

@@ -30,7 +30,7 @@ async def resolve_host_refs(cluster: Deployment, refs: Iterable[str | int]) -> d
         matches = await _nodes_at(cluster, str(ref))
         if len(matches) > 1:
             raise UsageError(
-                f"{ref!r} fits several nodes: {listing(matches)}", code="ambiguous-node", hint="add the port"
+                f"{ref!r} matches several nodes: {listing(matches)}", code="ambiguous-node", hint="add the port"
             )
         # A seed may point to a different network interface of its server than the one that the cluster uses.
         name = matches[0] if matches else cluster.seeds.get(str(ref))

@@ -51,9 +51,9 @@ def parse_targets(args: Sequence[str]) -> tuple[ServerAddress, ...]:
         except ValueError:
             errors.append(f"{arg!r} is not HOST:PORT")
     if errors:
-        hint = "give HOST:PORT, or HOST:PORT@MACHINE/ZONE"
+        hint = "use HOST:PORT or HOST:PORT@MACHINE/ZONE"
         if any("://" in arg for arg in args):
-            hint = "give HOST:PORT instead of a URL, and the login with --user and --password-file"
+            hint = "use HOST:PORT instead of a URL, and pass credentials with --user and --password-file"
         raise UsageError("; ".join(errors), code="bad-address", hint=hint)
     return tuple(servers)
 
@@ -65,8 +65,8 @@ def parse_servers(
     if not shards:
         return parse_targets([url_to_address(server) for server in servers])
     if servers or replicas is not None:
-        conflicting = f"{servers[0]}, which is in no shard" if servers else "--replicas"
-        hint = "give each primary with its replicas: --shard HOST:PORT,HOST:PORT"
+        conflicting = f"{servers[0]}, which is not in any shard" if servers else "--replicas"
+        hint = "list each primary with its replicas: --shard HOST:PORT,HOST:PORT"
         raise UsageError(f"--shard cannot be combined with {conflicting}", hint=hint)
     parsed: list[ServerAddress] = []
     for number, shard in enumerate(shards):

@@ -72,7 +72,7 @@ async def check_config_risks(ctx: ManagedContext, new: NewSettings) -> None:
         if to_start:
             trial = ctx.with_plan(await _plan_without(risky, ctx, new))
             servers = plural(len(to_start), "stopped server")
-            with ctx.reporter.phase("look", f"Asking {servers} for their keys", f"Asked {servers}"):
+            with ctx.reporter.phase("look", f"Checking the keys on {servers}", f"Checked {servers}"):
                 await stack.enter_async_context(temporarily_started(trial, to_start, in_sync=removes_databases))
         running = clients.only({*ctx.running, *to_start})
         if removes_databases:

@@ -148,8 +148,8 @@ class _TrialResult:
 
 
 def _require_managed(deployment: Deployment) -> ManagedDeployment:
-    hint = "change their configuration files; until they restart, `valkey-bootstrap call CONFIG SET` is enough"
-    return require_managed(deployment, "keep their settings", hint=hint)
+    hint = "edit their configuration files; `valkey-bootstrap call CONFIG SET` applies a change until they restart"
+    return require_managed(deployment, "persist their settings", hint=hint)
 
 
 async def list_settings(deployment: Deployment) -> Settings:
@@ -216,7 +216,7 @@ async def configure(
 async def _planned_steps(before: ManagedContext, after: ManagedContext, request: _ConfigRequest) -> list[PreviewStep]:
     """Return the changes and the restarts for a dry run, which cannot try the settings on a node."""
     if not after.deployment.running_servers:
-        after.reporter.warn("no server runs, so none has checked the settings")
+        after.reporter.warn("no server is running, so the settings were not validated")
         return list(_setting_steps(request, {}, request.keys))
     survey = await _survey_servers(after.deployment, after.clients, request)
     await _refuse_bad_values(survey)
@@ -235,13 +235,13 @@ def _setting_steps(
         return escape_control_chars(_redact_value(key, value)) or '""'
 
     for key in (*request.values, *request.unset):
-        text = "gets its default"
+        text = "is reset to its default"
         if key in request.values:
             text = f"becomes {display(key, request.values[key])}"
         if key in at_next_start:
             text += " when the servers start"
         if key in current:
-            text += f"; it is {display(key, current[key])} now"
+            text += f"; currently {display(key, current[key])}"
         yield PreviewStep(key, text)
 
 
@@ -278,11 +278,13 @@ async def _conceal_secrets(cluster: ManagedDeployment, request: _ConfigRequest) 
 def _refuse_reserved_keys(cluster: str, request: _ConfigRequest) -> None:
     for key in (*request.values, *request.unset):
         if key in _PASSWORD_SETTINGS:
-            hint = f"write it into a file, and run `valkey-bootstrap set {cluster} --password-file FILE`"
-            raise UsageError("a password needs a flag of its own, which keeps it secret", code="bad-setting", hint=hint)
+            hint = f"write it to a file and run `valkey-bootstrap set {cluster} --password-file FILE`"
+            raise UsageError(
+                "a password must be set with its own flag to keep it secret", code="bad-setting", hint=hint
+            )
         if key in ("user", "aclfile"):
-            hint = f"write them into a file, and run `valkey-bootstrap set {cluster} --acl-file FILE`"
-            raise UsageError("users need a flag of their own", code="bad-setting", hint=hint)
+            hint = f"write them to a file and run `valkey-bootstrap set {cluster} --acl-file FILE`"
+            raise UsageError("users must be set with their own flag", code="bad-setting", hint=hint)
         reason = _why_unchangeable(key, request)
         if reason:
             raise UsageError(f"{key} cannot be changed: {reason.partition(';')[0]}", code="bad-setting")
@@ -290,7 +292,7 @@ def _refuse_reserved_keys(cluster: str, request: _ConfigRequest) -> None:
 
 def _why_unchangeable(key: str, request: _ConfigRequest) -> str | None:
     if key in request.values and key in request.unset:
-        return "it is set and taken back in one command"
+        return "it is both set and unset in the same command"
     if key in FILE_SETTINGS:
         return "servers would start without their keys"
     return RESERVED_SETTINGS.get(key)
@@ -309,7 +311,7 @@ def intent_to_set(assigned: Collection[str], unset: Collection[str] = ()) -> Int
 def _refuse_appendonly_while_stopped(cluster: ManagedDeployment, settings: Mapping[str, str]) -> None:
     stopped = cluster.addresses.keys() - cluster.record.running
     if stopped and aof_enabled(settings) != aof_enabled(cluster.spec.settings):
-        message = "appendonly only changes while all servers run: they have to write their keys to other files"
+        message = "appendonly can only be changed while all servers are running: they must write new data files"
         raise Conflict(message, code="not-running", hint=f"start them first: {cluster.command('start')}")
 
 
@@ -335,7 +337,7 @@ async def warn_if_served(cluster: ManagedDeployment, reporter: Reporter) -> None
             pass
     except Conflict:
         reporter.warn(
-            "`serve` runs this cluster, and applies its own flags and variables at each start: change these, too"
+            "`serve` runs this cluster and reapplies its flags and environment variables at startup: update them too"
         )
 
 
@@ -367,11 +369,11 @@ async def _roll_back(
         await _record_unfinished(ctx, earlier)
     except BootstrapError as rollback_error:
         resume = format_set_command(ctx.deployment.name, request.values, request.unset)
-        ctx.reporter.warn(f"not all nodes got their old settings back: {rollback_error.message}; to go on: `{resume}`")
+        ctx.reporter.warn(f"could not roll back all nodes: {rollback_error.message}; to continue: `{resume}`")
     else:
         # A rejected request has changed nothing.
         if not isinstance(error, UsageError | Conflict):
-            error.cli_hint = "; ".join(filter(None, ("all nodes have their old settings", error.cli_hint)))
+            error.cli_hint = "; ".join(filter(None, ("all nodes have their previous settings", error.cli_hint)))
 
 
 async def _read_old_settings(before: ManagedContext, request: _ConfigRequest, survey: _ConfigSurvey) -> OldSettings:
@@ -397,7 +399,7 @@ async def _survey_servers(cluster: ManagedDeployment, clients: Clients, request:
     immutable = await _find_immutable_keys(canary, running, [*request.known_values, *request.unknown_defaults])
     if "appendonly" in request.known_values and (immutable or request.unknown_defaults):
         raise UsageError(
-            "appendonly needs a command of its own: servers must not restart meanwhile", code="bad-setting"
+            "appendonly must be set separately: servers must not restart while it changes", code="bad-setting"
         )
     live = {key: value for key, value in request.known_values.items() if key not in immutable}
     secrets = SecretValues.from_files((await cluster.runtime.stored_secrets(cluster.name)).files)
@@ -454,7 +456,7 @@ async def _try_live(cluster: ManagedDeployment, survey: _ConfigSurvey) -> None:
 def _bad_setting_error(survey: _ConfigSurvey, reply: ServerError) -> UsageError:
     key, _, reason = re.sub(r".*argument '(.*?)'\) - ", r"\1\n", reply.text).rpartition("\n")
     subject = f"{key}={_redact_value(key, survey.live[key])}" if key in survey.live else "the settings"
-    return UsageError(f"{survey.canary} refuses {subject}: {reason}; nothing was changed", code="bad-setting")
+    return UsageError(f"{survey.canary} rejected {subject}: {reason}; nothing was changed", code="bad-setting")
 
 
 async def _refuse_lockout(cluster: ManagedDeployment, survey: _ConfigSurvey) -> None:
@@ -540,7 +542,7 @@ async def _change_stopped(before: ManagedContext, after: ManagedContext) -> None
     """Start one server with the new settings, stop it again, and record the settings."""
     plan = after.plan
     name = await choose_trial_server(after)
-    with after.reporter.phase("trial", f"Trying {name}", f"Tried {name}"):
+    with after.reporter.phase("trial", f"Testing on {name}", f"Tested on {name}"):
         try:
             async with temporarily_started(after, [name]):
                 await after.check_data_loss()

@@ -113,7 +113,7 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
 
         names = listing(targets.names)
         successors: Mapping[str, str] = {}
-        with reporter.phase("fault", f"Breaking {names}", f"{names}: {kind.effect}") as phase:
+        with reporter.phase("fault", f"Injecting a fault into {names}", f"{names}: {kind.effect}") as phase:
             await run_concurrently(
                 partial(_wait_for_catch_up, name, targets, clients, phase) for name in lost_primaries
             )
@@ -132,7 +132,7 @@ def _check_promote(request: FaultRequest) -> None:
     if request.kind not in ("kill", "freeze"):
         raise UsageError(f"`{request.kind}` cannot promote a replica", hint="use `kill` or `freeze`")
     if not request.wait:
-        raise UsageError("a promotion is always waited for", hint="pass either --promote or --no-wait")
+        raise UsageError("cannot promote a replica without waiting", hint="pass either --promote or --no-wait")
 
 
 # Selecting the target nodes.
@@ -144,13 +144,13 @@ def _refuse_ambiguous_target(cluster: ManagedDeployment, request: FaultRequest, 
     has_nodes = bool(request.nodes)
     if request.kind == "hold-slot":
         is_valid = has_key and not has_nodes
-        hint = "give --key KEY"
+        hint = "pass --key KEY"
     else:
         has_one_primary = not cluster.discovery.has_slots or any(view.slots == ALL_SLOTS for view in nodes.values())
         is_valid = (has_key or has_nodes or has_one_primary) and not (has_key and has_nodes)
-        hint = f"give --key KEY, or nodes: {listing(cluster.names, 12)}"
+        hint = f"pass --key KEY, or specify nodes: {listing(cluster.names, 12)}"
     if not is_valid:
-        raise UsageError(f"`{request.kind}` does not know which node is meant", hint=hint)
+        raise UsageError(f"`{request.kind}` cannot determine which node to target", hint=hint)
 
 
 async def _find_targets(cluster: ManagedDeployment, request: FaultRequest, clients: Clients) -> FaultTargets:
@@ -158,7 +158,7 @@ async def _find_targets(cluster: ManagedDeployment, request: FaultRequest, clien
     _refuse_ambiguous_target(cluster, request, responding)
     if not request.nodes and not any(view.slots for view in responding.values()):
         hint = f"bring it back first: {cluster.command('heal')}"
-        raise Conflict("no primary answers", code="not-healthy", hint=hint)
+        raise Conflict("no primary responds", code="not-healthy", hint=hint)
     if request.key is not None:
         slot = key_slot(request.key)
         return FaultTargets([find_slot_owner(slot, responding)], slot, responding)
@@ -168,7 +168,7 @@ async def _find_targets(cluster: ManagedDeployment, request: FaultRequest, clien
     unresponsive = [name for name in names if name not in responding]
     if unresponsive:
         hint = f"bring it back first: {cluster.command('heal')}"
-        raise Conflict(f"{listing(unresponsive)} does not answer already", code="not-healthy", hint=hint)
+        raise Conflict(f"{listing(unresponsive)} is already unresponsive", code="not-healthy", hint=hint)
     return FaultTargets(names, None, responding)
 
 
@@ -219,7 +219,7 @@ async def _wait_for_catch_up(name: str, targets: FaultTargets, clients: Clients,
     # This also counts unresponsive replicas.
     has_replica = bool(replicas) or any(peer.primary == primary.id for peer in primary.peers.values())
     if has_replica and not confirmed:
-        phase.reporter.warn(f"no replica of {name} has confirmed its last writes: they may be lost")
+        phase.reporter.warn(f"no replica of {name} has acknowledged its latest writes: they may be lost")
 
 
 # The fault itself.

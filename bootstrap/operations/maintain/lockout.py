@@ -43,8 +43,8 @@ def refuse_acl_lockout(cluster: ManagedDeployment, user: str, validation: AclVal
     reason, hint = _find_auth_problem(cluster, user, validation.users[user])
     if not reason and user in validation.forbidden:
         commands = list(dict.fromkeys(command[0] for command in validation.forbidden[user]))
-        reason = f"may not run {listing(commands)}"
-        hint = f"give it `{' '.join(ALL_PERMISSIONS)}`; {_other_user_hint(cluster)}"
+        reason = f"is not allowed to run {listing(commands)}"
+        hint = f"grant it `{' '.join(ALL_PERMISSIONS)}`; {_other_user_hint(cluster)}"
     if reason:
         affected = "this tool, the replicas or the Sentinels" if cluster.sentinels else "this tool and the replicas"
         message = f"{cause} would lock out {affected}: their user {user} {reason}; nothing was changed"
@@ -56,19 +56,22 @@ def _find_auth_problem(cluster: ManagedDeployment, user: str, rules: AclRules) -
     password = cluster.access.credentials.password
     change_password = f"`valkey-bootstrap set {cluster.name} --password-file FILE`"
     if not rules.enabled:
-        return "is switched off", f"leave {user} as it is; {_other_user_hint(cluster)}"
+        return "is disabled", f"leave {user} unchanged; {_other_user_hint(cluster)}"
     if cluster.spec.user is None and rules.needs_password:
-        return "needs a password, but the cluster has none", f"first give it this password: {change_password}"
+        return (
+            "needs a password, but the cluster has none",
+            f"set this password on the cluster first: {change_password}",
+        )
     if cluster.spec.user is not None and not rules.has_password(password or ""):
         return (
             "does not have the cluster's password",
-            f"leave {user} out of the file; or first give the cluster that password: {change_password}",
+            f"omit {user} from the file; or set that password on the cluster first: {change_password}",
         )
     return "", ""
 
 
 def _other_user_hint(cluster: ManagedDeployment) -> str:
-    advice = "or let them use another user: add --user NAME to `set --acl-file`"
+    advice = "or switch to another admin user: add --user NAME to `set --acl-file`"
     if cluster.spec.user is None:
         return f"{advice}, after `valkey-bootstrap set {cluster.name} --password-file FILE`"
     return advice

@@ -98,7 +98,7 @@ def _choose_password(ctx: ManagedContext, current: str, requested: str | None) -
         # This call repeats the one that added the second password.
         if requested is None:
             retire = f"`valkey-bootstrap set {ctx.deployment.name} --retire-old`"
-            ctx.reporter.warn(f"no further password is generated while the old one works; first run {retire}")
+            ctx.reporter.warn(f"not generating another password while the old one is still valid; first run {retire}")
         return current
     return requested or token_urlsafe(PASSWORD_BYTES)
 
@@ -125,7 +125,7 @@ async def retire_old_password(
         async with cluster.clients() as clients:
             await require_responses(cluster, clients)
             if preview is not None:
-                text = "loses its old password; clients that are logged in stay so"
+                text = "loses its old password; existing connections stay authenticated"
                 preview.steps.append(PreviewStep(cluster.spec.user or DEFAULT_USER, text))
                 return cluster
             total = plural(len(clients.names), "node")
@@ -154,7 +154,7 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
         await run_per_node(clients.names, lambda name: clients.run(name, ("AUTH", DEFAULT_USER, pending or new)))
         await require_responses(cluster, clients)
         if preview is not None:
-            preview.steps.append(PreviewStep(DEFAULT_USER, "gets a password, which new connections need at once"))
+            preview.steps.append(PreviewStep(DEFAULT_USER, "gets a password, which new connections need immediately"))
             return cluster
         total = plural(len(clients.names), "node")
         with ctx.reporter.phase("password", "Setting the password", f"Set the password on {total}"):
@@ -183,14 +183,14 @@ async def protect_sentinels(
         _require_sentinels_and_password(ctx.deployment)
         plan = await ctx.load_plan()
         if preview is not None:
-            text = "asks for the servers' password; it restarts if it runs"
+            text = "will require the server password; restarts if running"
             preview.steps += [PreviewStep(name, text) for name in ctx.deployment.sentinels]
             return ctx.deployment
         plan = replace(plan, spec=replace(plan.spec, sentinel_auth=True))
         await ctx.deployment.runtime.amend(plan)
         cluster = await with_stored_credentials(await ctx.deployment.refreshed())
         await _update_sentinels(ctx.with_plan(plan), cluster)
-        reporter.warn("clients need the password for the Sentinels from now on")
+        reporter.warn("Sentinel connections need the password from now on")
         stopped = [name for name in cluster.sentinels if name not in cluster.record.running]
         if stopped and cluster.running_servers:
             reporter.warn(f"stopped Sentinels stay stopped: {listing(stopped)} (run {cluster.command('start')})")
@@ -208,7 +208,7 @@ def _require_sentinels_and_password(cluster: ManagedDeployment) -> None:
         raise UsageError(f'"{cluster.name}" has no Sentinels', hint="--sentinel-auth is only for --mode sentinel")
     if cluster.spec.user is None:
         hint = f"set one first: `valkey-bootstrap set {cluster.name} --generate-password`"
-        raise UsageError("Sentinels ask for the servers' password, but there is none", hint=hint)
+        raise UsageError("Sentinel authentication uses the server password, but none is set", hint=hint)
 
 
 async def _change_user(cluster: ManagedDeployment, clients: Clients, *rules: str) -> None:
@@ -238,5 +238,5 @@ async def _run_on_all_nodes(clients: Clients, commands: Sequence[Command]) -> No
         if isinstance(reply, ServerError)
     }
     if refused:
-        hint = "the cluster's own user needs the permissions +acl and +config"
-        raise NodeFailed(f"{listing(list(refused))} refused the password", code="refused", nodes=refused, hint=hint)
+        hint = "grant the admin user +acl and +config"
+        raise NodeFailed(f"{listing(list(refused))} rejected the password", code="refused", nodes=refused, hint=hint)

@@ -107,7 +107,7 @@ def _is_busy(view: View) -> bool:
 
 
 def _until_running(names: Sequence[str]) -> str:
-    verb = "runs" if len(names) == 1 else "run"
+    verb = "is running" if len(names) == 1 else "are running"
     return f"{listing(names, 3)} {verb} again"
 
 
@@ -145,12 +145,12 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
     lone = [shard.primary for shard in shards if shard.slots and not shard.replicas and shard.primary in names]
     with_data = [name for name in lone if name not in nodes or nodes[name].keys or nodes[name].functions]
     if with_data and persistence_disabled(plan.spec.settings):
-        hint = f"give up the keys: `valkey-bootstrap stop {plan.name}`, then `valkey-bootstrap start {plan.name}`"
+        hint = f"discard the keys: `valkey-bootstrap stop {plan.name}`, then `valkey-bootstrap start {plan.name}`"
         if plan.spec.discovery.has_slots:
             add_replica = f"valkey-bootstrap add-node -c {plan.name} --replica-of {with_data[0]}"
             hint = f"add a replica first: `{add_replica}`; or {hint}"
         raise Conflict(
-            f"a restart would delete the keys of {listing(with_data)}: there is no replica, and nothing on disk",
+            f"a restart would delete the keys of {listing(with_data)}: there is no replica and no persistence",
             code="data-loss",
             hint=hint,
         )
@@ -166,10 +166,10 @@ def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[Pre
         if name in lone and not plan.spec.discovery.has_slots:
             return "restarts in place: it has no replica, so clients wait until it has loaded its data"
         if name in lone:
-            return "restarts in place: it has no replica, so its slots are away for 2 s and the time to load its data"
+            return "restarts in place: it has no replica, so its slots are unavailable for 2 s plus the data load time"
         if name in concurrent or not responding_nodes(views)[name].slots:
             return "restarts"
-        return f"hands over to {best_replica(name, views) or 'its replica'}, and restarts"
+        return f"fails over to {best_replica(name, views) or 'its replica'}, then restarts"
 
     return tuple(PreviewStep(name, describe(name)) for name in (*concurrent, *rolling))
 
@@ -204,10 +204,10 @@ class RollingRestart:
         lone = lone_primaries(self.ctx.plan, record.running.intersection(names), views)
         if len(lone) == 1:
             self.ctx.reporter.warn(
-                f"{listing(lone)} has no replica: its {self._data_noun} are not available during the restart"
+                f"{listing(lone)} has no replica: its {self._data_noun} are unavailable during the restart"
             )
         elif lone:
-            self.ctx.reporter.warn(f"{listing(lone)} have no replica: their slots are not available during the restart")
+            self.ctx.reporter.warn(f"{listing(lone)} have no replica: their slots are unavailable during the restart")
         await _warn_of_refused_writes(names, views, self.ctx.all_clients, self.ctx.reporter)
         await self.ctx.load_secrets()
 
@@ -228,7 +228,7 @@ class RollingRestart:
         """
         concurrent, rolling = restart_order(names, await self.ctx.all_clients.poll_with_retries())
         first = concurrent or rolling[:1]
-        with self.ctx.reporter.phase("trial", f"Trying {listing(first)}", f"Tried {listing(first)}") as phase:
+        with self.ctx.reporter.phase("trial", f"Testing on {listing(first)}", f"Tested on {listing(first)}") as phase:
             on_progress = partial(phase.progress, 0)
             if not concurrent:
                 await converge(before, on_progress=on_progress)
@@ -244,7 +244,7 @@ class RollingRestart:
             except BootstrapError as error:
                 roll_back = partial(replace(self, ctx=before).roll_back, nodes_files, on_progress)
                 await run_uninterrupted(roll_back, self.ctx.reporter, _until_running(first))
-                error.cli_hint = f"{listing(first)} runs as before, and no other node was touched"
+                error.cli_hint = f"{listing(first)} is running as before, and no other node was touched"
                 raise
         return first
 
@@ -271,7 +271,7 @@ class RollingRestart:
         views = await self._restart([name], on_progress)
         if lone:
             self.ctx.reporter.warn(
-                f"the {self._data_noun} of {name} were not available for {anyio.current_time() - started_at:.1f} s"
+                f"the {self._data_noun} of {name} were unavailable for {anyio.current_time() - started_at:.1f} s"
             )
         nodes = responding_servers(before)
         if driver_for(self.ctx.deployment).fails_back and name in nodes and nodes[name].slots:

@@ -155,7 +155,7 @@ def _new_server_path(cluster: ManagedDeployment, target: UpgradeTarget) -> str:
 
 
 def _wrong_target_error(cluster: ManagedDeployment, *, runs: str, flag: str) -> UsageError:
-    hint = f"name its new server: `valkey-bootstrap upgrade {cluster.name} {flag}`"
+    hint = f"specify the new server: `valkey-bootstrap upgrade {cluster.name} {flag}`"
     return UsageError(f'"{cluster.name}" runs {runs}, with {cluster.record.server_path}', hint=hint)
 
 
@@ -277,8 +277,8 @@ async def _try_on_one_node(
         return survey.outdated
     if before is None:
         recorded = mixed.deployment.record.program
-        gone = f"the {recorded} that the nodes run is no longer at {recorded.path}"
-        mixed.reporter.warn(f"a node that fails with the new server cannot be put back: {gone}")
+        gone = f"the {recorded} that the nodes are running is no longer at {recorded.path}"
+        mixed.reporter.warn(f"a node that fails with the new server cannot be rolled back: {gone}")
         return survey.outdated
     tried = await RollingRestart(mixed, is_upgrade=True).restart_canary(survey.outdated, before)
     return [name for name in survey.outdated if name not in tried]

@@ -34,9 +34,9 @@ async def kill_without_saving(
     for name, [reply] in replies.items():
         if parse_info(str(reply)).get("rdb_changes_since_last_save") != "0":
             raise Conflict(
-                f"{name} cannot go back to {old}: it has taken writes, and saves them in a newer format",
+                f"{name} cannot be rolled back to {old}: it has accepted writes and saves them in a newer format",
                 code="data-loss",
-                hint="run the same command again to go on",
+                hint="run the same command again to continue",
             )
         await cluster.runtime.control(cluster.name, name, "kill")
 

@@ -56,8 +56,8 @@ from valkey_bootstrap.reconcile.users import sync_users, validate_rules
 
 
 def _require_managed(deployment: Deployment) -> ManagedDeployment:
-    hint = "change their ACL files; until they restart, `valkey-bootstrap call ACL SETUSER` is enough"
-    return require_managed(deployment, "keep their users", hint=hint)
+    hint = "edit their ACL files; `valkey-bootstrap call ACL SETUSER` applies a change until they restart"
+    return require_managed(deployment, "persist their users", hint=hint)
 
 
 async def set_users(
@@ -82,7 +82,7 @@ async def set_users(
         # Only a server can validate ACL rules.
         to_start = [] if ctx.deployment.running_servers else [await choose_trial_server(ctx)]
         if to_start and ctx.dry_run:
-            message = f'no server of "{managed_cluster.name}" runs, and only a server can check the users'
+            message = f'the servers of "{managed_cluster.name}" are not running, so the users cannot be validated'
             raise Conflict(message, code="not-running", hint=f"start them first: {managed_cluster.command('start')}")
         async with temporarily_started(ctx, to_start):
             if to_start:
@@ -106,7 +106,7 @@ def _check_new_user(cluster: ManagedDeployment, user: str | None) -> None:
         raise UsageError(
             f'the user {user} needs a password, but "{cluster.name}" has none',
             code="password-missing",
-            hint=f"first give it one: `valkey-bootstrap set {cluster.name} --password-file FILE`",
+            hint=f"set one first: `valkey-bootstrap set {cluster.name} --password-file FILE`",
         )
 
 
@@ -183,8 +183,8 @@ async def _validate_users(
     validation = await validate_rules(node, running, written, {user: required_commands(cluster)})
     for name, reason in validation.refused.items():
         if name not in line_of:
-            raise UsageError(f"{node} refuses to try the users: {reason}", code="bad-acl-file")
-        raise bad_line_error(line_of[name], f"{node} says: {reason}", "correct it; nothing was changed")
+            raise UsageError(f"{node} cannot validate the users: {reason}", code="bad-acl-file")
+        raise bad_line_error(line_of[name], f"{node} reports: {reason}", "correct it; nothing was changed")
     # A cluster may have been created with a user who has fewer permissions.
     if validation.users[user] != own_rules:
         refuse_acl_lockout(cluster, user, validation, f"line {line_of.get(user)} of the ACL file")
@@ -249,25 +249,27 @@ async def keep_users(
 
 def _keep_users_steps(by_node: Mapping[str, NodeUsers], source: NodeUsers, ref: str | int | None) -> list[PreviewStep]:
     conflicting = inconsistent_users({name: users.live for name, users in by_node.items()})
-    steps = {name: f"was {classify_change(source, name)} by hand, which is stored" for name in source.changed}
+    steps = {
+        name: f"was {classify_change(source, name)} manually; the change will be stored" for name in source.changed
+    }
     for name in conflicting:
         if ref is None:
-            steps[name] = "is not stored, since the nodes differ in it"
+            steps[name] = "will not be stored because it differs between nodes"
         else:
-            steps[name] = f"becomes on all nodes what it is on {ref}"
+            steps[name] = f"will be copied from {ref} to all nodes"
     return [PreviewStep(name, text) for name, text in sorted(steps.items())]
 
 
 async def _not_running_error(cluster: ManagedDeployment) -> Conflict:
-    message = f'no server of "{cluster.name}" runs, so its users are those that are stored'
+    message = f'"{cluster.name}" is not running, so it has only its stored users'
     restore_hint = await restore_users_hint(cluster)
-    return Conflict(message, code="not-running", hint=restore_hint and f"changes of users were lost; {restore_hint}")
+    return Conflict(message, code="not-running", hint=restore_hint and f"user changes were lost; {restore_hint}")
 
 
 async def _users_of_node(cluster: ManagedDeployment, by_node: Mapping[str, NodeUsers], ref: str | int) -> NodeUsers:
     node = (await find_node(cluster, ref)).name
     if node not in by_node:
-        raise Conflict(f"{node} does not run", code="not-running", hint="name a node that runs")
+        raise Conflict(f"{node} is not running", code="not-running", hint="specify a running node")
     return by_node[node]
 
 
@@ -280,14 +282,14 @@ async def _merge_users(
     if conflicting:
         node = max(by_node, key=lambda name: len(by_node[name].changed))
         reporter.warn(
-            f"not stored, since the nodes differ in them: {listing(conflicting, 10)}; to give all nodes the users that "
-            f"{node} has now: `valkey-bootstrap set {cluster.name} --keep-users --node {node}`"
+            f"users that differ between nodes were not stored: {listing(conflicting, 10)}; to copy the users from "
+            f"{node} to all nodes: `valkey-bootstrap set {cluster.name} --keep-users --node {node}`"
         )
     restore_hint = await restore_users_hint(cluster)
     if any(users.changed for users in by_node.values()):
         await cluster.runtime.store_secrets(cluster.name, {LOST_USERS_FILE: b""})
     elif restore_hint:
-        reporter.warn(f"no user is changed by hand now, but an earlier command has lost such changes; {restore_hint}")
+        reporter.warn(f"no manual user changes found, but an earlier command discarded some; {restore_hint}")
     common = {name: rules for name, rules in typical.to_store.items() if name not in conflicting}
     return common | {name: typical.written[name] for name in conflicting if name in typical.written}
 

@@ -39,7 +39,7 @@ async def warn_of_refused_writes(replicas: int | None, when: str, clients: Clien
     needed = max(map(int, values.values()), default=0)
     if needed > replicas:
         count = plural(replicas, "replica")
-        reporter.warn(f"clients cannot write {when}: {_MIN_REPLICAS} is {needed}, and a primary has {count} then")
+        reporter.warn(f"clients cannot write {when}: {_MIN_REPLICAS} is {needed}, but a primary will have {count}")
 
 
 async def warn_of_disabled_failover(replicas: Clients, reporter: Reporter) -> None:

@@ -89,9 +89,9 @@ class VersionCheck:
         for name, other in self._current_releases().items():
             if not is_bus_compatible(self.new, other):
                 raise Conflict(
-                    f"{self.new} and {name} cannot be in one cluster, not even for a moment",
+                    f"{self.new} and {name} cannot be in the same cluster, even briefly",
                     code="incompatible-servers",
-                    hint=f"stay with {other.flavor}; or create another cluster, and `load` the keys into it",
+                    hint=f"stay with {other.flavor}; or create another cluster and `load` the keys into it",
                 )
 
     def _current_releases(self) -> dict[str, Release]:
@@ -107,7 +107,7 @@ class VersionCheck:
             reporter.warn_once(f"this cannot be undone: {listing(sorted(too_old))} cannot read what {self.new} writes")
         elif other_series and is_untested(self.new):
             reason = f"{self.new} is newer than the servers that this tool was tested with"
-            reporter.warn_once(f"it is not known whether this can be undone: {reason}")
+            reporter.warn_once(f"this may not be reversible: {reason}")
 
 
 def _last_binary(name: str, record: Record, running: Mapping[str, NodeView]) -> ServerInfo:
@@ -149,7 +149,7 @@ async def check_binary(
         raise unreadable_error(plan.server, unreadable, record)
     check.require_compatible_bus()
     for old in dict.fromkeys(check.replaced.values()):
-        reporter.warn_once(f"{_describe(plan.server, old)} takes the place of {_describe(old, plan.server)}")
+        reporter.warn_once(f"{_describe(plan.server, old)} replaces {_describe(old, plan.server)}")
     if not check.replaced:
         current = [_last_binary(name, record, check.running) for name in sorted(record.with_files)]
         for old in dict.fromkeys(binary for binary in current if not binary.is_same(plan.server)):
@@ -188,18 +188,18 @@ def unreadable_error(binary: ServerInfo, unreadable: Mapping[str, str], record: 
     writer = record.program_of(name)
     flag, placeholder = ("--server", "PATH") if record.network is None else ("--image", "IMAGE")
     upgrade = f"valkey-bootstrap upgrade {record.name} {flag}"
-    hint = f"name a server that can: `{upgrade} {placeholder}`"
+    hint = f"specify a compatible server: `{upgrade} {placeholder}`"
     if not record.discovery.has_slots:
         # Only clusters can be upgraded.
-        needed = "a server that can" if writer.is_same(binary) else writer
-        hint = f"put {needed} back as {record.server_path}"
+        needed = "a compatible server" if writer.is_same(binary) else writer
+        hint = f"reinstall {needed} as {record.server_path}"
     elif writer.path != record.server_path:
-        hint = f"go on with the server that wrote it: `{upgrade} {shlex.quote(writer.path)}`"
+        hint = f"continue with the server that wrote it: `{upgrade} {shlex.quote(writer.path)}`"
     elif not writer.is_same(binary):
-        hint = f"put {writer} back as {writer.path}; or {hint}"
+        hint = f"reinstall {writer} as {writer.path}; or {hint}"
     return Conflict(
         f"{binary.path} is {binary}, which cannot read the data of {listing(list(unreadable), 3)}: "
-        f"that needs {readers}",
+        f"that requires {readers}",
         code="older-server",
         hint=hint,
     )

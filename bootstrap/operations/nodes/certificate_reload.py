@@ -62,7 +62,7 @@ async def _reload_certificate(name: str, clients: Clients) -> bool:
 def _require_persistence(node: str, plan: Plan) -> None:
     if persistence_disabled(plan.spec.settings):
         raise Conflict(
-            f"{node} gets its new certificate only at a restart, which would delete its keys: they are only in memory",
+            f"{node} must restart to load its new certificate, which would delete its keys: they are only in memory",
             code="data-loss",
-            hint=f"to give them up: `valkey-bootstrap stop {plan.name}`, then run the same command again",
+            hint=f"to discard them: `valkey-bootstrap stop {plan.name}`, then run the same command again",
         )

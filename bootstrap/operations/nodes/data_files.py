@@ -67,16 +67,16 @@ async def _inspect_aof(runtime: Runtime, cluster: str, manifest_path: str, node:
     listed = [base, *incremental] if base else incremental
     files = DataFiles((*listed, manifest_path))
     if not listed:
-        return replace(files, corruption=f"{manifest_path} lists no file")
+        return replace(files, corruption=f"{manifest_path} lists no files")
 
     prefix = await runtime.read_beginning(cluster, node, base, HEADER_READ_BYTES) if base else b""
     if base.endswith(".rdb") and not prefix:
         # A server treats an empty base file as an empty dataset, and starts.
-        return replace(files, corruption=f"{base} is empty or gone")
+        return replace(files, corruption=f"{base} is empty or missing")
     written_at = await runtime.changed_at(cluster, node, listed[-1])
     files = replace(files, rdb_version=parse_rdb_version(prefix), written_at=written_at)
     if incremental and not written_at:
-        return replace(files, corruption=f"{listed[-1]} is gone")
+        return replace(files, corruption=f"{listed[-1]} is missing")
 
     header = parse_rdb_header(prefix)
     has_data = header.has_data if header else bool(prefix)

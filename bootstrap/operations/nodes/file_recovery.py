@@ -53,13 +53,13 @@ async def back_up_divergent_files(
             )
         else:
             ctx.reporter.warn(
-                f"the keys of {primary} count, but {name} may have other writes: its snapshot is kept as {location}"
+                f"using the data from {primary}, but {name} may have other writes: its snapshot is kept as {location}"
             )
     files = shard.files_of(primary)
     loads_snapshot = primary in starting and primary not in ctx.running and files.has_data
     if persistence_disabled(shard.settings) and loads_snapshot and files.written_at:
         saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(files.written_at))
-        ctx.reporter.warn(f"{primary} does not save when it stops, and starts with the keys of its snapshot of {saved}")
+        ctx.reporter.warn(f"{primary} does not save on shutdown, so it is starting from its snapshot taken at {saved}")
 
 
 async def _copy_files(cluster: ManagedDeployment, node: str, files: DataFiles) -> str:

@@ -77,7 +77,7 @@ async def launch(
                 # This may take a minute, which is the whole default timeout.
                 deadline.restart()
                 scope.deadline = deadline.at
-                report_progress(f"{error.message}, for a minute at most")
+                report_progress(f"{error.message}; retrying for up to a minute")
                 await anyio.sleep(_PORT_RETRY_SECONDS)
         started.add(node.name)
         ctx.running.add(node.name)
@@ -120,7 +120,7 @@ async def _warn_of_used_socket(node: PlannedNode, reporter: Reporter) -> None:
     path = node.setting("unixsocket")
     with suppress(OSError), anyio.move_on_after(_SOCKET_SECONDS):
         async with await anyio.connect_unix(path):
-            reporter.warn(f"{node.name} takes the socket {path} from another running server: give each its own path")
+            reporter.warn(f"{node.name} takes over socket {path} from another running server: give each its own path")
 
 
 async def _is_ready(clients: Clients, name: str) -> bool:
@@ -130,7 +130,7 @@ async def _is_ready(clients: Clients, name: str) -> bool:
     except Unreachable as error:
         if error.code == "login-failed":
             # The server has just started with the stored password. Only an ACL file can set a different one.
-            error.cli_hint = "give `valkey-bootstrap create` the password that the ACL file has, with --password-file"
+            error.cli_hint = "pass the password from the ACL file to `valkey-bootstrap create` with --password-file"
             raise
         return False
     # A server that is still loading its data replies with an error, and is not ready.
@@ -143,9 +143,9 @@ async def _start_timeout_error(
     """Return the error for servers that did not respond before the deadline, with the tails of their logs."""
     logs = {name: await log_excerpt(runtime, cluster, name) for name in unresponsive}
     return NotConverged(
-        f"{plural(len(unresponsive), 'server')} did not answer within {deadline.seconds:g} s",
+        f"{plural(len(unresponsive), 'server')} did not respond within {deadline.seconds:g} s",
         code="no-answer",
-        nodes={name: log or "does not answer" for name, log in logs.items()},
+        nodes={name: log or "does not respond" for name, log in logs.items()},
         hint="allow more time with --timeout",
     )
 

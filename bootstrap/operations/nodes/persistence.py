@@ -75,13 +75,13 @@ async def _on_each_server(write: Callable[[str], Awaitable[None]], clients: Clie
         await write(name)
         pending.remove(name)
 
-    message = f"waiting up to {WRITE_SECONDS:g} s until the keys of {listing(pending, 3)} are on disk"
+    message = f"waiting up to {WRITE_SECONDS:g} s for {listing(pending, 3)} to save to disk"
     with anyio.move_on_after(WRITE_SECONDS):
         async with notify_if_slow(reporter, message):
             await run_concurrently(partial(write_one, name) for name in clients.names)
     if pending:
         raise Conflict(
-            f"the keys of {listing(pending)} were not on disk within {WRITE_SECONDS:g} s",
+            f"{listing(pending)} did not finish saving to disk within {WRITE_SECONDS:g} s",
             code="data-loss",
             hint=f"see why: `valkey-bootstrap logs {pending[0]}`",
         )
@@ -117,9 +117,9 @@ def is_disk_full_error(message: str) -> bool:
 async def cannot_save_error(cluster: ManagedDeployment, name: str, reply: str = "") -> NodeFailed:
     """Return the error for a server that has failed to write to its disk. The reason is in its `reply` or its log."""
     log = await cluster.runtime.logs(cluster.name, name, tail=_LOG_LINES)
-    free_space = "free some space; `docker system df` shows what uses it"
+    free_space = "free some space; `docker system df` shows what is using it"
     if cluster.record.folder:
-        free_space = f"free some space on the disk of {cluster.record.folder}"
+        free_space = f"free some space on the disk that holds {cluster.record.folder}"
     if is_disk_full_error(reply + log):
         reason = "the disk is full"
         hint = free_space

@@ -84,8 +84,8 @@ async def naming_orphans(cluster: str, runtime: Runtime, state_root: str | None 
         orphans = {port: name for port, name in _orphan_ports(records) if port in error.ports and name != cluster}
         if not orphans:
             raise
-        holders = {port: f'"{name}", an orphan of a killed `run` or test' for port, name in orphans.items()}
-        hint = f"delete the orphan with its data: `valkey-bootstrap delete {' '.join(sorted(set(orphans.values())))}`"
+        holders = {port: f'"{name}", an orphan from a killed `run` or test' for port, name in orphans.items()}
+        hint = f"delete the orphan and its data: `valkey-bootstrap delete {' '.join(sorted(set(orphans.values())))}`"
         raise port_taken_error(error.ports | holders, hint=hint) from None
 
 

@@ -71,7 +71,7 @@ async def rewrite_deleted_aof(ctx: ManagedContext) -> None:
         await persist_to_disk(AOF, cluster, ctx.clients.only(deleted), ctx.reporter)
     except NodeFailed as error:
         raise Conflict(
-            f"the data files of {listing(sorted(deleted))} were deleted, and the servers cannot write them again",
+            f"the data files of {listing(sorted(deleted))} were deleted, and the servers cannot recreate them",
             code="data-loss",
             nodes=error.nodes,
             hint=error.cli_hint,

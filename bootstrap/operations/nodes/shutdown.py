@@ -93,11 +93,11 @@ async def _refusal_error(name: str, cluster: ManagedDeployment, args: Sequence[s
 
 def _not_stopped_error(cluster: str, errors: Mapping[str, BootstrapError]) -> NodeFailed:
     name, first = next(iter(errors.items()))
-    hint = first.cli_hint or f"see what keeps it busy: `valkey-bootstrap logs {name}`"
+    hint = first.cli_hint or f"see what is keeping it busy: `valkey-bootstrap logs {name}`"
     if first.code == "cannot-save":
         flags = " ".join(f"--node {node}" for node, error in errors.items() if error.code == first.code)
         nosave_command = f"`valkey-bootstrap call -c {cluster} {flags} SHUTDOWN NOSAVE`"
-        hint += f"; or give up the writes that are not on disk: {nosave_command}"
+        hint += f"; or discard unsaved writes: {nosave_command}"
     return NodeFailed(
         f"{listing(list(errors))} did not stop",
         code="does-not-end",
@@ -115,5 +115,5 @@ async def delete_nodes(runtime: Runtime, cluster: str, nodes: Sequence[str]) -> 
         raise NodeFailed(
             f"{listing(leftovers)} could not be removed",
             code="not-removed",
-            hint="run the same command again; if that does not help, remove them by hand",
+            hint="run the same command again; if that does not help, remove them manually",
         )

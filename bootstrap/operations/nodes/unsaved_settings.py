@@ -168,7 +168,7 @@ def _warn_of_lost_settings(
     if lost:
         was, it = ("was", "it") if len(lost) == 1 else ("were", "them")
         ctx.reporter.warn(
-            f"{listing(list(lost))} {was} set by hand on {listing(list(manual), 3)}, and will be lost; "
+            f"{listing(list(lost))} {was} set manually on {listing(list(manual), 3)} and will be lost; "
             f"to keep {it}: `{format_set_command(ctx.deployment.name, lost)}`"
         )
 

@@ -102,7 +102,7 @@ async def warn_of_lost_users(
 
 
 def _loss_message(affected: Mapping[str, NodeUsers]) -> str:
-    return f"changes of users on {listing(list(affected), 3)} will be lost: {describe_changes(affected)}"
+    return f"user changes on {listing(list(affected), 3)} will be lost: {describe_changes(affected)}"
 
 
 async def warn_of_replaced_users(
@@ -128,7 +128,7 @@ async def _back_up_and_warn(
         restore_hint = await restore_users_hint(cluster)
     except RuntimeUnavailable as error:
         # A full disk must not keep servers from stopping.
-        restore_hint = f"they cannot be brought back: {error.message}"
+        restore_hint = f"they cannot be restored: {error.message}"
     reporter.warn(f"{_loss_message(affected)}; {advice}; {restore_hint}")
 
 
@@ -152,7 +152,7 @@ async def restore_users_hint(cluster: ManagedDeployment) -> str:
     if not stored.files.get(LOST_USERS_FILE):
         return ""
     file = shlex.quote(stored.path(LOST_USERS_FILE) or LOST_USERS_FILE)
-    return f"to get them back: `valkey-bootstrap set {cluster.name} --acl-file {file}`"
+    return f"to restore them: `valkey-bootstrap set {cluster.name} --acl-file {file}`"
 
 
 def classify_change(users: NodeUsers, name: str) -> str:
@@ -164,6 +164,6 @@ def classify_change(users: NodeUsers, name: str) -> str:
 
 
 def describe_changes(by_node: Mapping[str, NodeUsers]) -> str:
-    """Return a summary such as ``billing was added by hand, intern was deleted by hand``."""
+    """Return a summary such as ``billing was added manually, intern was deleted manually``."""
     kinds = {name: classify_change(users, name) for users in by_node.values() for name in users.changed}
-    return listing([f"{name} was {kind} by hand" for name, kind in sorted(kinds.items())], limit=10)
+    return listing([f"{name} was {kind} manually" for name, kind in sorted(kinds.items())], limit=10)

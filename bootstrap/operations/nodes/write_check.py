@@ -39,8 +39,8 @@ def _writes_refused_error(ctx: OperationContext[D], refused: Mapping[str, str]) 
     if ctx.deployment.runtime is None:
         doctor += ctx.deployment.access.credentials.flags
     return NodeFailed(
-        f"all servers run, but {node} refuses writes: {reason}",
+        f"all servers are running, but {node} rejects writes: {reason}",
         code="proof-failed",
-        nodes={name: f"refuses writes: {reply}" for name, reply in refused.items()},
+        nodes={name: f"rejects writes: {reply}" for name, reply in refused.items()},
         hint=f"see how to repair it: `{shlex.join(doctor)}`",
     )

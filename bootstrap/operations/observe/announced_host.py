@@ -43,7 +43,7 @@ async def check_announced_host(deployment: Deployment) -> StaleHostName | None:
         return None
     problem = f"now resolves to {ips[0]}" if ips else "no longer resolves"
     return StaleHostName(
-        f"the announced host name {announcement.name} {problem}, so clients that use it cannot connect",
+        f"the announced hostname {announcement.name} {problem}, so clients that use it cannot connect",
         f"add `{announcement.address} {announcement.name}` to the hosts file (/etc/hosts), which keeps the data;"
-        " without root, `save` the data, and create the cluster again with --announce client-address and --from",
+        " without root, `save` the data and recreate the cluster with --announce client-address and --from",
     )

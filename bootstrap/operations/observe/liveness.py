@@ -70,27 +70,27 @@ async def _exit_error(
         return PortTaken(message, ports={first.port: "another process"})
     suffix = ""
     if others:
-        suffix = f"; {plural(len(others), 'more server')} stopped, too"
+        suffix = f"; {plural(len(others), 'more server')} also stopped"
     if not any(logs.values()):
         return NodeFailed(
             f"{first.name} disappeared without a log{suffix}",
             code="server-gone",
             nodes=dict.fromkeys(logs, "disappeared"),
-            hint="if it was removed by hand, run the same command again",
+            hint="if it was removed manually, run the same command again",
         )
     message = f"{first.name} stopped unexpectedly"
     if cause != "died":
         message += f": {explanation}"
     hint = _exit_hint(cause, plan, fresh=fresh)
     if first.sentinel and cause == "bad-setting":
-        hint = "correct the setting that --sentinel-set gives"
+        hint = "fix the setting passed with --sentinel-set"
     return NodeFailed(message + suffix, code=f"server-{cause}", nodes=logs, hint=hint)
 
 
 def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
     if cause == "no-address":
         if fresh:
-            return "give --bind an address of this machine"
+            return "pass one of this machine's addresses to --bind"
         # An existing cluster cannot change its address.
         return lost_address_hint(str(plan.spec.bind))
     if plan.network is not None:
@@ -98,26 +98,26 @@ def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
         location = "in the image"
         fix_socket = "for a socket on this machine, use --runtime process; in a container, use a relative path"
         server_flag = "--image"
-        free_space = "free some disk space; `docker system df` shows what uses it"
+        free_space = "free up disk space; `docker system df` shows what is using it"
     else:
-        use_tls = "install a server with TLS, such as Debian's, and give its path with --server"
+        use_tls = "install a server with TLS, such as Debian's, and pass its path with --server"
         location = "on this machine"
         fix_socket = "set unixsocket to a short path in a writable directory"
         server_flag = "--server"
-        free_space = "free some disk space; or choose another folder with --state-root"
-    use_writer = f"put the server that wrote them back as {plan.server.path}"
+        free_space = "free up disk space, or choose another directory with --state-root"
+    use_writer = f"put the server binary that wrote them back at {plan.server.path}"
     if plan.spec.mode == "cluster":
-        use_writer = f"name the server that wrote them: `valkey-bootstrap upgrade {plan.name} {server_flag} ...`"
+        use_writer = f"specify the server that wrote them: `valkey-bootstrap upgrade {plan.name} {server_flag} ...`"
     hints = {
         "no-tls": use_tls,
         "socket": fix_socket,
-        "module": f"give --module the path of an executable file {location} that was built for this server",
-        "bad-setting": f"correct the setting that --set or --config gives, or choose another server with {server_flag}",
+        "module": f"point --module at an executable file {location} that was built for this server",
+        "bad-setting": f"fix the setting passed with --set or --config, or choose another server with {server_flag}",
         "disk-full": free_space,
         "nodes-conf-unsaved": free_space,
-        "acl-file": "correct the file of --acl-file: each line is `user NAME` with its rules",
+        "acl-file": "fix the file passed with --acl-file: each line is `user NAME` followed by its rules",
         "foreign-files": f"{use_writer}; it needs the same modules",
-        "died": "the log above says why",
+        "died": "see the log above for the cause",
     }
     return hints.get(cause, "")
 

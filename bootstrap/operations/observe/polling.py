@@ -48,7 +48,7 @@ async def poll_until(
         between: called after each poll in which something was missing.
     """
     poll = clients.poll if first is None else clients.poll_with_retries
-    last = LastPoll({}, "the nodes do not answer")
+    last = LastPoll({}, "the nodes are not responding")
     with anyio.move_on_after(seconds):
         views = first or await poll()
         while True:
@@ -72,7 +72,7 @@ def _poll_delay(views: Views) -> float:
 def still_loading(views: Views) -> str:
     """A `find_missing` callback that waits until all servers have loaded their data files."""
     loading = [name for name, view in views.items() if isinstance(view, PollFailure) and view.loading]
-    return f"{listing(loading, 3)} still loads its data" if loading else ""
+    return f"data is still loading on {listing(loading, 3)}" if loading else ""
 
 
 def raise_if_refused(deployment: Deployment, failures: Mapping[str, PollFailure]) -> None:
@@ -84,7 +84,7 @@ def raise_if_refused(deployment: Deployment, failures: Mapping[str, PollFailure]
         raise error
     for name, failure in failures.items():
         if failure.code == "forbidden":
-            hint = f"give the user {deployment.credentials.user or DEFAULT_USER} `{' '.join(ALL_PERMISSIONS)}`"
+            hint = f"grant user {deployment.credentials.user or DEFAULT_USER} `{' '.join(ALL_PERMISSIONS)}`"
         elif failure.reply.startswith("ERR unknown command"):
             hint = "remove its `rename-command`"
         else:

@@ -56,7 +56,7 @@ async def _query_runtime(deployment: Deployment, evidence: Evidence) -> tuple[Ev
     untried: tuple[str, ...] = ()
     if any(origin.slow for origin in origins):
         untried = (
-            "connections between containers that seem to work; to try these, too, run this as root where Docker runs",
+            "connections between containers that appear healthy; to test them, run this as root on the Docker host",
         )
     domains = {node.name: FailureDomain(node.host, node.zone) for node in deployment.nodes}
     return replace(evidence, servers=servers, failure_domains=domains, skipped_checks=untried), origins
@@ -70,7 +70,7 @@ async def with_engine_facts(evidence: Evidence) -> tuple[Evidence, Sequence[Prob
         containers = await EngineRuntime().containers_at(
             {name: addresses.control for name, addresses in evidence.nodes.items()}
         )
-        reason = "they do not run in containers on this machine"
+        reason = "they are not running in containers on this machine"
     except RuntimeUnavailable as error:
         containers = {}
         reason = error.message

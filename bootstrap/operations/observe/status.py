@@ -106,25 +106,19 @@ class NodeStatus:
 class Status(LegacyCredentialFields):
     """The current state of a cluster.
 
-    ``unfinished`` is a message that is set if a command on the cluster was interrupted or is still running. It names
-    the command that finishes the work. Otherwise it is "".
-
-    ``credentials`` is what a client needs to connect, without the password.
-
-    ``gaps`` lists where the cluster has lost redundancy. A healthy cluster may have gaps.
-
-    ``unserved`` explains why clients cannot write to every slot. It is "" if they can, even on an unhealthy cluster.
-
-    ``successors`` maps each stopped primary to the replica that was promoted in its place, where known.
-
-    ``faults`` describes the injected faults that have not been healed yet.
-
-    ``unprotected`` warns that a password-protected cluster accepts unauthenticated clients, or that its Sentinels do so
-    on ports that are open to other machines. Otherwise it is "".
-
-    ``unresolved`` warns that the announced host name no longer resolves to the nodes. Otherwise it is "".
-
-    ``discovery`` holds the deployment mode, and the name under which Sentinels monitor the primary.
+    Args:
+        agreement: the result of the health check. Its `doubts` list the problems, each with `node`, `kind` and `text`.
+        credentials: what a client needs to connect, without the password.
+        unfinished: a message if a command on the cluster was interrupted or is still running, otherwise "". It names
+            the command that finishes the work.
+        gaps: where the cluster has lost redundancy. A healthy cluster may have gaps.
+        unserved: why clients cannot write to every slot. It is "" if they can, even on an unhealthy cluster.
+        successors: maps each stopped primary to the replica that was promoted in its place, where known.
+        faults: describes the injected faults that have not been healed yet.
+        unprotected: a warning that a password-protected cluster accepts unauthenticated clients, or that its Sentinels
+            do so on ports that are open to other machines. Otherwise "".
+        unresolved: a warning that the announced hostname no longer resolves to the nodes. Otherwise "".
+        discovery: the deployment mode, and the name under which Sentinels monitor the primary.
     """
 
     name: str
@@ -286,17 +280,17 @@ async def require_responses(deployment: Deployment, clients: Clients) -> Views:
 def not_healthy_error(deployment: Deployment, report: HealthReport, total: int) -> Conflict:
     """Return the error for an attempt to change a cluster whose nodes disagree. `total` is its node count."""
     doctor = deployment.command("doctor")
-    hint = f"{doctor} says what is wrong, and how to repair it"
+    hint = f"run {doctor} to see what is wrong and how to repair it"
     unresponsive = report.of("silent")
     if unresponsive and all(issue.loading for issue in unresponsive):
         hint = f"wait until all data is loaded: {deployment.command('wait')}"
     elif any(issue.port_taken for issue in unresponsive):
-        hint = f"free the port, then run {deployment.command('start')}; {doctor} says what else is wrong"
+        hint = f"free the port, then run {deployment.command('start')}; check for other problems with {doctor}"
     elif unresponsive and isinstance(deployment, ManagedDeployment):
         restart_args = " ".join([deployment.name, *(f"--node {issue.node}" for issue in unresponsive)])
         hint = (
-            f"start what is stopped: `{deployment.finishing}`; restart what hangs: `valkey-bootstrap restart "
-            f"{restart_args}`; {doctor} says what else is wrong"
+            f"start stopped nodes: `{deployment.finishing}`; restart unresponsive nodes: `valkey-bootstrap restart "
+            f"{restart_args}`; check for other problems with {doctor}"
         )
     return Conflict(
         f'the nodes of "{deployment.name}" do not agree: {deployment.topology.summarize(report, total)}',
@@ -318,7 +312,7 @@ def goal_timeout_error(doctor: str, message: str, loop: ReconcileLoop, goal: Goa
     report = loop.check_converged(goal)
     missing = next_steps(goal, loop.last_views).waiting_for or summarize(report, len(goal.members))
     return NotConverged(
-        f"{message}: {missing or 'it took a little longer'}",
+        f"{message}: {missing or 'it needed slightly more time'}",
         nodes=report.by_node(),
         hint=f"see what is wrong: {doctor}",
     )
@@ -374,10 +368,10 @@ def _unfinished_message(state: ClusterState) -> str:
     """Return the message for `Status.unfinished`."""
     caveat = "if no other command is running"
     if state.resume_command:
-        return f"a change of this cluster is not finished; {caveat}, finish it: `{state.resume_command}`"
+        return f"a change to this cluster is unfinished; {caveat}, finish it: `{state.resume_command}`"
     for pending in state.pending:
         if pending.condition is Condition.LOADING:
-            return f"its data is not loaded completely; {caveat}, {pending.hint}"
+            return f"its data is not fully loaded; {caveat}, {pending.hint}"
     return ""
 
 

@@ -48,7 +48,7 @@ class TimeoutDiagnoser:
 
     async def explain_timeout(self, seconds: float, reporter: Reporter) -> NotConverged:
         """Return the error for an expired deadline, spending at most `EVIDENCE_SECONDS` on gathering evidence."""
-        evidence = Evidence(dict.fromkeys(self.clients.names, PollFailure("does not answer", "no-answer")))
+        evidence = Evidence(dict.fromkeys(self.clients.names, PollFailure("does not respond", "no-answer")))
         with anyio.move_on_after(EVIDENCE_SECONDS):
             evidence = replace(self._initial_evidence(), views=await self.clients.poll())
             initial, origins = await self._inspect_containers()
@@ -170,7 +170,7 @@ def _container_address_hint(evidence: Evidence, plan: Plan) -> str:
         return ""
     if meet_hosts <= {address for server in evidence.servers.values() for address in server.addresses}:
         return ""
-    return f"give the containers' own addresses: {evidence.repair_command('--replicas', str(plan.spec.replicas))}"
+    return f"pass the containers' own addresses: {evidence.repair_command('--replicas', str(plan.spec.replicas))}"
 
 
 def not_converged_error(
@@ -192,7 +192,7 @@ def not_converged_error(
         elif cause not in missing:
             nodes[node] = f"{cause}; {missing}"
     # The cluster may have become ready while the evidence was gathered.
-    detail = _format_causes(causes) or summarize(report, len(plan.nodes)) or "it took a little longer"
+    detail = _format_causes(causes) or summarize(report, len(plan.nodes)) or "it needed slightly more time"
     outcome = f"was not ready after {seconds:g} s" if seconds else "cannot become ready"
     hint = hint or "allow more time with --timeout"
     return NotConverged(f'"{plan.name}" {outcome}: {detail}', hint=hint, nodes=nodes)

@@ -43,7 +43,7 @@ async def wait_healthy(
     `find` is called before each poll, since nodes may still be joining the cluster. With `serving`, it is enough that
     every slot has a primary that accepts writes. Even a permanent failure does not end the wait before the timeout.
     """
-    last = _HealthPoll("no node answered")
+    last = _HealthPoll("no node responded")
     monitor = _FailureMonitor(reporter)
 
     async def watch() -> None:
@@ -180,5 +180,5 @@ async def _poll_health(
         reasons.append(deployment.topology.summarize(report, node_count))
     missing = "; ".join(filter(None, reasons))
     if not missing and state.stored.loading is not None:
-        missing = "its data is not loaded completely"
+        missing = "its data is not fully loaded"
     return _HealthPoll(missing, status, report.by_node(), deployment.command("doctor"))

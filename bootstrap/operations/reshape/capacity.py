@@ -103,13 +103,13 @@ def _overflow_error(excesses: Sequence[Overflow], settings: dict[str, str], clus
         effect = "its container would be killed"
         hint = "keep more primaries, or delete keys"
     elif settings.get("maxmemory-policy", "noeviction") == "noeviction":
-        effect = "the move would stop halfway"
+        effect = "the migration would stop halfway"
         hint = raise_limit
     else:
         effect = "it would evict keys"
-        hint = f"{raise_limit}; or go ahead with --allow-eviction"
+        hint = f"{raise_limit}; or proceed with --allow-eviction"
     return Conflict(
-        f"the keys will not fit into the memory of {first.node}: {effect}",
+        f"the keys will not fit in memory on {first.node}: {effect}",
         code="no-room",
         nodes={overflow.node: _describe_overflow(overflow) for overflow in excesses},
         hint=hint,
@@ -118,7 +118,7 @@ def _overflow_error(excesses: Sequence[Overflow], settings: dict[str, str], clus
 
 def _describe_overflow(overflow: Overflow) -> str:
     needs = f"needs about {megabytes(overflow.needed)} for {plural(overflow.keys, 'key')}"
-    return f"{needs}, and may use {megabytes(overflow.limit)}"
+    return f"{needs}, but is limited to {megabytes(overflow.limit)}"
 
 
 def raise_limit_command(cluster: Deployment, limit: str) -> str:

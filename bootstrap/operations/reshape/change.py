@@ -112,10 +112,10 @@ async def reshape(
     """Change the topology of a running cluster. Do nothing if it already has the requested topology."""
     validate_request(request)
     if slots_at_once is not None and slots_at_once < 1:
-        raise UsageError(f"{slots_at_once} slots cannot move at once", hint="use 1 or more")
+        raise UsageError(f"cannot move {slots_at_once} slots at once", hint="use 1 or more")
     retry_hint = RETRY_HINT
     if is_reshard_by_count(request) and not isinstance(deployment, ManagedDeployment):
-        retry_hint = "run `reshard` again with the number of slots that are still missing"
+        retry_hint = "run `reshard` again with the number of slots left to move"
     options = ChangeOptions(reporter, timeout, slots_at_once, dry_run, retry_hint, allow_eviction)
     if not isinstance(deployment, ManagedDeployment):
         servers = await external_servers(deployment, request, options)
@@ -161,7 +161,7 @@ async def _run_change(ctx: OperationContext[D], servers: ClusterServers, options
         views = await servers.check_and_poll(clients)
         finished_moves = False
         if not options.dry_run:
-            with reporter.phase("settle", "Looking at every node", "Looked at every node") as phase:
+            with reporter.phase("settle", "Inspecting every node", "Inspected every node") as phase:
                 views, finished_moves = await _stabilize(servers, clients, views, phase, options)
         decision = decide_change(inputs, views)
         await check_moves(clients, views, decision.moves, inputs.cluster)
@@ -179,7 +179,7 @@ async def _run_change(ctx: OperationContext[D], servers: ClusterServers, options
             )
 
         for fault in await ctx.undo_blocking_faults():
-            reporter.warn(f"this fault was undone first: {describe_fault(fault)}")
+            reporter.warn(f"cleared an injected fault first: {describe_fault(fault)}")
         cluster, goal = await servers.begin(decision, clients)
         with _add_resume_hint(cluster, options.retry_hint):
             if decision.abandoned:
@@ -322,7 +322,7 @@ def _add_resume_hint(cluster: Deployment, retry_hint: str) -> Iterator[None]:
             raise_limit = raise_limit_command(cluster, "SIZE")
             error.cli_hint = f"give the nodes more memory: `{raise_limit}`, or delete keys; then {retry_hint}"
         elif error.code == "settings-not-restored":
-            error.cli_hint = f"{retry_hint}: it restores them"
+            error.cli_hint = f"{retry_hint} to restore them"
         elif not isinstance(error, MoveFailed) and error.code not in _CODES_WITH_NEXT_STEP:
             error.cli_hint = "; ".join(filter(None, (error.cli_hint, f"{retry_hint} to continue")))
         raise
@@ -334,5 +334,5 @@ def _warn_of_abandoned(cluster: Deployment, decision: Decision, reporter: Report
         return
     for name in decision.abandoned:
         reporter.warn(
-            f"never start {name} again with its data folder: if its keys may still matter, first copy the folder"
+            f"never restart {name} with its data directory: if you may still need its keys, copy the directory first"
         )

@@ -308,7 +308,7 @@ def _require_slot_coverage(inputs: ChangeInputs, current: Layout) -> None:
     if is_partition(owned):
         return
     missing = expand(gaps(owned))
-    message = f"no primary has {slots_text(missing)}" if missing else "some slots have two primaries"
+    message = f"no primary owns {slots_text(missing)}" if missing else "some slots have two primaries"
     raise not_healthy_error(
         inputs.cluster, HealthReport(None, (HealthIssue("", "coverage", message),)), len(current.nodes)
     )
@@ -324,10 +324,10 @@ def refuse_early_removal(inputs: ChangeInputs, dead: Mapping[str, LostNode], vie
         best = freshest_replica(replicas, nodes)
         takeover = f"`valkey-bootstrap failover {best} -c {inputs.cluster.name}`"
         raise Conflict(
-            f"{name} does not answer, and its replica {best}, which has its keys, has not taken over yet",
+            f"{name} does not respond, and its replica {best}, which has its keys, has not taken over yet",
             code="not-healthy",
-            hint=f"let it take over: {takeover}; then run the same command again",
-            nodes={name: "does not answer"},
+            hint=f"promote the replica: {takeover}; then run the same command again",
+            nodes={name: "does not respond"},
         )
 
 
@@ -339,13 +339,13 @@ def _refuse_data_loss(inputs: ChangeInputs, owners: Sequence[str]) -> None:
     if inputs.cluster.runtime is not None:
         start += f": `valkey-bootstrap start --node {owners[0]}`"
     if isinstance(inputs.request, RemoveNodes):
-        give_up = "add --lose-data, which gives up these keys"
+        give_up = "add --lose-data to discard these keys"
     else:
         args = f"{' '.join(owners)} --lose-data -c {inputs.cluster.name}"
-        give_up = f"give up these keys: `valkey-bootstrap remove-node {args}`"
+        give_up = f"discard these keys: `valkey-bootstrap remove-node {args}`"
     if len(owners) == 1:
-        message = f"{listing(owners)} does not answer, and no other node has its keys"
+        message = f"{listing(owners)} does not respond, and no other node has its keys"
     else:
-        message = f"{listing(owners)} do not answer, and no other node has their keys"
+        message = f"{listing(owners)} do not respond, and no other node has their keys"
     hint = f"{start}; or {give_up}"
-    raise Conflict(message, code="data-loss", hint=hint, nodes=dict.fromkeys(owners, "does not answer"))
+    raise Conflict(message, code="data-loss", hint=hint, nodes=dict.fromkeys(owners, "does not respond"))

@@ -63,7 +63,7 @@ async def reach_goal(
 
         with suppress(RuntimeUnavailable):
             raise await wait_for_permanent_failure(
-                cluster, clients, loop.stalls, f'the change of "{cluster.name}" cannot be finished'
+                cluster, clients, loop.stalls, f'the change to "{cluster.name}" cannot be completed'
             )
 
     on_round = change_phases(goal, phases)
@@ -80,7 +80,7 @@ async def reach_goal(
     with scope, phases:
         async with background_task(watch_for_failure):
             return await loop.run(goal)
-    message = f'the change of "{cluster.name}" has made no progress for {timeout:g} s'
+    message = f'the change to "{cluster.name}" has made no progress for {timeout:g} s'
     error = goal_timeout_error(cluster.command("doctor"), message, loop, goal)
     error.cli_hint += f"; {options.retry_hint} to continue"
     raise error

@@ -42,9 +42,9 @@ from valkey_bootstrap.reconcile.tuning import ConfigOverride, live_change_settin
 def refuse_external_servers(cluster: ManagedDeployment, request: Request) -> None:
     if isinstance(request, AddNodes) and request.servers:
         raise UsageError(
-            f'this tool starts the servers of "{cluster.name}" itself: no others can be added',
+            f'"{cluster.name}" is managed by this tool: external servers cannot be added',
             code="ours",
-            hint=f"leave out the address: `valkey-bootstrap add-node -c {cluster.name}`",
+            hint=f"omit the address: `valkey-bootstrap add-node -c {cluster.name}`",
         )
 
 

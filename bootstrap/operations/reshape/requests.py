@@ -191,7 +191,7 @@ def decide_layout(request: Request, context: RequestContext) -> Layout:
         case Rebalance():
             weights = {context.resolve(ref): weight for ref, weight in request.weights.items()}
             if len(weights) < len(request.weights):
-                raise UsageError("a weight is given twice", hint="give each node once")
+                raise UsageError("a node's weight is specified twice", hint="list each node only once")
             return apply_moves(context.layout, rebalance(context.layout, weights, threshold=request.threshold))
         case Reshard():
             return apply_moves(context.layout, _reshard_moves(request, context))
@@ -204,17 +204,17 @@ def validate_request(request: Request) -> None:
     if isinstance(request, Scale):
         ClusterSpec(nodes=request.nodes, replicas=request.replicas or 0).check()
     if isinstance(request, AddNodes) and request.primaries and request.replica_of:
-        raise UsageError("a new node is either a primary or a replica", hint="leave out --primary or --replica-of")
+        raise UsageError("a new node cannot be both a primary and a replica", hint="omit --primary or --replica-of")
     if isinstance(request, AddNodes) and request.count < 1:
-        raise UsageError(f"{plural(request.count, 'node')} cannot be added", hint="ask for 1 or more")
+        raise UsageError(f"cannot add {plural(request.count, 'node')}", hint="specify 1 or more")
     if isinstance(request, RemoveNodes) and not request.nodes:
-        raise UsageError("no node is named", hint="name the nodes to remove")
+        raise UsageError("no node specified", hint="specify the nodes to remove")
     if isinstance(request, Reshard) and bool(request.slots) == bool(request.count):
         raise UsageError(
-            "exactly one of --slots and --count is needed", hint="for example `--count 100` or `--slots 0-99`"
+            "exactly one of --slots and --count is required", hint="for example `--count 100` or `--slots 0-99`"
         )
     if isinstance(request, Reshard) and request.slots and len(request.to) != 1:
-        raise UsageError("--slots can move to one primary only", hint="give --to once")
+        raise UsageError("--slots requires a single target primary", hint="pass --to only once")
 
 
 def named_nodes(request: Request) -> tuple[NodeRef, ...]:
@@ -260,7 +260,7 @@ def _refuse_replicas(names: Sequence[str]) -> None:
     if names:
         are_replicas = "is a replica" if len(names) == 1 else "are replicas"
         raise Conflict(
-            f"{listing(names)} {are_replicas} of this cluster",
+            f"{listing(names)} {are_replicas} in this cluster",
             code="is-a-member",
             hint=f"remove it first: `valkey-bootstrap remove-node {' '.join(names)}`",
         )
@@ -269,9 +269,9 @@ def _refuse_replicas(names: Sequence[str]) -> None:
 def _refuse_slot_owners(names: Sequence[str]) -> None:
     """Refuse to add these nodes as replicas: they own slots."""
     if names:
-        are_primaries = "is a primary" if len(names) == 1 else "are primaries"
+        are_primaries = "is already a primary" if len(names) == 1 else "are already primaries"
         raise Conflict(
-            f"{listing(names)} already {are_primaries} with slots",
+            f"{listing(names)} {are_primaries} with slots",
             code="has-slots",
             hint=f"add --primary, or move its slots away first: `valkey-bootstrap rebalance --weight {names[0]}=0`",
         )
@@ -302,8 +302,8 @@ def _reshard_moves(request: Reshard, context: RequestContext) -> tuple[SlotMove,
     others = [move.source for move in moves if move.source not in sources]
     if sources and others:
         raise UsageError(
-            f"some of these slots belong to {listing(others)}, which --from does not name",
+            f"some of these slots belong to {listing(others)}, which --from does not include",
             code="bad-slots",
-            hint=f"leave out --from, or add {' '.join(f'--from {name}' for name in others)}",
+            hint=f"omit --from, or add {' '.join(f'--from {name}' for name in others)}",
         )
     return moves

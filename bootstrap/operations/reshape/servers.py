@@ -159,7 +159,7 @@ class ExternalServers:
                     await anyio.sleep(_RESET_RETRY_SECONDS if pending else 0)
             for name in pending:
                 busy = "has left the cluster, but was too busy to delete its data"
-                self._options.reporter.warn(f"{name} {busy}: `CLUSTER RESET HARD` deletes it")
+                self._options.reporter.warn(f"{name} {busy}: delete it with `CLUSTER RESET HARD`")
 
     async def finish(self, layout: Layout) -> Deployment:
         cluster = self.inputs.cluster
@@ -192,7 +192,7 @@ def _servers_to_add(deployment: Deployment, request: Request) -> dict[str, Serve
         raise UsageError(
             "this tool did not create this cluster, so it cannot start or delete servers for it",
             code="not-ours",
-            hint=f"add a server that runs already: `valkey-bootstrap add-node -c {deployment.name} HOST:PORT`; remove "
+            hint=f"add a running server: `valkey-bootstrap add-node -c {deployment.name} HOST:PORT`; remove "
             "one: `valkey-bootstrap remove-node HOST:PORT`",
         )
     if not isinstance(request, AddNodes):
@@ -201,7 +201,7 @@ def _servers_to_add(deployment: Deployment, request: Request) -> dict[str, Serve
         raise UsageError(
             "this tool did not create this cluster, so it cannot start servers for it",
             code="not-ours",
-            hint="start servers in cluster mode, and give their addresses: "
+            hint="start servers in cluster mode and pass their addresses: "
             f"`valkey-bootstrap add-node -c {deployment.name} HOST:PORT`",
         )
     return {str(target.address): target for target in request.servers}

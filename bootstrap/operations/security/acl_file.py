@@ -44,15 +44,15 @@ def line_numbers(text: str) -> dict[str, int]:
         if line.user is None:
             raise bad_line_error(line.number, "it does not begin with `user NAME`", f"write lines such as `{_EXAMPLE}`")
         if line.user in numbers:
-            hint = "write all rules of a user on one line"
-            raise bad_line_error(line.number, f"line {numbers[line.user]} defines {line.user} already", hint)
+            hint = "put all rules for a user on one line"
+            raise bad_line_error(line.number, f"line {numbers[line.user]} already defines {line.user}", hint)
         numbers[line.user] = line.number
     return numbers
 
 
 def bad_line_error(number: int, reason: str, hint: str) -> UsageError:
     """Return the error for an invalid line, without quoting the line, which may contain a password."""
-    return UsageError(f"line {number} of the ACL file cannot be used: {reason}", code="bad-acl-file", hint=hint)
+    return UsageError(f"line {number} of the ACL file is invalid: {reason}", code="bad-acl-file", hint=hint)
 
 
 def parse_acl_users(text: str) -> dict[str, AclRules]:
@@ -81,7 +81,7 @@ def require_enabled_user(text: str, own_user: str) -> None:
     hint = "pass --user NAME with a new name, which adds a user with all permissions"
     if enabled:
         hint = f"choose one of its enabled users ({listing(enabled)}) with --user, and pass its password; or {hint}"
-    message = f"the ACL file disables the user {own_user}, with which this tool and the replicas authenticate"
+    message = f"the ACL file disables the user {own_user}, which this tool and the replicas authenticate as"
     # Scripts get the same error code and exit code as when a server rejects the user.
     raise Unreachable(message, code="login-failed", hint=hint)
 

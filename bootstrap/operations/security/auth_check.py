@@ -50,16 +50,16 @@ def _is_accepted(reply: object) -> bool:
 
 def open_access_message(cluster: Deployment, nodes: Collection[str]) -> str:
     targets = "every node" if len(nodes) == len(cluster.addresses) else listing(list(nodes), 3)
-    return f"anyone can connect to {targets} without a password, as the user default"
+    return f"anyone can connect to {targets} without a password, as the default user"
 
 
 def require_auth_hint(cluster: Deployment) -> str:
     if cluster.runtime is not None and not cluster.access.credentials.username:
-        return f"give that user its password again: {cluster.command('stop')}, then {cluster.command('start')}"
+        return f"restore that user's password: {cluster.command('stop')}, then {cluster.command('start')}"
     disable = cluster.call("ACL", "SETUSER", "default", "off")
     if cluster.runtime is None:
-        return f"switch that user off: {disable}, and change the servers' files, too"
-    return f"switch that user off: {disable}, then `valkey-bootstrap set {cluster.name} --keep-users`"
+        return f"disable that user: {disable}, and update the servers' files too"
+    return f"disable that user: {disable}, then `valkey-bootstrap set {cluster.name} --keep-users`"
 
 
 def _open_warnings(cluster: Deployment, nodes: Collection[str]) -> Iterator[str]:

@@ -43,14 +43,12 @@ _HANDSHAKE_ROUNDS = 3
 
 _VERIFY_HINTS = {
     _NOT_YET_VALID: "correct the clock, or wait until the certificate is valid",
-    _EXPIRED: "give `valkey-bootstrap create` new certificates: --tls-ca FILE --tls-cert FILE --tls-key FILE",
+    _EXPIRED: "pass new certificates to `valkey-bootstrap create`: --tls-ca FILE --tls-cert FILE --tls-key FILE",
     _WRONG_PURPOSE: "servers and clients present it: use extendedKeyUsage = serverAuth, clientAuth, and no nsCertType",
 }
 """Hints by verification error code."""
 
-_CHAIN_HINT = (
-    "--tls-ca needs the authority that signed it, and --tls-cert the certificates between both, after the node's"
-)
+_CHAIN_HINT = "pass the issuing CA with --tls-ca, and append any intermediates to the node certificate in --tls-cert"
 
 
 def make_ca(cluster: str) -> tuple[bytes, bytes]:
@@ -159,7 +157,7 @@ def check_hosts(certificate: bytes, nodes: Sequence[PlannedNode]) -> None:
         raise UsageError(
             f"the certificate is not valid for {listing(missing, 4)}, which clients connect to",
             code="certificate-names",
-            hint="use a certificate that lists these, too (subjectAltName); or give --tls alone, which creates one",
+            hint="use a certificate that also lists these in subjectAltName; or pass --tls alone to generate one",
         )
 
 
@@ -177,9 +175,9 @@ def decrypt_key(key: str, passphrase: str | None) -> bytes:
         private_key = serialization.load_pem_private_key(key.encode(), (passphrase or "").encode())
     except (TypeError, ValueError) as error:
         raise UsageError(
-            "the private key has another passphrase" if passphrase else "the private key has a passphrase",
+            "wrong passphrase for the private key" if passphrase else "the private key requires a passphrase",
             code="bad-certificates",
-            hint="write it on the first line of a file, and give --tls-key-password-file FILE",
+            hint="write it on the first line of a file, and pass --tls-key-password-file FILE",
         ) from error
     return _key_to_pem(private_key)
 
@@ -274,7 +272,7 @@ def _load_pem_files(context: ssl.SSLContext, ca: bytes, certificate: bytes, key:
             raise UsageError(
                 f"the certificate cannot be used with this private key: {reason}",
                 code="bad-certificates",
-                hint="give PEM files that belong together: --tls-cert FILE --tls-key FILE",
+                hint="pass a matching PEM certificate and key: --tls-cert FILE --tls-key FILE",
             ) from error
 
 

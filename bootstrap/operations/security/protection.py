@@ -184,14 +184,14 @@ def with_default_user(spec: ClusterSpec, login: Login) -> ClusterSpec:
     """Return the specification, with the default user if a password or an ACL file is given without a user."""
     problems = []
     if login.generate and login.password is not None:
-        hint = f"leave out --generate-password, or the password: --password-file or {PASSWORD_VARIABLE}"
-        problems.append(Problem("generate", "cannot be combined with a password of your own", hint))
+        hint = f"omit either --generate-password or your password (--password-file or {PASSWORD_VARIABLE})"
+        problems.append(Problem("generate", "cannot be combined with your own password", hint))
     if login.password is not None and (not login.password or _has_control_characters(login.password)):
         problems.append(
             Problem("password", "the password is empty or contains control characters", "use one line of text")
         )
     if login.acl is not None and "\0" in login.acl:
-        problems.append(Problem("acl", "it is not text", "give lines such as `user name on >password ~* &* +@all`"))
+        problems.append(Problem("acl", "it is not text", "use lines such as `user name on >password ~* &* +@all`"))
     if problems:
         raise SpecError(problems)
     if login != Login() and spec.user is None:
@@ -215,7 +215,7 @@ def build_secrets(
         raise Conflict(
             f'the cluster "{spec.name}" exists without a password',
             code="login-differs",
-            hint=f"give it one: `valkey-bootstrap set {spec.name} --password-file FILE`; or leave out the password",
+            hint=f"set one: `valkey-bootstrap set {spec.name} --password-file FILE`; or omit the password",
         )
     values = SecretValues.from_files(stored.files)
     # Detect a missing secret value now, before any server is stopped.
@@ -260,11 +260,14 @@ async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets,
     }
     responding = list(responding_servers(views))
     if refused or (PASSWORD_FILE in stored.files and not responding):
-        hint = "leave out the password: the cluster's own is stored"
+        hint = "omit the password to use the stored one"
         if refused:
-            hint = f"give the right one with --password-file or {PASSWORD_VARIABLE}"
+            hint = f"pass the correct password with --password-file or {PASSWORD_VARIABLE}"
         raise Conflict(
-            f'the cluster "{spec.name}" exists and has another password', code="login-differs", hint=hint, nodes=refused
+            f'the cluster "{spec.name}" exists with a different password',
+            code="login-differs",
+            hint=hint,
+            nodes=refused,
         )
     set_masterauth = ("CONFIG", "SET", "masterauth", _decode_file(secrets.files, PASSWORD_FILE))
     # A user who may not change settings can still start servers.
@@ -372,20 +375,20 @@ def _stored_acl_files(spec: ClusterSpec, acl: str | None, stored: Secrets) -> di
 
 def _auth_mismatch_error(cluster: str, kind: str, flag: str, stored: Secrets) -> Conflict:
     """Return the error for a password or an ACL file that differs from the stored one."""
-    hint = f"leave out the {kind}"
+    hint = f"omit the {kind}"
     if stored.files:
-        hint += f": the cluster's own is stored in {stored.folder or 'memory'}"
+        hint += f" to use the one stored in {stored.folder or 'memory'}"
     hint += f"; or change it: `valkey-bootstrap set {cluster} {flag} FILE`"
-    return Conflict(f'the cluster "{cluster}" exists and has another {kind}', code="login-differs", hint=hint)
+    return Conflict(f'the cluster "{cluster}" exists with a different {kind}', code="login-differs", hint=hint)
 
 
 def _password_missing_error(spec: ClusterSpec, login: Login, *, exists: bool) -> UsageError:
-    hint = f"give one with --password-file or {PASSWORD_VARIABLE}"
+    hint = f"pass one with --password-file or {PASSWORD_VARIABLE}"
     if exists:
         user = f'the user {spec.user} of the cluster "{spec.name}"'
-        message = f"{user} needs a password, but none is given or stored on this machine"
+        message = f"{user} needs a password, but none was specified or stored on this machine"
     else:
-        message = f"the user {spec.user} needs a password, but none is given"
+        message = f"the user {spec.user} needs a password, but none was specified"
         if spec.user not in parse_acl_users(login.acl or ""):
             hint += ", or use --generate-password"
     return UsageError(message, code="password-missing", hint=hint)

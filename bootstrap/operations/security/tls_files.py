@@ -171,9 +171,9 @@ def build_tls_files(
         return {name: content for name, content in stored.items() if name.endswith((".crt", ".key", VERIFICATION_FILE))}
     if exists:
         raise UsageError(
-            f'the keys for the certificates of "{spec.name}" are not stored on this machine for this user',
+            f'the TLS private keys for "{spec.name}" are not stored on this machine for this user',
             code="authority-missing",
-            hint="run the command as the user who created the cluster, or give its certificates: "
+            hint="run the command as the user who created the cluster, or pass its certificates: "
             "--tls-ca FILE --tls-cert FILE --tls-key FILE",
         )
     return _generated_files(spec)
@@ -209,7 +209,7 @@ def verification_warnings(secrets: Secrets) -> Iterator[str]:
     """Yield a warning for each usual check that clients have to disable."""
     verification = Verification.from_files(secrets.files)
     if not verification.check_hostname:
-        yield "the certificate has no subjectAltName, so clients can verify only its CA, not the host name"
+        yield "the certificate has no subjectAltName, so clients can verify only its CA, not the hostname"
     if not verification.strict:
         yield (
             "Python 3.13 and newer reject these certificates unless VERIFY_X509_STRICT is disabled;"

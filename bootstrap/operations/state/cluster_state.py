@@ -174,7 +174,7 @@ def _interrupted_work(cluster: ManagedDeployment, stored: StoredState) -> Iterat
 
 
 def _pending_change(name: str, change: UnfinishedChange, resume_command: str) -> PendingState:
-    message = f'a change of "{name}" is unfinished: {change.command}'
+    message = f'a change to "{name}" is unfinished: {change.command}'
     hint = f"finish it: `{resume_command}`"
     if change.upgrades:
         return PendingState(Condition.UPGRADING, message, hint, subject=change.command)
@@ -183,13 +183,13 @@ def _pending_change(name: str, change: UnfinishedChange, resume_command: str) ->
 
 
 def _pending_load(name: str, sources: Sequence[str], *, has_commands: bool) -> PendingState:
-    message = f'the data of "{name}" is not loaded completely'
+    message = f'the seed data for "{name}" is only partially loaded'
     if not sources:
         # e9f1d8c did not record them.
-        hint = "repeat `create` with its --from"
+        hint = "run `create` again with its --from"
     elif has_commands:
         # `create` refuses to repeat commands that may have run.
-        hint = f"delete its keys, and load the data again: `{loading_command('reset', name, sources)}`"
+        hint = f"delete its keys and reload the data: `{loading_command('reset', name, sources)}`"
     else:
         hint = f"finish it: `{loading_command('create', name, sources)}`"
     return PendingState(Condition.LOADING, message, hint, subject=loading_subject(sources))
@@ -207,7 +207,7 @@ def loading_command(subcommand: str, name: str, sources: Collection[str]) -> str
 def _pending_rotation(name: str, newest: str | None) -> PendingState:
     return PendingState(
         Condition.TWO_PASSWORDS,
-        f'"{name}" accepts two passwords already',
+        f'"{name}" already accepts two passwords',
         f"retire the old one first: `valkey-bootstrap set {name} --retire-old`",
         code="two-passwords",
         subject=hash_password(newest) if newest else "",

@@ -114,17 +114,17 @@ async def _list_write_commands(name: str, clients: Clients, stats: KeyspaceStats
 
 def _all_evicted_error(holder: str, keys: int, owners: list[str]) -> NodeFailed:
     return NodeFailed(
-        f"the shard of {holder} had {plural(keys, 'key')}, and has evicted all",
+        f"the shard of {holder} had {plural(keys, 'key')} and evicted all of them",
         code="keys-lost",
-        nodes=dict.fromkeys(owners, "has no key"),
-        hint="raise maxmemory, and load the keys again",
+        nodes=dict.fromkeys(owners, "has no keys"),
+        hint="raise maxmemory and reload the keys",
     )
 
 
 def _keys_lost_error(holder: str, keys: int, owners: list[str]) -> NodeFailed:
     return NodeFailed(
-        f"the shard of {holder} had {plural(keys, 'key')} and is empty now, although no client has deleted any",
+        f"the shard of {holder} had {plural(keys, 'key')} and is now empty, although no client deleted any",
         code="keys-lost",
-        nodes=dict.fromkeys(owners, "has no key"),
+        nodes=dict.fromkeys(owners, "has no keys"),
         hint=log_hint(owners[0]),
     )

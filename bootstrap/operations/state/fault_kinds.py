@@ -143,7 +143,7 @@ class Freeze(FaultKind):
 class Cut(FaultKind):
     """The containers lose their network."""
 
-    effect = "taken off the network"
+    effect = "disconnected from the network"
 
     def check(self) -> None:
         _require_own_addresses(self.cluster, "cut")
@@ -163,7 +163,7 @@ class Cut(FaultKind):
 class Partition(FaultKind):
     """The target containers are isolated from the other containers. Clients can reach both groups."""
 
-    effect = "kept from the other nodes"
+    effect = "isolated from the other nodes"
     condition = Condition.PARTITIONED
     makes_unresponsive = False
     # The engine refuses to connect a container that has routes into its subnet, which undoing a `cut` would require.
@@ -196,7 +196,7 @@ class FillMemory(FaultKind):
         del is_memory_full
         for name in targets.names:
             if name in self.cluster.sentinels:
-                hint = f"use `freeze`, or name a server: {listing(list(self.cluster.addresses))}"
+                hint = f"use `freeze`, or specify a server: {listing(list(self.cluster.addresses))}"
                 raise UsageError(f"{name} is a Sentinel, which stores no keys", code="fault-impossible", hint=hint)
 
     async def settings_to_restore(self, targets: FaultTargets) -> Mapping[str, Mapping[str, str]]:
@@ -225,7 +225,7 @@ class FillMemory(FaultKind):
 class HoldSlot(FaultKind):
     """The slot of a key is held in mid-migration to another primary."""
 
-    effect = "in the middle of a slot move"
+    effect = "in the middle of a slot migration"
     condition = Condition.SLOT_HELD
     loses_nodes = False
     makes_unresponsive = False
@@ -234,7 +234,7 @@ class HoldSlot(FaultKind):
         source = targets.names[0]
         others = [name for name, view in targets.all_views.items() if view.myself.slots and name != source]
         if not others:
-            raise UsageError("a slot can only move if there are two primaries", code="fault-impossible")
+            raise UsageError("a slot migration requires at least two primaries", code="fault-impossible")
         destination = others[0]
         importing = ("CLUSTER", "SETSLOT", str(targets.slot), "IMPORTING", targets.all_views[source].id)
         migrating = ("CLUSTER", "SETSLOT", str(targets.slot), "MIGRATING", targets.all_views[destination].id)
@@ -280,13 +280,13 @@ def _has_fill_memory_settings(settings: Mapping[str, str], before: Mapping[str, 
 def _require_own_addresses(cluster: ManagedDeployment, command: str) -> None:
     announcement = cluster.record.announcement
     if announcement is None:
-        reason = "these nodes share the network of this machine"
+        reason = "these nodes share the host network"
     elif announcement.strategy in ("gateway", "host-name"):
-        reason = "these nodes meet at ports of this machine"
+        reason = "these nodes connect through host ports"
     else:
         return
     raise UsageError(
-        f"`{command}` needs containers that reach each other at addresses of their own: {reason}",
+        f"`{command}` needs containers that reach each other at their own addresses: {reason}",
         code="fault-impossible",
-        hint="use `freeze`, which the other nodes cannot tell from a cut",
+        hint="use `freeze`, which the other nodes cannot distinguish from a network outage",
     )

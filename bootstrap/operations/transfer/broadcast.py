@@ -67,22 +67,22 @@ class Broadcaster:
     def warnings(self, file: str) -> Iterator[str]:
         """Yield warnings about nodes that missed lines, and about changes that do not survive a restart."""
         for name, reason in self.missed.items():
-            yield f"{name} lacks the ACL, CONFIG and SCRIPT lines of `{file}` from {reason}"
+            yield f"{name} missed the ACL, CONFIG and SCRIPT lines in `{file}` starting at {reason}"
         auth_lines = [line.number for line in self._setting_lines if b"requirepass" in map(bytes.lower, line.args)]
         if auth_lines and self.cluster.runtime is not None:
             yield (
                 f"{format_lines(auth_lines)} of `{file}` locks this tool and the replicas out until a restart; to "
-                f"change the password for good: `valkey-bootstrap set {self.cluster.name} --password-file FILE`"
+                f"change the password permanently: `valkey-bootstrap set {self.cluster.name} --password-file FILE`"
             )
         if self._user_lines:
             yield f"a restart undoes the ACL {format_lines(self._user_lines)} of `{file}`; {self._users_hint()}"
         if self._setting_lines:
             numbers = format_lines([line.number for line in self._setting_lines])
-            yield f"a restart undoes the CONFIG {numbers} of `{file}`, and new nodes lack that{self._settings_hint()}"
+            yield f"a restart undoes the CONFIG {numbers} of `{file}`, and new nodes miss it{self._settings_hint()}"
         if self._script_lines:
             yield (
-                f"a restart undoes the SCRIPT {format_lines(self._script_lines)} of `{file}`, and new nodes lack that; "
-                "servers keep what `FUNCTION LOAD` gives them"
+                f"a restart undoes the SCRIPT {format_lines(self._script_lines)} of `{file}`, and new nodes miss it; "
+                "use `FUNCTION LOAD` for code that persists"
             )
 
     def _users_hint(self) -> str:

@@ -20,7 +20,7 @@ from valkey_bootstrap.reconcile.nodes import ServerError
 
 _MAX_PROBLEMS_SHOWN = 5
 _MAX_NAME_BYTES = 40
-_CROSS_SLOT = "has keys of several slots"
+_CROSS_SLOT = "has keys in different slots"
 
 
 @dataclass(slots=True)
@@ -97,7 +97,7 @@ def _command_name(line: ScriptLine, table: CommandTable) -> str:
 async def _build_hint(problems: _ProblemList, table: CommandTable) -> str:
     hints = []
     if any(text.endswith(_CROSS_SLOT) for text in problems.first_lines):
-        hints.append("write a line for each key, or give the keys the same tag in braces: {user1}:name, {user1}:age")
+        hints.append("use one line per key, or give the keys the same hash tag: {user1}:name, {user1}:age")
     if problems.unknown:
         hints.append(await _unknown_command_hint(problems.unknown[0], table))
     return "; ".join(hints) or "correct the file"
@@ -109,7 +109,7 @@ async def _unknown_command_hint(name: str, table: CommandTable) -> str:
     (reply,) = await table.primaries.send_to_one([("COMMAND", "LIST")])
     known = [command.decode().upper().replace("|", " ") for command in reply] if isinstance(reply, list) else []
     similar = get_close_matches(name, known, n=1)
-    return f"did you mean {similar[0]}?" if similar else "write one command on each line"
+    return f"did you mean {similar[0]}?" if similar else "write one command per line"
 
 
 async def check_permissions(cluster: Deployment, node: str, examples: Sequence[ScriptLine]) -> None:

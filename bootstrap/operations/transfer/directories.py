@@ -31,7 +31,7 @@ class DirectoryListing(NamedTuple):
         if not self.skipped:
             return ""
         names = listing([file.name for file in self.skipped], _MAX_FILES_SHOWN)
-        return f"not loaded from `{self.path}`: {names}; to load such a file, name it as a source"
+        return f"not loaded from `{self.path}`: {names}; to load such a file, pass it as a source"
 
 
 def read_directory(directory: Path) -> DirectoryListing:
@@ -43,17 +43,17 @@ def read_directory(directory: Path) -> DirectoryListing:
         entries = sorted({*entries, *_manifest_files(directory)} - {directory / MANIFEST_FILE})
     files = [entry for entry in entries if _is_loadable(entry) and not _is_compressed_duplicate(entry, entries)]
     if not files:
-        hint = "name a file with another ending as a source" if entries else ""
-        raise source_error(str(directory), f"has no files that end in {', '.join(SUFFIXES)}", hint)
+        hint = "to load a file with another extension, pass it as a source" if entries else ""
+        raise source_error(str(directory), f"has no files ending in {', '.join(SUFFIXES)}", hint)
     return DirectoryListing(directory, files, [entry for entry in entries if entry not in files], is_backup)
 
 
 def _refuse_unsupported(directory: Path, entries: Sequence[Path]) -> None:
     suffixes = {entry.suffix for entry in entries}
     if PARTIAL_SUFFIX in suffixes:
-        raise source_error(str(directory), "is from a `save` that did not finish", "save again")
+        raise source_error(str(directory), "is from a `save` that did not finish", "run `save` again")
     if ".manifest" in suffixes or directory / "appendonlydir" in entries:
-        reason = "has append-only files, whose snapshots lack the latest writes"
+        reason = "contains an AOF, whose base snapshot lacks the latest writes"
         raise source_error(str(directory), reason, AOF_HINT)
 
 

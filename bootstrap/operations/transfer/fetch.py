@@ -26,7 +26,7 @@ from valkey_bootstrap.reconcile.nodes import SnapshotRefused, Unreachable
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 from valkey_bootstrap.reconcile.urls import CA_ONLY_HINT, ServerUrl
 
-_PSYNC_HINT = "; with +psync +replconf, it needs no +scan +dump +pttl"
+_PSYNC_HINT = "; with +psync +replconf, it does not need +scan +dump +pttl"
 
 
 async def fetch_snapshots(source: ServerUrl, access: Access, reporter: Reporter, timeout: float) -> list[Snapshot]:
@@ -61,15 +61,15 @@ def _unreachable_error(name: str, view: PollFailure) -> Unreachable:
     # Flags without the `--from-` prefix apply to the target cluster.
     message = f"{name} {view.reason}".replace("--tls-", "--from-tls-")
     if view.code == "login":
-        hint = "give its login with --from-password-file and --from-user"
+        hint = "pass its credentials with --from-password-file and --from-user"
         return Unreachable(message, code="login-failed", hint=hint)
     hint = ""
     if view.code == "certificate" and "mismatch" in view.reason:
         hint = f"use an address that the certificate is valid for; {CA_ONLY_HINT}"
     elif view.code == "certificate":
-        hint = "give the authority that has signed it with --from-tls-ca"
+        hint = "pass its CA certificate with --from-tls-ca"
     elif "connection reset" in view.reason or "closed by server" in view.reason:
-        hint = f"if it needs TLS, name it rediss://{name}, or add --from-tls-ca"
+        hint = f"if it requires TLS, use rediss://{name}, or add --from-tls-ca"
     return Unreachable(message, code="unreachable", hint=hint)
 
 
@@ -84,7 +84,7 @@ async def _download_data(
     except SnapshotRefused as refusal:
         await _require_scan_support(clients.only(files), refusal)
         phase.reporter.warn(
-            f"{refusal.message}; so it is read key by key, which shows no single moment: stop its writers first"
+            f"{refusal.message}; copying key by key instead, which is not a point-in-time copy: stop writes to it first"
         )
         await run_concurrently(
             KeyScanner(name, clients, file, phase, timeout, database).run for name, file in files.items()
@@ -98,5 +98,5 @@ async def _require_scan_support(clients: Clients, refusal: SnapshotRefused) -> N
             raise permission_error(name, rules, _PSYNC_HINT) from refusal
         _, dump_reply, _ = await clients.run_raw(name, *SCAN_COMMANDS)
         if "unknown command" in str(dump_reply):
-            hint = "let its provider export a backup, and load that snapshot file (dump.rdb)"
-            raise NodeFailed(f"{refusal.message}, and it has no DUMP", code="refused", hint=hint) from refusal
+            hint = "export a backup from your provider and load that RDB file (dump.rdb)"
+            raise NodeFailed(f"{refusal.message}, and it does not support DUMP", code="refused", hint=hint) from refusal

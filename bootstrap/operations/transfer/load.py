@@ -199,10 +199,10 @@ async def load_data(cluster: Deployment, data: SourceData, reporter: Reporter, o
         if loader.result.evicted:
             reporter.warn(describe_evictions(loader.result.evicted))
         for name in await _wait_for_replicas(primaries, shards):
-            reporter.warn(f"the replicas of {name} are still copying the data: {cluster.command('wait')}")
+            reporter.warn(f"the replicas of {name} are still syncing: {cluster.command('wait')}")
     if loader.failed_lines:
-        message = f"{plural(loader.failed_lines, 'line')} failed, and all others have run"
-        hint = f"correct and load only these: {'; '.join(loader.failures)}"
+        message = f"{plural(loader.failed_lines, 'line')} failed; all other lines ran"
+        hint = f"fix and load only the failed lines: {'; '.join(loader.failures)}"
         raise NodeFailed(message, code="refused", hint=hint)
     return loader.result
 
@@ -290,9 +290,9 @@ class _DataLoader:
     def _error_hint(self, error: NodeFailed, resume_hint: ResumeHint) -> str:
         remedy = _suggest_remedy(error, allow_eviction=self.options.allow_eviction)
         if self.options.disposable:
-            return f"{remedy}, and begin again"
+            return f"{remedy}, and start over"
         if self.options.initial_load and resume_hint.has_run_commands:
-            return f"{remedy}; then delete its keys, and load the data anew: {self.cluster.command('reset')}"
+            return f"{remedy}; then delete its keys and reload the data: {self.cluster.command('reset')}"
         return resume_hint.for_error(error, remedy)
 
     async def _load_part(self, part: SnapshotGroup | CommandFile, resume_hint: ResumeHint) -> None:
@@ -322,7 +322,7 @@ class _DataLoader:
     def _report_interruption(self, interrupted: str, hint: str) -> None:
         """Report how to resume, except for a new cluster: it is removed, or `status` shows how to complete it."""
         if not self.options.is_seed_data:
-            self.reporter.emit_safely("warning.raised", message=f"{interrupted} was interrupted; to go on, {hint}")
+            self.reporter.emit_safely("warning.raised", message=f"{interrupted} was interrupted; to resume, {hint}")
 
     async def _load_snapshots(
         self, part: SnapshotGroup, evictions: EvictionBaseline | None, resume_hint: ResumeHint

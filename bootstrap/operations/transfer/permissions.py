@@ -41,5 +41,5 @@ def permission_error(node: str, rules: Sequence[str], hint_suffix: str = "") -> 
     return NodeFailed(
         f"the user lacks these permissions on {node}: {missing}; nothing was loaded",
         code="refused",
-        hint=f"give them to the user with `ACL SETUSER NAME {missing}`, or log in as another one{hint_suffix}",
+        hint=f"grant them with `ACL SETUSER NAME {missing}`, or authenticate as another user{hint_suffix}",
     )

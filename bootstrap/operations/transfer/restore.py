@@ -121,7 +121,7 @@ class KeySender:
         for name, (select_reply, *restore_replies) in replies.items():
             refusal = self._count_replies(batch.database, batch.keys[name], select_reply, restore_replies)
             if refusal:
-                errors[name] = NodeFailed(f"{name} refuses {refusal}", code="refused")
+                errors[name] = NodeFailed(f"{name} rejected {refusal}", code="refused")
         for error in errors.values():
             raise error
 
@@ -165,5 +165,5 @@ async def load_functions(primaries: Primaries, snapshots: Collection[Snapshot], 
     for name, node_replies in replies.items():
         for reply in node_replies:
             if isinstance(reply, ServerError) and not re.fullmatch("Library .* already exists", reply.text):
-                raise NodeFailed(f"{name} refuses a function library: {reply}", code="refused")
+                raise NodeFailed(f"{name} rejected a function library: {reply}", code="refused")
     return len(libraries)

@@ -9,7 +9,7 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile, SnapshotGroup
 from valkey_bootstrap.planning.text import plural
 
-DEFAULT_REMEDY = "correct the cause"
+DEFAULT_REMEDY = "fix the cause"
 """The start of a hint when no specific remedy is known."""
 
 
@@ -27,9 +27,9 @@ class ResumeHint(NamedTuple):
     @property
     def suffix(self) -> str:
         """The end of a resume hint, which covers the earlier and later sources."""
-        text = "; the earlier sources are loaded" if self.before else ""
+        text = "; the earlier sources are already loaded" if self.before else ""
         if self.after:
-            text += f"; afterwards load {_format_names(self.after)}"
+            text += f"; after that, load {_format_names(self.after)}"
         return text
 
     @property
@@ -39,15 +39,15 @@ class ResumeHint(NamedTuple):
 
     def skipped_keys_warning(self, count: int) -> str:
         """Return the warning for keys in this part's snapshots that already existed."""
-        text = f"skipped {plural(count, 'key')} of {_format_names([self.part])} that already existed"
+        text = f"skipped {plural(count, 'key')} from {_format_names([self.part])} that already existed"
         if self.has_run_commands:
-            text += "; sources are loaded in order, so pass snapshots before files of commands"
+            text += "; sources are loaded in order, so pass snapshots before command files"
         return text
 
     def for_error(self, error: NodeFailed, remedy: str) -> str:
         """Return the hint for an error in this part. `remedy` describes how to fix the cause."""
         if not self.has_run_commands:
-            return f"{remedy}; then run the same command again: it goes on"
+            return f"{remedy}; then run the same command again to resume"
         if isinstance(self.part, SnapshotGroup):
             return f"{remedy}; then {self.reload_hint}"
         if error.code == "keys-missing":

@@ -108,9 +108,9 @@ class ScriptRunner:
         executed = len(rest) - len({*result.failed, *result.uncertain})
         reason = result.error.message if result.error else f"line {first} failed: {result.failed[first]}"
         if executed == 1:
-            reason += " (1 later command was under way, and has run)"
+            reason += " (1 later command was already in flight and ran)"
         elif executed:
-            reason += f" ({executed} later commands were under way, and have run)"
+            reason += f" ({executed} later commands were already in flight and ran)"
         return self._build_error(
             reason, result.error.code if result.error else "refused", self._resume_hint(rest, result)
         )
@@ -121,15 +121,15 @@ class ScriptRunner:
         if len(not_run) < len(rest):
             hint = f"load only the lines after line {rest[-1].last}"
             if not_run:
-                hint += f", and before them {format_spans(map(_span, not_run))}"
+                hint += f", preceded by {format_spans(map(_span, not_run))}"
         elif self._confirmed:
             hint = f"load only the lines after line {self._confirmed}"
         else:
             hint = "load this file again"
         if self._dispatcher.database != b"0":
-            hint += f", with `SELECT {self._dispatcher.database.decode()}` in front"
+            hint += f", with `SELECT {self._dispatcher.database.decode()}` at the top"
         if result.uncertain:
-            hint += f"; look whether {format_spans(map(_span, _select_lines(rest, result.uncertain)))} had an effect"
+            hint += f"; check whether {format_spans(map(_span, _select_lines(rest, result.uncertain)))} took effect"
         return hint
 
     def _build_error(self, reason: str, code: str, hint: str) -> NodeFailed:

@@ -73,7 +73,7 @@ async def slot_owners(cluster: Deployment, clients: Clients) -> dict[str, NodeVi
     if moving or not fully_covered:
         error = not_healthy_error(cluster, cluster.topology.check_converged(views), len(views))
         if moving:
-            error.cli_hint = f"if slots are being moved, try again afterwards; otherwise {error.cli_hint}"
+            error.cli_hint = f"if slots are being migrated, try again afterward; otherwise {error.cli_hint}"
         raise error
     return owners
 
@@ -116,12 +116,12 @@ async def take_snapshots(
         with anyio.move_on_after(PAUSE_SECONDS - (anyio.current_time() - started_at)):
             await all_started.wait()
         if waiting or anyio.current_time() - started_at >= PAUSE_SECONDS:
-            message = f"the pause of {PAUSE_SECONDS:g} s ran out before all snapshots had begun: {listing([*waiting])}"
-            raise NotConverged(message, code="pause-ended", hint="try again, or leave out --same-moment")
+            message = f"the {PAUSE_SECONDS:g} s write pause expired before all snapshots started: {listing([*waiting])}"
+            raise NotConverged(message, code="pause-ended", hint="try again, or omit --same-moment")
         await clients.run_checked({name: [("CLIENT", "UNPAUSE")] for name in clients.names})
         paused = anyio.current_time() - started_at
 
-    phase.progress(0, "servers may wait 5 s before they begin")
+    phase.progress(0, "servers may wait 5 s before starting")
     tasks: list[Callable[[], Coroutine[Any, Any, None]]] = [partial(take_snapshot, name) for name in clients.names]
     try:
         if pause_writes:
@@ -162,16 +162,18 @@ async def _wait_for_background_saves(clients: Clients, phase: PhaseReporter, tim
             busy = [name for name, info in infos.items() if "1" in map(info.get, saving)]
             if not busy:
                 return
-            phase.progress(0, f"{listing(busy, 3)} still writes its own files")
+            phase.progress(0, f"{listing(busy, 3)} is still saving to disk")
             await anyio.sleep(0.1)
-    raise NotConverged(f"{listing(busy)} still writes its own files after {timeout:g} s", hint="raise --timeout")
+    raise NotConverged(f"{listing(busy)} is still saving to disk after {timeout:g} s", hint="raise --timeout")
 
 
 async def refuse_moved_slots(cluster: Deployment, clients: Clients, before: Mapping[str, NodeView]) -> None:
     """Raise `Conflict` if slots have changed owners, because the snapshots may then lack their keys."""
     current = await slot_owners(cluster, clients)
     if {view.slots for view in current.values()} != {view.slots for view in before.values()}:
-        raise Conflict("slots moved while the snapshots were taken", code="busy", hint="run the same command again")
+        raise Conflict(
+            "slots moved while the snapshots were being taken", code="busy", hint="run the same command again"
+        )
 
 
 async def save(
@@ -209,7 +211,7 @@ async def save(
             except OSError as error:
                 raise _write_error(f"`{directory}`", error) from error
     for reason in unreadable:
-        reporter.warn(f"`load` will not take this backup: {reason}; a server of the same version can start on the file")
+        reporter.warn(f"`load` cannot read this backup: {reason}; a server of the same version can start from it")
     return saved
 
 
@@ -240,7 +242,9 @@ def _open_part_files(directory: Path, paths: Mapping[str, Path], stack: ExitStac
         directory.mkdir(parents=True, exist_ok=True)
         if any(directory.iterdir()):
             raise Conflict(
-                f"the folder `{directory}` has files", code="folder-taken", hint="name a new or an empty one"
+                f"the directory `{directory}` is not empty",
+                code="folder-taken",
+                hint="specify a new or empty directory",
             )
         for name, path in paths.items():
             part = path.with_suffix(PARTIAL_SUFFIX)
@@ -278,7 +282,7 @@ def _finalize_backup(saved: Saved, files: Mapping[Path, IO[bytes]]) -> list[str]
 def _verify_snapshot(snapshot: Snapshot) -> None:
     """Read as much of a snapshot as may contain unknown data. A full read takes about a second per million keys."""
     if not snapshot.is_intact():
-        raise snapshot.source_error("is cut off or damaged: its checksum is wrong")
+        raise snapshot.source_error("is truncated or damaged: checksum mismatch")
     if snapshot.rdb_version in FULLY_KNOWN_VERSIONS:
         next(snapshot.read_keys(), None)
     else:
@@ -286,5 +290,5 @@ def _verify_snapshot(snapshot: Snapshot) -> None:
 
 
 def _write_error(subject: str, error: OSError) -> UsageError:
-    hint = "free some space, or name a folder on another disk" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
-    return UsageError(f"{subject} cannot be written: {error.strerror or error}", code="bad-folder", hint=hint)
+    hint = "free some space, or use a directory on another disk" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
+    return UsageError(f"cannot write {subject}: {error.strerror or error}", code="bad-folder", hint=hint)

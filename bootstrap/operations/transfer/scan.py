@@ -46,7 +46,7 @@ class KeyScanner:
                 await self._copy_database(database)
             else:
                 self.phase.reporter.warn(
-                    f"not loaded from {self.node}: database {database}, since the URL names another"
+                    f"not loaded from {self.node}: database {database}, because the URL selects a different one"
                 )
         await self._copy_functions()
         await in_thread(self._finish)
@@ -88,7 +88,7 @@ class KeyScanner:
             records.append(writer.key_record(name, dump, 0 if ttl_ms == _NO_EXPIRY else now + ttl_ms))
         await self._write(records)
         self._copied += len(records)
-        self.phase.progress(0, f"{plural(self._copied, 'key')} of {self.node}")
+        self.phase.progress(0, f"{plural(self._copied, 'key')} from {self.node}")
 
     async def _copy_functions(self) -> None:
         (libraries,) = await self.clients.run_raw(self.node, ("FUNCTION", "LIST", "WITHCODE"), within=self.timeout)
@@ -96,7 +96,7 @@ class KeyScanner:
             codes = [library[library.index(b"library_code") + 1] for library in libraries]
             await self._write([writer.function_record(code) for code in codes])
         elif libraries.text.startswith("NOPERM"):
-            self.phase.reporter.warn(f"the function libraries of {self.node} are not loaded: {libraries}")
+            self.phase.reporter.warn(f"the function libraries on {self.node} were not loaded: {libraries}")
 
     async def _write(self, records: Sequence[bytes]) -> None:
         await in_thread(write_chunk, self.node, self.file, b"".join(records))
@@ -105,7 +105,7 @@ class KeyScanner:
         replies = await self.clients.run_raw(self.node, *commands, within=self.timeout)
         for (command, *arguments), reply in zip(commands, replies, strict=True):
             if isinstance(reply, ServerError):
-                key_suffix = f" of {quote_name(arguments[0])}" if isinstance(arguments[0], bytes) else ""
-                hint = f"give the user +{str(command).lower()} and all keys (~*), or load a snapshot file"
-                raise NodeFailed(f"{self.node} refuses {command!s}{key_suffix}: {reply}", code="refused", hint=hint)
+                key_suffix = f" for {quote_name(arguments[0])}" if isinstance(arguments[0], bytes) else ""
+                hint = f"grant the user +{str(command).lower()} and all keys (~*), or load an RDB file"
+                raise NodeFailed(f"{self.node} rejected {command!s}{key_suffix}: {reply}", code="refused", hint=hint)
         return replies

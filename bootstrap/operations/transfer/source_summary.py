@@ -85,7 +85,7 @@ def _summarize_snapshots(snapshots: Sequence[Snapshot]) -> SnapshotGroup:
     for first, second in combinations(files, 2):
         shared_slots = files[first].slots & files[second].slots
         if shared_slots:
-            hint = "give one file of each shard, not those of its replicas; or load them one after the other"
+            hint = "pass one file per shard, omitting its replicas' files; or load them one at a time"
             raise first.source_error(f"and `{second.name}` both have keys in {slots_text(shared_slots)}", hint)
     return SnapshotGroup(files)
 
@@ -98,20 +98,20 @@ def _snapshot_warnings(snapshots: SnapshotGroup, complete: Collection[Snapshot])
     missing = missing_shards({slot for summary in snapshots.files.values() for slot in summary.slots})
     if missing:
         names = listing([f"`{snapshot.name}`" for snapshot in snapshots.files], 3)
-        yield f"no key of {names} is in the slots {format_ranges(missing)}: the file of a shard is probably missing"
+        yield f"no keys from {names} are in slots {format_ranges(missing)}: a shard's file is probably missing"
 
 
 def _skipped_data_warnings(snapshot: Snapshot, summary: SnapshotSummary) -> Iterator[str]:
     name = f"`{snapshot.name}`"
     if snapshot.is_aof_base or re.search(r"\.\d+\.base\.rdb", snapshot.name):
-        yield f"{name} is the base of append-only files, and lacks the later writes; to get them, {AOF_HINT}"
+        yield f"{name} is an AOF base file and lacks later writes; to get them, {AOF_HINT}"
     if snapshot.trailing_bytes not in (0, _EOF_MARK_BYTES):
-        yield f"{name} has {plural(snapshot.trailing_bytes, 'byte')} behind its snapshot, which are not loaded"
+        yield f"{name} has {plural(snapshot.trailing_bytes, 'byte')} after its snapshot, which are not loaded"
     if snapshot.only_database and summary.keys:
-        yield f"the keys of database {snapshot.only_database} of {name} go into database 0"
+        yield f"keys from database {snapshot.only_database} of {name} are loaded into database 0"
     if snapshot.other_databases:
-        others = listing([f"{plural(keys, 'key')} of database {db}" for db, keys in snapshot.other_databases.items()])
-        yield f"not loaded from {name}: {others}; without a database in the URL, all are loaded"
+        others = listing([f"{plural(keys, 'key')} in database {db}" for db, keys in snapshot.other_databases.items()])
+        yield f"not loaded from {name}: {others}; omit the database from the URL to load all of them"
 
 
 def missing_shards(used: Collection[int]) -> list[SlotRange]:

@@ -27,7 +27,9 @@ def parse_remote_source(source: str) -> ServerUrl | None:
 def _parse_source_url(url: str) -> ServerUrl:
     scheme, _, _ = url.partition("://")
     if scheme.lower() not in TLS_BY_SCHEME:
-        raise source_error(url, "is no URL of a server", f"download a file first; a server is {URL_SYNTAX}")
+        raise source_error(
+            url, "is not a server URL", f"if it is a file, download it first; for a server, use {URL_SYNTAX}"
+        )
     try:
         return parse_url(url)
     except UsageError as error:

@@ -120,7 +120,7 @@ class _OpenedSources:
 def _refuse_unreadable(reasons: Sequence[str]) -> None:
     if not reasons:
         return
-    hint = "a source is a file, a folder, `-` for standard input, or HOST:PORT or the URL of a server"
+    hint = "pass a file, a directory, `-` for standard input, or a server's HOST:PORT or URL"
     if any("Permission denied" in reason for reason in reasons):
-        hint = "let this user read the files, and open their folders"
+        hint = "grant this user read access to the files and their directories"
     raise UsageError("; ".join(reasons), code="bad-source", hint=hint)

@@ -57,9 +57,9 @@ def _refuse_missing_database(snapshot: Snapshot, highest_db: int, target: LoadTa
     setting = "cluster-databases" if target.cluster_mode else "databases"
     if highest_db < target.limit(setting):
         return
-    hint = f"give it the setting {setting}={highest_db + 1}"
+    hint = f"configure the cluster with the setting {setting}={highest_db + 1}"
     if target.cluster_mode:
-        hint += ", which needs Valkey 9"
+        hint += ", which requires Valkey 9"
     raise snapshot.source_error(f"has keys in database {highest_db}, which the cluster does not have", hint)
 
 
@@ -68,11 +68,9 @@ def _refuse_oversized_value(file: MappedFile, location: str, size: int, target: 
     too_low = [setting for setting, minimum in needed.items() if minimum > target.limit(setting)]
     if too_low:
         suggested_mb = (size + _COMMAND_OVERHEAD) // MEGABYTE + 1
-        hint = f"give it the {'settings' if too_low[1:] else 'setting'} "
+        hint = f"configure the cluster with the {'settings' if too_low[1:] else 'setting'} "
         hint += " ".join(f"{setting}={suggested_mb}mb" for setting in too_low)
-        raise file.source_error(
-            f"has a value that is larger than the cluster accepts: {location}, {megabytes(size)}", hint
-        )
+        raise file.source_error(f"has a value larger than the cluster accepts: {location}, {megabytes(size)}", hint)
 
 
 def _refuse_unreadable_keys(snapshot: Snapshot, summary: SnapshotSummary, target: LoadTarget) -> None:
@@ -88,18 +86,18 @@ def _refuse_unreadable_keys(snapshot: Snapshot, summary: SnapshotSummary, target
             problems.append(_describe_keys("vector set", keys))
             remedies = remedies or ["Redis 8.0 or newer"]
         elif not target.has_modules:
-            problems.append(_describe_keys(f"type {module_type} of a module", keys))
-            remedies.append("the modules, by --module or another image")
+            problems.append(_describe_keys(f"module type {module_type}", keys))
+            remedies.append("the required modules, via --module or another image")
     if problems:
         raise snapshot.source_error(
             f"has keys that {target.server} cannot read: {'; '.join(problems)}",
             f"use {' and '.join(dict.fromkeys(remedies))}; or delete these keys in a copy of the source, "
-            "and write them anew with commands",
+            "and recreate them with commands",
         )
 
 
 def _describe_type(kind: int) -> str:
-    return "hash with expiring fields" if kind in EXPIRING_FIELDS else f"{type_name(kind)} of a newer format"
+    return "hash with expiring fields" if kind in EXPIRING_FIELDS else f"{type_name(kind)} in a newer format"
 
 
 def _describe_keys(description: str, keys: KeySample) -> str:

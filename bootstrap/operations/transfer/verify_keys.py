@@ -89,7 +89,7 @@ def describe_evictions(count: int) -> str:
 
 
 def _keys_missing_error(problems: Sequence[str], *, hint: str) -> NodeFailed:
-    message = f"not all data has arrived: {'; '.join(problems[:_MAX_PROBLEMS_SHOWN])}"
+    message = f"not all data was loaded: {'; '.join(problems[:_MAX_PROBLEMS_SHOWN])}"
     return NodeFailed(message, code="keys-missing", hint=hint)
 
 
@@ -135,7 +135,7 @@ class KeyVerifier:
         problems += await self._check_samples(cutoff)
         # Evictions are counted last, since the commands of this check can cause some.
         if problems and not await evictions.count_new():
-            hint = "if clients changed keys meanwhile, that is the cause; otherwise give the cluster more memory"
+            hint = "check whether clients changed keys during the load; if not, give the cluster more memory"
             raise _keys_missing_error(problems, hint=hint)
 
     def _check_key_counts(self, views: Sequence[NodeView], cutoff: float) -> list[str]:

@@ -69,7 +69,7 @@ class ReplicationHealthChecker:
         except Unreachable as error:
             return failure_from_error(error)
         except ValueError as error:
-            return PollFailure(f"its replies cannot be read: {error}", "garbage")
+            return PollFailure(f"its replies cannot be parsed: {error}", "garbage")
 
     async def _poll_server(self, name: str, client: NodeClient) -> View:
         reply, libraries = await client.run(*_SERVER_POLL_COMMANDS)
@@ -77,7 +77,7 @@ class ReplicationHealthChecker:
             return failure_from_reply(reply)
         info = parse_info(str(reply))
         if mode_of(info) != "standalone":
-            return PollFailure("is no plain server", "garbage")
+            return PollFailure("is not a standalone server", "garbage")
         if info.get("loading") == "1" and info.get("master_sync_in_progress") != "1":
             return PollFailure.busy("LOADING its data")
         return make_server_view(name, info, libraries, self.identify)
@@ -89,7 +89,7 @@ class ReplicationHealthChecker:
             return failure_from_reply(reply)
         info = parse_info(str(reply))
         if mode_of(info) != "sentinel":
-            return PollFailure("is no Sentinel", "garbage")
+            return PollFailure("is not a Sentinel", "garbage")
         return make_sentinel_view(name, info, replies, self.identify)
 
     def identify(self, address: Address) -> str:
@@ -110,7 +110,7 @@ class ReplicationHealthChecker:
     def summarize(self, report: HealthReport, total: int) -> str:
         del total
         unresponsive = [issue.node for issue in report.of("silent")]
-        parts = [f"{listing(unresponsive, 3)} not answering"] if unresponsive else []
+        parts = [f"{listing(unresponsive, 3)} not responding"] if unresponsive else []
         parts += [f"{issue.node} {issue.text}".strip() for issue in report.doubts if issue.kind != "silent"][:1]
         return "; ".join(parts)
 

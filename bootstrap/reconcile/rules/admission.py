@@ -108,7 +108,9 @@ def check_loopback(servers: Sequence[PlannedNode], nodes: Sequence[PlannedNode])
         for server in servers:
             if server.addresses.meet.loopback:
                 host = server.addresses.meet.host
-                yield Rejection(server.name, "loopback", f"is at {host}, which leads other machines to themselves")
+                yield Rejection(
+                    server.name, "loopback", f"is at {host}, which points other machines back to themselves"
+                )
 
 
 def check_announced_ports(servers: Sequence[PlannedNode], views: Views) -> Iterator[Rejection]:
@@ -126,7 +128,7 @@ def check_announced_ports(servers: Sequence[PlannedNode], views: Views) -> Itera
         port = nodes[server.name].myself.address.port
         if port != server.addresses.meet.port:
             yield Rejection(
-                server.name, "port", f"sends other nodes and clients to port {port}, which does not lead to it"
+                server.name, "port", f"sends other nodes and clients to port {port}, where it is not reachable"
             )
 
 
@@ -214,9 +216,7 @@ def _check_bus_compat(names: Collection[str], views: Views) -> Iterator[Rejectio
     for name in names:
         others = [server for server, other in by_server.items() if not is_bus_compatible(nodes[name], other)]
         if others:
-            yield Rejection(
-                name, "clash", f"runs {nodes[name].server}, which cannot be in one cluster with {others[0]}"
-            )
+            yield Rejection(name, "clash", f"runs {nodes[name].server}, which cannot share a cluster with {others[0]}")
 
 
 def _check_duplicates(views: Views) -> Iterator[Rejection]:
@@ -227,9 +227,9 @@ def _check_duplicates(views: Views) -> Iterator[Rejection]:
         if other == name:
             continue
         if view.run_id == nodes[other].run_id:
-            yield Rejection(name, "twice", f"is the same server as {other} (node id {view.id[:8]})")
+            yield Rejection(name, "twice", f"is the same server as {other} (node ID {view.id[:8]})")
         else:
-            yield Rejection(name, "copy", f"has the same node id as {other}, since its `nodes.conf` is a copy")
+            yield Rejection(name, "copy", f"has the same node ID as {other}, since its `nodes.conf` is a copy")
 
 
 def _check_empty(node: PlannedNode, views: Views, *, managed: bool) -> Iterator[Rejection]:

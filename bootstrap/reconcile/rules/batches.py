@@ -22,7 +22,8 @@ JOB_BYTES = 64 << 20
 """The approximate amount of data per job.
 
 At the end of a job the source pauses writes until the target has caught up. The larger the job, the longer this pause.
-If a job is cancelled, all its data must be sent again. But smaller jobs mean more pauses (docs/benchmarks.md).
+If a job is cancelled, all its data must be sent again. But smaller jobs mean more pauses
+(docs/reference/benchmarks.md).
 """
 
 MAX_JOBS = 256

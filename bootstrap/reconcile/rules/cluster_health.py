@@ -51,7 +51,7 @@ def evaluate_cluster_health(
         earlier = responding_servers(before)
         issues = [issue for issue in issues if issue.kind != "coverage" and _is_persistent(issue, nodes, earlier)]
         issues += check_coverage(nodes, earlier)
-    issues += (HealthIssue(name, "refusal", f"refuses writes: {reason}") for name, reason in (refusals or {}).items())
+    issues += (HealthIssue(name, "refusal", f"rejects writes: {reason}") for name, reason in (refusals or {}).items())
     return HealthReport(report.layout, tuple(issues))
 
 
@@ -112,7 +112,7 @@ class RedundancyGap:
 def find_cluster_gaps(views: Views, report: HealthReport) -> tuple[RedundancyGap, ...]:
     """Find primaries without a replica where others have one, primaries without slots, and syncing replicas."""
     gaps = [
-        RedundancyGap(name, f"still copies the data of {primary}")
+        RedundancyGap(name, f"is still syncing from {primary}")
         for name, primary in syncing_cluster_replicas(views).items()
     ]
     # Unresponsive nodes may be the missing replicas.

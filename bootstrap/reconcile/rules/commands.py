@@ -135,7 +135,7 @@ class BumpEpoch(Step):
     """Gives a primary the highest config epoch of the cluster.
 
     The other nodes may know a new replica as a primary with a higher epoch than that of its new primary. Then they
-    would ignore that it is a replica: see "Config epochs: the trap" in docs/formation.md.
+    would ignore that it is a replica: see "Config epochs: the trap" in docs/internals/formation.md.
     """
 
     prefix = "CLUSTER BUMPEPOCH"

@@ -202,7 +202,7 @@ def _membership_summary(report: HealthReport, total: int) -> Iterator[str]:
     """Describe the nodes that are unresponsive, or that have an incorrect view of other nodes."""
     unresponsive = [issue.node for issue in report.of("silent", "mode")]
     if unresponsive:
-        yield f"{listing(unresponsive, 3)} not answering"
+        yield f"{listing(unresponsive, 3)} not responding"
 
     unconnected = {issue.node for issue in report.of("unknown", "link", "identity")}
     if unconnected:
@@ -221,7 +221,7 @@ def _readiness_summary(report: HealthReport, total: int) -> Iterator[str]:
     """Describe what keeps clients from using the cluster."""
     not_ok = report.of("state")
     if not_ok:
-        yield f"{total - len(not_ok)}/{total} nodes say ok"
+        yield f"{total - len(not_ok)}/{total} nodes report ok"
 
     unsynced = [issue.node for issue in report.of("replication")]
     if unsynced:
@@ -253,7 +253,7 @@ def _check_unique_ids(nodes: Mapping[str, NodeView]) -> Iterator[HealthIssue]:
     for name, view in nodes.items():
         other = first_with_id.setdefault(view.id, name)
         if other != name:
-            yield HealthIssue(name, "identity", f"has the same node id as {other}", other)
+            yield HealthIssue(name, "identity", f"has the same node ID as {other}", other)
 
 
 def _check_membership(name: str, view: NodeView, names: Mapping[str, str], *, complete: bool) -> Iterator[HealthIssue]:
@@ -264,7 +264,7 @@ def _check_membership(name: str, view: NodeView, names: Mapping[str, str], *, co
     # Two nodes that meet each other at the same time have two entries for one handshake.
     handshakes = {peer.address: peer for peer in view.peers.values() if peer.handshake}
     for peer in handshakes.values():
-        yield HealthIssue(name, "link", f"is in handshake with {peer.address}", peer=peer)
+        yield HealthIssue(name, "link", f"has a pending handshake with {peer.address}", peer=peer)
     for peer in view.peers.values():
         known_as = names.get(peer.id)
         if peer.handshake:
@@ -273,7 +273,7 @@ def _check_membership(name: str, view: NodeView, names: Mapping[str, str], *, co
             flags = ",".join(sorted(peer.flags))
             entry = f"{peer.id[:8]} {peer.address} {flags}"
             if complete:
-                yield HealthIssue(name, "stranger", f"knows a node that is not part of this cluster: {entry}")
+                yield HealthIssue(name, "stranger", f"lists a node that is not part of this cluster: {entry}")
             elif peer.faults:
                 # The unknown id most likely belongs to a node that did not respond.
                 yield HealthIssue(
@@ -330,7 +330,7 @@ def _check_addresses(
         other = names.get(node_id, "")
         wanted = announced.get(other)
         if other and listed.host == UNKNOWN_HOST:
-            yield HealthIssue(name, "address", f"knows no host name of {other}, and sends clients to {listed}", other)
+            yield HealthIssue(name, "address", f"has no hostname for {other} and sends clients to {listed}", other)
         # An empty host tells clients to reuse the address that they are connected to. A node reports this about itself
         # until it learns its address from another node.
         elif wanted is not None and listed != wanted and (listed.host or listed.port != wanted.port):
@@ -347,7 +347,7 @@ def check_coverage(
         yield HealthIssue("", "coverage", f"{first} and {second} both claim {slots_text(slots)}")
     missing = uncovered_slots(nodes, before)
     if missing:
-        yield HealthIssue("", "coverage", f"no primary has {slots_text(missing)}")
+        yield HealthIssue("", "coverage", f"no primary owns {slots_text(missing)}")
 
 
 def uncovered_slots(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None) -> frozenset[int]:

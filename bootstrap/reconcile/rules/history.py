@@ -72,10 +72,10 @@ class History:
         for name in views:
             if name not in nodes:
                 if name in self._last_views and name not in self._outages:
-                    self._outages[name] = self._add_incident(at, f"{name} stopped answering")
+                    self._outages[name] = self._add_incident(at, f"{name} stopped responding")
             elif name in self._outages:
                 outage = self._outages.pop(name)
-                self._add_incident(at, f"{name} answers again after {at - outage.at:.1f} s")
+                self._add_incident(at, f"{name} is responding again after {at - outage.at:.1f} s")
             elif name not in self._last_views:
                 self._add_incident(at, f"{name} has started")
             elif nodes[name].run_id != self._last_views[name].run_id:
@@ -106,7 +106,7 @@ class History:
                 outage = self._outages[source]
                 outage.text += f"; {name} took over after {at - outage.at:.1f} s"
             else:
-                self._add_incident(at, f"{source} handed over to {name}")
+                self._add_incident(at, f"{source} failed over to {name}")
 
     def _record_move(self, at: float, source: str, target: str, slots: int) -> None:
         move = self._moves.get((source, target))

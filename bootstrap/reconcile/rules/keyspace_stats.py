@@ -19,7 +19,7 @@ STATS_COMMANDS: tuple[Command, ...] = (
 _FULL_CACHE_MARGIN = 1.02
 """The factor by which a full cache may exceed its limit: it evicts keys before a command, not during it."""
 
-EXPIRY = "expiry of keys"
+EXPIRY = "key expiration"
 
 _NON_DELETING_WRITES = ("setrange", "function|", "restore", "migrate")
 """Prefixes of the write commands that this tool uses to probe servers and load data into them."""

@@ -43,5 +43,5 @@ def find_slot_owner(slot: int, nodes: Mapping[str, NodeView]) -> str:
     for name, view in nodes.items():
         if common(view.slots, [(slot, slot)]):
             return name
-    hint = "`valkey-bootstrap heal` undoes faults"
-    raise Conflict(f"no node that answers has slot {slot}", code="not-healthy", hint=hint)
+    hint = "run `valkey-bootstrap heal` to undo injected faults"
+    raise Conflict(f"no responding node owns slot {slot}", code="not-healthy", hint=hint)

@@ -81,13 +81,13 @@ def key_migration_conflict(source: str, target: str, nodes: Mapping[str, NodeVie
         return Conflict(
             f"{source} has keys in {other_dbs}, but only keys in db0 can move to {target}",
             code="other-databases",
-            hint=f"move the keys of {other_dbs} to db0, or delete them",
+            hint=f"move the keys in {other_dbs} to db0, or delete them",
         )
     if nodes[source].keys and target in nodes and not can_transfer_keys(nodes[source], nodes[target]):
         actual = format_release(nodes[target])
         needed = format_release(nodes[source])
         return Conflict(
-            f"{target} runs {actual}, which cannot read the keys of {source}: that runs {needed}",
+            f"{target} runs {actual}, which cannot read keys from {source} ({needed})",
             code="older-server",
             hint=f"run {target} with {needed} first",
         )

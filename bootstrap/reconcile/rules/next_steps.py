@@ -108,7 +108,7 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
     # Case 1: a member does not respond. It may already have the epoch or the slots that another node would get.
     unresponsive = [node.name for node in goal.members if node.name not in members]
     if unresponsive:
-        return NextSteps(waiting_for=f"{unresponsive[0]} does not answer")
+        return NextSteps(waiting_for=f"{unresponsive[0]} does not respond")
 
     # A leaving node that still owns slots must know the new nodes, so that it can send them its keys.
     sources = [node for node in goal.leaving if node.name in nodes and nodes[node.name].myself.slots]
@@ -138,7 +138,7 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
     )
     meets = tuple(_meet_steps(connected, nodes))
     if meets or not _all_connected([nodes[node.name] for node in connected]):
-        waiting_for = "" if meets or additions else "nodes are being introduced"
+        waiting_for = "" if meets or additions else "nodes are still connecting"
         return NextSteps((*meets, *additions), waiting_for=waiting_for)
 
     # Case 4: a replica should be a primary. Fail over to it, by force if its primary is dead. No slot has to move.
@@ -428,11 +428,11 @@ def _promotion_steps(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapp
         if primary_id in absent.values() and primary_id not in names:
             return _force_promotion(candidate, primary_id, nodes)
         if primary_id in owners - names.keys():
-            return NextSteps(waiting_for=f"the primary of {candidate} does not answer")
+            return NextSteps(waiting_for=f"the primary of {candidate} does not respond")
         primary = names.get(primary_id, "")
         if primary and nodes[primary].myself.role == "replica":
             # The two were polled at different stages of a failover. `candidate` may now own slots and keys.
-            return NextSteps(waiting_for=f"{candidate} follows {primary}, which is a replica itself")
+            return NextSteps(waiting_for=f"{candidate} replicates {primary}, which is a replica itself")
         shard = shards.get(primary)
         if shard is None or not shard.slots or primary_after_failover(shard, layout) != candidate:
             resets.append(Reset(candidate))
@@ -477,7 +477,7 @@ def _forget_dead_owners(
     """Make every node forget dead slot owners, provided that the user accepted the loss of their data."""
     for name, lost in dead.items():
         if name not in goal.abandoned:
-            return NextSteps(waiting_for=f"{name} does not answer, and no other node has its keys")
+            return NextSteps(waiting_for=f"{name} does not respond, and no other node has its keys")
         if not all(view.peers[lost.id].faults for view in nodes.values() if lost.id in view.peers):
             return NextSteps(waiting_for=f"not every node has noticed that {name} is gone")
     ids = {lost.id for lost in dead.values()}
@@ -488,7 +488,7 @@ def _forget_dead_owners(
     if steps:
         return NextSteps(steps)
     if orphans:
-        return NextSteps(waiting_for=f"{min(orphans)} still follows a node that is gone")
+        return NextSteps(waiting_for=f"{min(orphans)} still replicates a node that is gone")
     eligible = {name: view for name, view in nodes.items() if view.myself.primary not in ids}
     return NextSteps(
         tuple(Forget(name, lost) for name, view in eligible.items() for lost in sorted(ids & view.peers.keys()))

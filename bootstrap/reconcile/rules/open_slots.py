@@ -184,7 +184,7 @@ def _repair_unowned(owners: _SlotOwnership, entries: list[OpenSlot]) -> SlotRepa
     slot = entries[0].slot
     node = entries[0].node
     if owners.unresponsive or slot not in owners.unowned:
-        reason = f"has the half moved slot {slot}, but no node that answers owns it{owners.unresponsive_suffix()}"
+        reason = f"has open slot {slot}, but no responding node owns it{owners.unresponsive_suffix()}"
         return StuckSlot(slot, node, reason, needs_unresponsive=bool(owners.unresponsive))
     target = next((entry.node for entry in entries if entry.direction == "importing"), None)
     if target:
@@ -211,7 +211,7 @@ def _repair_migrating(
             return FinishMigration(slot, owner, target)
         return MarkStable(slot, owner, owner)
     if owners.unresponsive:
-        reason = f"is moving slot {slot} to a node that does not answer{owners.unresponsive_suffix()}"
+        reason = f"is migrating slot {slot} to an unresponsive node{owners.unresponsive_suffix()}"
         return StuckSlot(slot, owner, reason, needs_unresponsive=True)
     # Every node responds, and none is the target, so the target lost its data and has a new id, or was removed.
     return MarkStable(slot, owner, owner)
@@ -222,7 +222,7 @@ def _repair_stray(owners: _SlotOwnership, slot: int, node: str, owner: str, keys
     if node == owner or not keys.get((node, slot)):
         return MarkStable(slot, node, owner)
     if owners.claims(node, slot):
-        return StuckSlot(slot, node, f"has keys of slot {slot} and claims to own it, but {owner} owns it")
+        return StuckSlot(slot, node, f"has keys in slot {slot} and claims to own it, but {owner} owns it")
     return MoveKeysToOwner(slot, node, owner)
 
 
@@ -264,4 +264,4 @@ class _SlotOwnership:
 
     def unresponsive_suffix(self) -> str:
         """Return a message suffix that lists the unresponsive nodes, or "" if all respond."""
-        return f" ({listing(self.unresponsive, 3)} cannot be asked)" if self.unresponsive else ""
+        return f" ({listing(self.unresponsive, 3)} cannot be queried)" if self.unresponsive else ""

@@ -45,7 +45,7 @@ def check_replication_converged(views: Views) -> HealthReport:
     primary = current_primary(views)
     issues = [HealthIssue.silent(name, view) for name, view in views.items() if isinstance(view, PollFailure)]
     if primary is None and servers:
-        issues.append(HealthIssue("", "coverage", "no server that answers is a primary"))
+        issues.append(HealthIssue("", "coverage", "no responding server is a primary"))
     for name, server in servers.items():
         if name != primary:
             issues += _check_replica(server, primary)
@@ -63,14 +63,14 @@ def _layout(primary: str | None, servers: Mapping[str, ServerView]) -> Layout | 
 
 def _check_replica(server: ServerView, primary: str | None) -> Iterator[HealthIssue]:
     if server.follows is None:
-        yield HealthIssue(server.id, "belief", f"is a second primary beside {primary}", server.id)
+        yield HealthIssue(server.id, "belief", f"is a second primary alongside {primary}", server.id)
     elif primary is not None and server.follows != primary:
-        yield HealthIssue(server.id, "belief", f"follows {server.follows} instead of {primary}", server.id)
+        yield HealthIssue(server.id, "belief", f"replicates {server.follows} instead of {primary}", server.id)
     elif server.link != "up":
         yield HealthIssue(server.id, "replication", "replication link is down")
     elif server.writes_files:
         # Until the rewrite finishes, its files hold the keys from before the full sync. It also refuses to stop.
-        yield HealthIssue(server.id, "files", "still writes its append-only files")
+        yield HealthIssue(server.id, "files", "is still rewriting its AOF")
 
 
 def _check_sentinel(
@@ -79,14 +79,14 @@ def _check_sentinel(
     name = sentinel.id
     monitored = sentinel.leader
     if sentinel.tilt:
-        yield HealthIssue(name, "sentinel", "is in TILT mode, and takes no part in failovers")
+        yield HealthIssue(name, "sentinel", "is in TILT mode and does not participate in failovers")
     if monitored is None:
-        yield HealthIssue(name, "sentinel", "does not watch the primary")
+        yield HealthIssue(name, "sentinel", "is not monitoring the primary")
         return
     if primary is None:
         return
     if monitored.name != primary:
-        yield HealthIssue(name, "belief", f"names {monitored.name} as the primary instead of {primary}", primary)
+        yield HealthIssue(name, "belief", f"reports {monitored.name} as the primary instead of {primary}", primary)
         return
     for other, server in servers.items():
         instance = monitored if other == primary else sentinel.replicas.get(other)
@@ -98,13 +98,13 @@ def _check_sentinel(
 def _describe_mismatch(instance: MonitoredInstance | None, server: ServerView) -> str:
     """Describe how a Sentinel's view of a server is wrong or stale, or return "" if it is correct."""
     if instance is None:
-        return f"does not know the replica {server.id}"
+        return f"has not discovered replica {server.id}"
     if instance.faults:
         return f"reports {server.id} as {','.join(instance.faults)}"
     if instance.run != server.run_id:
-        return f"has had no report from {server.id} yet"
+        return f"has not heard from {server.id} yet"
     if server.link == "up" and not (instance.linked and instance.follows == server.follows):
-        return f"does not know yet that {server.id} is in sync"
+        return f"does not yet know that {server.id} is in sync"
     return ""
 
 
@@ -116,11 +116,11 @@ def _check_sentinel_peers(sentinel: SentinelView, sentinels: Collection[str]) ->
             continue
         peer = sentinel.others.get(name)
         if peer is None:
-            yield HealthIssue(sentinel.id, "sentinel", f"does not know {name}", name)
+            yield HealthIssue(sentinel.id, "sentinel", f"has not discovered {name}", name)
         elif peer.faults:
             yield HealthIssue(sentinel.id, "sentinel", f"reports {name} as {','.join(peer.faults)}", name)
         elif peer.pinged:
-            yield HealthIssue(sentinel.id, "hidden", f"waits for a pong of {name}", name)
+            yield HealthIssue(sentinel.id, "hidden", f"is waiting for a pong from {name}", name)
 
 
 def syncing_replicas(views: Views) -> dict[str, str]:
@@ -143,7 +143,7 @@ def evaluate_replication_health(views: Views, refusals: Mapping[str, str]) -> He
         for issue in report.doubts
         if issue.kind not in ("hidden", "files") and not (issue.kind == "replication" and issue.node in syncing)
     ]
-    issues += (HealthIssue(name, "refusal", f"refuses writes: {reason}") for name, reason in refusals.items())
+    issues += (HealthIssue(name, "refusal", f"rejects writes: {reason}") for name, reason in refusals.items())
     return HealthReport(report.layout, tuple(issues))
 
 
@@ -151,26 +151,26 @@ def replication_unserved_reason(views: Views, refusals: Mapping[str, str], senti
     """Return why clients cannot write, "" if they can. `sentinels` are the Sentinels that clients would query."""
     primary = current_primary(views)
     if primary is None:
-        return "no primary answers"
+        return "no primary is responding"
     if primary in refusals:
-        return f"{primary} refuses writes: {refusals[primary]}"
+        return f"{primary} rejects writes: {refusals[primary]}"
     polled = views.keys() & sentinels
     if polled and primary not in {view.named for view in sentinel_views(views).values()}:
-        return f"no Sentinel names the primary {primary}"
+        return f"no Sentinel reports {primary} as the primary"
     return ""
 
 
 def find_replication_gaps(views: Views) -> Iterator[RedundancyGap]:
     """Find replicas that are still syncing, and settings that prevent any Sentinel failover."""
     for name, primary in syncing_replicas(views).items():
-        yield RedundancyGap(name, f"still copies the data of {primary}")
+        yield RedundancyGap(name, f"is still syncing from {primary}")
     replicas = [view for view in server_views(views).values() if view.follows is not None]
     current = current_primary(views)
     if current and sentinel_views(views) and replicas and not any(view.priority for view in replicas):
-        yield RedundancyGap(current, "has no replica that Sentinels may promote: replica-priority is 0")
+        yield RedundancyGap(current, "has no replica that Sentinels can promote: replica-priority is 0")
     for name, sentinel in sentinel_views(views).items():
         known = len(sentinel.others) + 1
         if sentinel.quorum > known:
             yield RedundancyGap(
-                name, f"begins no failover: its quorum is {sentinel.quorum}, of {plural(known, 'Sentinel')}"
+                name, f"cannot start a failover: its quorum is {sentinel.quorum}, with only {plural(known, 'Sentinel')}"
             )

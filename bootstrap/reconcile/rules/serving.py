@@ -22,7 +22,7 @@ def cluster_unserved_reason(views: Views, refused: Mapping[str, str], before: Vi
     """
     if refused:
         name, reason = next(iter(refused.items()))
-        return f"{name} refuses writes: {reason}"
+        return f"{name} rejects writes: {reason}"
     responding = responding_servers(views)
     nodes = [view for view in responding.values() if view.myself.role == "primary" and view.state == "ok"]
     # A node whose address has changed reports ok for a while, and redirects clients to the others' old addresses.

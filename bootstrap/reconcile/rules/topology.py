@@ -134,7 +134,7 @@ def trapped_replicas(nodes: Mapping[str, NodeView]) -> Iterator[TrappedReplica]:
     """Find replicas that another node permanently shows as primaries.
 
     That node has stored a higher config epoch for the replica than the replica's primary has, so it ignores what the
-    replica reports about itself. See "Config epochs: the trap" in docs/formation.md.
+    replica reports about itself. See "Config epochs: the trap" in docs/internals/formation.md.
     """
     names = {view.id: name for name, view in nodes.items()}
     for replica, own in nodes.items():

@@ -170,7 +170,7 @@ class PollFailure:
     @classmethod
     def busy(cls, reply: str) -> PollFailure:
         """Return the view of a server that replies with this error."""
-        return cls(f"answers {reply}", "busy", reply)
+        return cls(f"responds with {reply}", "busy", reply)
 
     @property
     def loading(self) -> bool:
@@ -274,7 +274,7 @@ def parse_range(text: str) -> SlotRange:
     last = int(last_text or first_text)
     if not 0 <= first <= last < SLOTS:
         # Reject the range before it is expanded: 10**12 slots would exhaust memory.
-        raise ValueError(f"no slots: {text[:40]!r}")
+        raise ValueError(f"invalid slot range: {text[:40]!r}")
     return first, last
 
 
@@ -284,7 +284,7 @@ def parse_cluster_slots(reply: object) -> dict[str, Address]:
     The reply has the form ``[[first, last, [host, port, id, ...], ...], ...]``.
     """
     if not isinstance(reply, list):
-        raise ValueError(f"CLUSTER SLOTS gave {type(reply).__name__}")
+        raise ValueError(f"CLUSTER SLOTS returned {type(reply).__name__}")
     addresses: dict[str, Address] = {}
     for entry in reply:
         if not isinstance(entry, list) or len(entry) < 3:

@@ -10,7 +10,7 @@ from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 PROBE_KEY = "valkey-bootstrap:probe"
 
-PROBE_TIMED_OUT = "no answer in time"
+PROBE_TIMED_OUT = "no response in time"
 """The probe result for a server that responds to other commands but blocks writes, as after `CLIENT PAUSE`."""
 
 _BENIGN_ERRORS = (

@@ -22,7 +22,7 @@ from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import RuntimeUnavailable
 
 if find_spec("docker") is None:
-    # The image that runs a whole cluster (docs/image.md) omits the `docker` package, because it uses no engine.
+    # The image that runs a whole cluster (docs/reference/image.md) omits the `docker` package: it uses no engine.
     raise RuntimeUnavailable(
         "containers need the Python package `docker`, which is not installed",
         code="no-engine",

@@ -54,7 +54,7 @@ def unpack_file(chunks: Iterable[bytes]) -> bytes:
             file = archive.extractfile(entry)
             if file is not None:
                 return file.read()
-    raise ValueError("the archive holds no file")
+    raise ValueError("the archive contains no file")
 
 
 def unpack_file_head(stream: Any, size: int) -> bytes:

@@ -44,10 +44,10 @@ def _docker_environment() -> Mapping[str, str]:
                 settings["DOCKER_TLS_VERIFY"] = "1"
     except (OSError, ValueError, KeyError) as error:
         raise RuntimeUnavailable(
-            f'there is no Docker context "{name}"',
+            f'Docker context "{name}" not found',
             code="no-context",
             hint=platforms.or_local_processes(
-                "choose one of those that `docker context ls` lists, with `docker context use` or DOCKER_CONTEXT"
+                "select one from `docker context ls` with `docker context use` or DOCKER_CONTEXT"
             ),
         ) from error
     return settings
@@ -108,16 +108,18 @@ def connect(*, timeout: int, max_pool_size: int) -> APIClient:
 def no_engine_error() -> RuntimeUnavailable:
     advice = "start Docker"
     if os.environ.get("DOCKER_HOST"):
-        advice = "correct DOCKER_HOST, or start Docker there"
+        advice = "fix DOCKER_HOST, or start Docker on that host"
     hint = platforms.or_local_processes(advice)
-    return RuntimeUnavailable(f"no Docker Engine answers at {engine_endpoint()}", code="no-engine", hint=hint)
+    return RuntimeUnavailable(
+        f"cannot connect to the Docker Engine at {engine_endpoint()}", code="no-engine", hint=hint
+    )
 
 
 def engine_timeout_error(seconds: int) -> RuntimeUnavailable:
     return RuntimeUnavailable(
-        f"the Docker Engine at {engine_endpoint()} did not answer within {seconds} s",
+        f"the Docker Engine at {engine_endpoint()} did not respond within {seconds} s",
         code="engine-silent",
-        hint=platforms.or_local_processes("see whether `docker info` answers, and restart Docker if it does not"),
+        hint=platforms.or_local_processes("restart Docker if `docker info` also hangs"),
     )
 
 

@@ -42,7 +42,7 @@ MAX_LOG_SIZE = "10m"
 
 def remove_stopped_container(api: APIClient, name: str, node: str) -> dict[str, bytes]:
     """Remove a node's container if it is stopped, keeping its volume. Return repaired files for its replacement."""
-    with engine_errors(f"replace the container of {node}"):
+    with engine_errors(f"replace the container for {node}"):
         container = find_container(api, name, node)
         if container is None or container["State"] in UP_STATES:
             return {}
@@ -141,7 +141,7 @@ def put_files(api: APIClient, name: str, node: str, files: Mapping[str, bytes]) 
 
 
 def read_node_file(api: APIClient, name: str, node: str, file: str) -> bytes:
-    with engine_errors(f"read {file} of {node}"):
+    with engine_errors(f"read {file} from {node}"):
         container = find_container(api, name, node)
         if not container:
             return b""
@@ -150,7 +150,7 @@ def read_node_file(api: APIClient, name: str, node: str, file: str) -> bytes:
 
 def read_node_file_head(api: APIClient, name: str, node: str, file: str, size: int) -> bytes:
     """Return the first bytes of a file in a node's directory, or empty bytes if it does not exist."""
-    with engine_errors(f"read {file} of {node}"):
+    with engine_errors(f"read {file} from {node}"):
         container = find_container(api, name, node)
         if not container:
             return b""
@@ -167,7 +167,7 @@ def read_node_file_head(api: APIClient, name: str, node: str, file: str, size: i
 
 def node_file_mtime(api: APIClient, name: str, node: str, file: str) -> float:
     """Return the modification time of a file in a node's directory, or 0 if it does not exist."""
-    with engine_errors(f"look at {file} of {node}"):
+    with engine_errors(f"stat {file} on {node}"):
         container = find_container(api, name, node)
         if not container:
             return 0.0

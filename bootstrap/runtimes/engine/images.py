@@ -78,8 +78,8 @@ class Images:
         missing = self._inspect(image) is None
         if missing and pull == "never":
             raise no_image_error(
-                f"the image {image} is missing, and --pull never forbids downloading it",
-                f"pull it first: `docker pull {image}`, or leave out --pull never",
+                f"the image {image} was not found locally, and --pull never is set",
+                f"pull it first: `docker pull {image}`, or omit --pull never",
             )
         return missing
 
@@ -115,7 +115,7 @@ class Images:
         inspected = inspected or self._inspect(image)
         if inspected is None:
             assumed = server_from_tag(image) or ServerInfo("valkey", ASSUMED_SERVER, image)
-            assumption = f"the server of {image} is {assumed} (the image is not downloaded yet)"
+            assumption = f"the server in {image} is {assumed} (the image has not been pulled yet)"
             return assumed, (assumption, *module_assumptions(image))
         server = self._identify_server(image, inspected)
         return replace(
@@ -135,8 +135,8 @@ class Images:
         server = replace(server or self._probe_version(image, inspected["Id"]), build=inspected["Id"])
         if server.version < MIN_SERVER_VERSION:
             raise RuntimeUnavailable(
-                f"the server of {image} is {server}, "
-                f"but {MIN_SERVER_VERSION[0]}.{MIN_SERVER_VERSION[1]} or newer is needed",
+                f"the server in {image} is {server}, "
+                f"but {MIN_SERVER_VERSION[0]}.{MIN_SERVER_VERSION[1]} or newer is required",
                 code="server-too-old",
                 hint=f"use --image {DEFAULT_IMAGE}",
             )
@@ -146,7 +146,7 @@ class Images:
         output = ""
         for flavor in _FLAVORS:
             with (
-                engine_errors(f"start the server of {image} to learn its version"),
+                engine_errors(f"start the server in {image} to detect its version"),
                 self._temporary_container(build, entrypoint=[f"{flavor}-server"], command=["--version"]) as container,
             ):
                 try:
@@ -186,7 +186,7 @@ class Images:
         """Run a server with these settings for the duration of the block, in a container without a network."""
         args = [arg for key, value in settings.items() for arg in (f"--{key}", value)]
         with (
-            engine_errors(f"start the server of {server.path} to learn what it can do"),
+            engine_errors(f"start the server in {server.path} to detect its features"),
             self._temporary_container(
                 server.build, entrypoint=[server.program], command=args, network_disabled=True
             ) as container,
@@ -205,7 +205,7 @@ class Images:
         if inspected is None or entrypoint not in " ".join(inspected["Config"].get("Entrypoint") or ()):
             return ()
         with (
-            engine_errors(f"list the modules of {image}"),
+            engine_errors(f"list the modules in {image}"),
             self._temporary_container(image, entrypoint=["sh", "-c", _LIST_MODULES]) as container,
         ):
             self._api.start(container)
@@ -243,9 +243,9 @@ class Images:
             address = find_in_hosts_file(unpack_file(chunks).decode(errors="replace"), _GATEWAY_HOSTNAME)
         if address is None:
             raise RuntimeUnavailable(
-                "containers cannot reach this machine by name: this Docker does not support `host-gateway`",
+                "containers cannot reach this machine by name: this Docker version does not support `host-gateway`",
                 code="no-host-gateway",
-                hint="use Docker 20.10 or newer, or leave out --announce-host",
+                hint="use Docker 20.10 or newer, or omit --announce-host",
             )
         return address
 

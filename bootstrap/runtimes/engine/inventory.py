@@ -54,7 +54,7 @@ def engine_version(api: APIClient) -> str:
 
 def engine_id(api: APIClient) -> str:
     """Return a short engine id that is safe to use in a file name."""
-    with engine_errors("report its id"):
+    with engine_errors("report its ID"):
         info = api.info()
     raw_id = str(info.get("ID") or "unknown")
     if engine_product(info) == "podman":
@@ -164,7 +164,7 @@ def _container_binary(container: Mapping[str, Any], record: Record) -> ServerInf
 def _bad_record_error(cluster: str, error: ValueError) -> Conflict:
     selector = f"--filter label={labels.CLUSTER}={cluster}"
     return Conflict(
-        f'the record of the cluster "{cluster}" cannot be read: {error}',
+        f'the record for cluster "{cluster}" cannot be read: {error}',
         code="bad-record",
         hint="use the version of valkey-bootstrap that wrote it; or delete the cluster with its data: "
         f"`docker rm -f $(docker ps -aq {selector}); docker volume rm $(docker volume ls -q {selector}); "

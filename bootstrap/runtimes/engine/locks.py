@@ -52,7 +52,7 @@ def acquire(api: APIClient, name: str) -> str:
     raise Conflict(
         f'another command is working on the cluster "{name}"',
         code="busy",
-        hint="run the same command again when the other one has ended; "
+        hint="run the same command again when the other one finishes; "
         f"if no other command is running, remove the lock: `docker volume rm {lock_volume_name(name)}`",
     )
 

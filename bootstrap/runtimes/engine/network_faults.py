@@ -66,5 +66,5 @@ def _pack_socket_address(address: str) -> bytes:
 
 
 def cannot_partition_error() -> UsageError:
-    message = "a partition needs routes inside the containers, which only root on the engine's machine can add"
+    message = "a partition needs routes inside the containers, which only root on the Docker host can add"
     return UsageError(message, code="fault-impossible", hint="run this as root there, or use `cut`")

@@ -72,7 +72,7 @@ def _require_record(api: APIClient, name: str) -> Record:
 def _write_record(api: APIClient, name: str, record: str) -> None:
     """Store a record in the labels of a new volume, and remove older ones."""
     record_labels = labels.record_labels(name, record)
-    with engine_errors(f"store the record of {name}"):
+    with engine_errors(f"store the record for {name}"):
         volumes = api.volumes(filters={"label": f"{labels.CLUSTER}={name}"}).get("Volumes") or ()
         stored = {
             labels.generation_of(volume["Labels"]): volume

@@ -100,7 +100,7 @@ def _remove_network(api: APIClient, network: str) -> str:
         if _try_to_remove_network(api, network):
             return ""
         if time.monotonic() > deadline:
-            return f"its addresses were not free within {ENDPOINT_SECONDS:g} s"
+            return f"its addresses were not released within {ENDPOINT_SECONDS:g} s"
         time.sleep(0.1)
 
 

@@ -74,7 +74,7 @@ def _refused_error(action: str, error: APIError) -> BootstrapError:
     return RuntimeUnavailable(
         f"Docker refused to {action}: {message}",
         code="engine-refused",
-        hint="see the log of Docker, for example with `journalctl -u docker`",
+        hint="check the Docker daemon logs, for example with `journalctl -u docker`",
     )
 
 
@@ -86,7 +86,7 @@ def _disk_full_error(action: str) -> RuntimeUnavailable:
     return RuntimeUnavailable(
         f"Docker has no space left to {action}",
         code="no-space",
-        hint="free some space: `docker system df` shows what uses it",
+        hint="free some space: `docker system df` shows what is using it",
     )
 
 
@@ -109,9 +109,9 @@ def unavailable_error(error: BaseException, timeout: int) -> RuntimeUnavailable:
         return engine_timeout_error(timeout)
     if _has_cause(causes, ConnectionError, IncompleteRead):
         return RuntimeUnavailable(
-            f"the Docker Engine at {url} ended the connection",
+            f"the Docker Engine at {url} closed the connection",
             code="engine-gone",
-            hint="see whether Docker still runs, then run the same command again",
+            hint="check that Docker is still running, then run the same command again",
         )
     return RuntimeUnavailable(
         f"the Docker Engine at {url} cannot be used: {_failure_reason(error, causes)}",
@@ -125,15 +125,15 @@ def _client_side_error(url: str, reason: str, causes: Sequence[BaseException]) -
     store_error = next((cause for cause in causes if isinstance(cause, StoreError)), None)
     if store_error:
         return RuntimeUnavailable(
-            f"Docker's credentials for registries cannot be read: {store_error}",
+            f"Docker's registry credentials cannot be read: {store_error}",
             code="no-credentials",
-            hint="install this program, or remove `credsStore` and `credHelpers` from Docker's config.json",
+            hint="install the credential helper, or remove `credsStore` and `credHelpers` from Docker's config.json",
         )
     if _has_cause(causes, OSError) and uses_proxy():
         return RuntimeUnavailable(
             f"the Docker Engine at {url} cannot be reached through a proxy: {reason}",
             code="engine-gone",
-            hint=f"if it needs no proxy, run `export NO_PROXY=$NO_PROXY,{engine_hostname(url)}`",
+            hint=f"to bypass the proxy, run `export NO_PROXY=$NO_PROXY,{engine_hostname(url)}`",
         )
     return None
 
@@ -176,9 +176,9 @@ def image_name_error(image: str, error: APIError) -> BootstrapError | None:
     if not separator:
         return None
     return UsageError(
-        f"{image} is not the name of an image{detail}",
+        f"{image} is not a valid image name{detail}",
         code="invalid-image",
-        hint=f"use a name such as {DEFAULT_IMAGE}, in lower case",
+        hint=f"use a name such as {DEFAULT_IMAGE}, in lowercase",
     )
 
 
@@ -189,7 +189,7 @@ def no_server_error(image: str, output: str = "") -> RuntimeUnavailable:
         output: what the server printed instead of its version, or "" if the image has no server.
     """
     if output:
-        message = f"the server of the image {image} does not tell its version: {output.splitlines()[0]}"
+        message = f"the server in the image {image} did not report its version: {output.splitlines()[0]}"
     else:
         message = f"the image {image} has neither valkey-server nor redis-server on its PATH"
     return RuntimeUnavailable(message, code="no-server-in-image", hint=f"use --image {DEFAULT_IMAGE}")
@@ -212,8 +212,8 @@ def pull_failed_error(image: str, reason: str) -> BootstrapError:
 
 def pull_stalled_error(image: str, seconds: float) -> RuntimeUnavailable:
     return no_image_error(
-        f"{image} could not be pulled: no data arrived for {seconds:g} s",
-        f"see whether `docker pull {image}` works, or load the image with `docker load`",
+        f"{image} could not be pulled: no data received for {seconds:g} s",
+        f"check whether `docker pull {image}` works, or load the image with `docker load`",
     )
 
 
@@ -256,7 +256,7 @@ def start_error(node: PlannedNode, error: APIError) -> BootstrapError | None:
             return make_error(node, node.container, message)
     if isinstance(error, ImageNotFound):
         return no_image_error(
-            f"the image {node.container.image} was removed meanwhile", "run the same command again: it pulls the image"
+            f"the image {node.container.image} has since been removed", "run the same command again to pull it"
         )
     if error.status_code == HTTPStatus.CONFLICT:
         return name_taken_error("container", [node.name])
@@ -288,7 +288,7 @@ def _publish_error(_node: PlannedNode, container: Container, message: str) -> Bo
     match = _PUBLISHED_ADDRESS.search(message)
     host = match["host"] if match else container.published[-1].host
     return RuntimeUnavailable(
-        f"ports cannot be published at {host}: the machine that runs Docker does not have this address",
+        f"ports cannot be published on {host}: the Docker host does not have this address",
         code="bad-publish",
         hint=f"{lost_address_hint(host)}; otherwise use another name with --announce-host",
     )
@@ -296,7 +296,7 @@ def _publish_error(_node: PlannedNode, container: Container, message: str) -> Bo
 
 def _address_taken_error(node: PlannedNode, container: Container, _message: str) -> BootstrapError:
     return Conflict(
-        f"another container has the address {container.address} of {node.name}",
+        f"another container is using {container.address}, the address of {node.name}",
         code="address-taken",
         hint=f"`docker network inspect {container.network}` shows which one; "
         f"remove it with `docker network disconnect {container.network} CONTAINER`",

@@ -71,18 +71,19 @@ def _events(nodes: list[ast.AST]) -> Iterator[Item]:
 
 
 def _documented_errors(checkout: Path) -> dict[str, set[int]]:
-    rows = _table(checkout / "docs" / "errors.md", "Error codes")
+    rows = _table(checkout, "errors.md", "Error codes")
     return {code.strip("`"): set(map(int, exit_codes.split(","))) for code, exit_codes, *_ in rows}
 
 
 def _documented_causes(checkout: Path) -> list[str]:
-    rows = _table(checkout / "docs" / "doctor.md", "Causes")
+    rows = _table(checkout, "doctor.md", "Causes")
     return [cause for causes, *_ in rows for cause in re.findall(r"`(.+?)`", causes)]
 
 
-def _table(page: Path, heading: str) -> list[list[str]]:
+def _table(checkout: Path, name: str, heading: str) -> list[list[str]]:
     """Return the cells of a table's rows that begin with code. The first versions do not have these pages."""
-    if not page.exists():
+    page = next(checkout.glob(f"docs/**/{name}"), None)  # its directory differs between versions
+    if page is None:
         return []
     section = page.read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     return [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| `")]

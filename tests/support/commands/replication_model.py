@@ -120,7 +120,7 @@ class ReplicatedModel:
         if (step, outcome) == ("reset", "killed"):
             await self.take(step)
         if (step, outcome, self.cluster.mode) == ("set a password", "killed", "sentinel"):
-            await self.take(step)  # no record says that the Sentinels lack it: see the limits in docs/modes.md
+            await self.take(step)  # no record says that the Sentinels lack it: see docs/reference/security.md
         await self._write()
         return outcome
 

@@ -30,12 +30,12 @@ def check_duplicate_ids(evidence: Evidence) -> Iterator[Finding]:
         if other == name:
             continue
         if view.run_id == nodes[other].run_id:
-            yield Finding(name, "same-server", f"is the same server as {other}, under another address", "give it once")
+            yield Finding(name, "same-server", f"is the same server as {other}, at a different address", "pass it once")
             continue
         key_counts = {node: nodes[node].key_count for node in (name, other)}
-        message = f"has the same node id as {other}: the nodes.conf of one of them is a copy"
+        message = f"has the same node ID as {other}: one nodes.conf is a copy of the other"
         repair = (
-            "stop the server with the copy, move all files in its folder to another place, start it again, and add it "
+            "stop the server with the copy, move all files out of its directory, start it again, and add it "
             "to the cluster"
         )
         line = f"{name} has {plural(key_counts[name], 'key')}, and {other} has {key_counts[other]}"
@@ -47,7 +47,7 @@ def check_not_formed(evidence: Evidence) -> Finding | None:
     nodes = responding_servers(evidence.views)
     if evidence.cluster or not nodes or not all(view.blank and not view.keys for view in nodes.values()):
         return None
-    message = "there is no cluster yet: every server is empty, and knows no other one"
+    message = "there is no cluster yet: every server is empty and has no peers"
     return Finding("", "not-formed", message, f"form one: {evidence.repair_command()}", turn=Turn.START)
 
 
@@ -76,8 +76,8 @@ def check_foreign_nodes(evidence: Evidence) -> Iterator[Finding]:
 
 def _report_lost_node(name: str, lost: Peer) -> Finding:
     """Report a dead node that the member `name` still knows."""
-    message = f"the nodes still know a node that is gone: {short_id(lost.id)}"
-    line = f"{name} knows {short_id(lost.id)} at {lost.address} ({','.join(sorted(lost.flags))})"
+    message = f"the cluster still lists a node that is gone: {short_id(lost.id)}"
+    line = f"{name} lists {short_id(lost.id)} at {lost.address} ({','.join(sorted(lost.flags))})"
     return Finding("", "lost-node", message, evidence=(line,), needs=(ReplaceDead(),))
 
 
@@ -90,9 +90,9 @@ def _report_merged_clusters(evidence: Evidence, foreign_peers: Sequence[Peer]) -
     """
     foreign_slots = expand(pair for peer in foreign_peers for pair in peer.slots)
     others = sorted(str(peer.address) for peer in foreign_peers)
-    message = f"{plural(len(others), 'node')} of another cluster joined: {listing(others, 3)}"
+    message = f"{plural(len(others), 'node')} from another cluster joined: {listing(others, 3)}"
     if foreign_slots:
-        message += f"; the keys that this cluster had in {slots_text(foreign_slots)} are lost"
+        message += f"; this cluster's keys in {slots_text(foreign_slots)} are lost"
     if 2 * len(foreign_slots) <= SLOTS:
         repair = (
             f"separate the clusters, which resets the nodes that joined: {evidence.cli_command('remove-node', *others)}"
@@ -100,7 +100,7 @@ def _report_merged_clusters(evidence: Evidence, foreign_peers: Sequence[Peer]) -
         return Finding("", "foreign-node", message, repair, turn=Turn.STOP)
     own_addresses = (str(addresses.meet) for addresses in evidence.nodes.values())
     leave = shlex.join(["valkey-bootstrap", "remove-node", "-c", others[0], *own_addresses])
-    repair = f"leave the other cluster, which has most slots, and gets the remaining keys: `{leave}`"
+    repair = f"leave the other cluster, which owns most of the slots and receives the remaining keys: `{leave}`"
     return Finding(
         "", "foreign-node", message, repair, turn=Turn.STOP, needs=(CompleteFormation("form this one again"),)
     )
@@ -119,10 +119,10 @@ def check_unknown_nodes(evidence: Evidence, report: HealthReport, faulty: Collec
             continue
         if issue.node in isolated:
             node = issue.node
-            message = "knows no other node"
+            message = "has no peers"
         else:
             node = issue.about
-            message = "not all nodes know it"
+            message = "is not known to all nodes"
         action = _meet_action(evidence, issue.node, nodes[node].id)
         yield Finding(node, "unknown", message, evidence=(f"{issue.node} {issue.text}",), needs=(action,))
 
@@ -133,7 +133,9 @@ def _meet_action(evidence: Evidence, observer: str, node_id: str) -> CompleteFor
     if nodes[observer].blank and sum(node_id in view.peers for view in nodes.values()) == 1:
         return CompleteFormation("add it to the cluster")
     seconds = int(evidence.setting(observer, "cluster-blacklist-ttl") or DEFAULT_BLACKLIST_TTL)
-    return CompleteFormation(f"introduce it again, which can take {seconds} seconds if it was forgotten", 2 * seconds)
+    return CompleteFormation(
+        f"rejoin it to the cluster, which can take {seconds} seconds if it was forgotten", 2 * seconds
+    )
 
 
 def check_separate_clusters(evidence: Evidence, report: HealthReport) -> Finding | None:
@@ -143,7 +145,7 @@ def check_separate_clusters(evidence: Evidence, report: HealthReport) -> Finding
         first, second = nodes[issue.node], nodes[issue.about]
         if not (first.peers.keys() & second.peers.keys() or unowned_slots({"": first}) or unowned_slots({"": second})):
             message = f"{issue.node} and {issue.about} belong to different clusters"
-            return Finding("", "two-clusters", message, "give only addresses of one cluster")
+            return Finding("", "two-clusters", message, "pass addresses from one cluster only")
     return None
 
 
@@ -163,19 +165,17 @@ def check_handshakes(evidence: Evidence, faulty: Collection[str]) -> Iterator[Fi
                 for probe in evidence.probes
                 if probe.address.host == address.host and probe.outcome != "open"
             )
-            message = f"cannot finish the handshake with {address}"
-            repair = f"check that it can reach {address} and the bus port there, and that it can be reached from there"
+            message = f"cannot complete the handshake with {address}"
+            repair = f"check that it can reach {address} and that node's bus port, and that it is reachable from there"
             yield Finding(name, "handshake", message, repair, evidence=tuple(lines))
 
 
 def check_config_epochs(evidence: Evidence) -> Iterator[Finding]:
     nodes = responding_servers(evidence.views)
-    message = (
-        "is a replica, but other nodes show it as a primary without slots: they know it with a higher config epoch"
-    )
+    message = "is a replica, but other nodes show it as a primary without slots: they have a higher config epoch for it"
     for observer, replica, primary in trapped_replicas(nodes):
         known_epoch = nodes[observer].peers[nodes[replica].id].epoch
         primary_epoch = nodes[primary].epoch
-        action = CompleteFormation("raise the epoch of its primary")
-        line = f"{observer} knows it with epoch {known_epoch}, and its primary with {primary_epoch}"
+        action = CompleteFormation("bump its primary's epoch")
+        line = f"{observer} lists it with epoch {known_epoch} and its primary with {primary_epoch}"
         yield Finding(replica, "epoch-trap", message, setting="config epoch", evidence=(line,), needs=(action,))

@@ -39,14 +39,14 @@ def recovery_actions(evidence: Evidence, name: str) -> tuple[RepairAction, ...]:
         return (ManualAction(corrupt_files_advice(evidence, name)), CompleteFormation("start it again"))
     if had_only_copy(evidence, name):
         return (ReplaceDead(), CompleteFormation("start it again, without its keys"))
-    return (CompleteFormation("start it again, which fills it from the node that has its keys, if there is one"),)
+    return (CompleteFormation("start it again to resync it from the node that has its keys, if any"),)
 
 
 def corrupt_files_advice(evidence: Evidence, name: str) -> str:
     """Describe how to recover keys that exist only in this server's corrupt files."""
-    advice = f"no other node has the keys of {name}: put a backup in its folder"
+    advice = f"no other node has the keys of {name}: restore a backup into its directory"
     fix = evidence.aof_repairs.get(name)
-    return f"{advice}, or cut off what is damaged with {fix}" if fix else advice
+    return f"{advice}, or truncate the damaged part with {fix}" if fix else advice
 
 
 def had_only_copy(evidence: Evidence, name: str) -> bool:
@@ -90,24 +90,26 @@ def _report_deleted_directory(evidence: Evidence, name: str, unsaved: Sequence[s
     """Report a deleted directory, with a repair that loses no data. `unsaved` servers hold the only copy of keys."""
     nodes = responding_servers(evidence.views)
     node = nodes[name]
-    message = "runs, but its folder was deleted: it can save nothing, and ends when the cluster changes"
+    message = "is running, but its directory was deleted: it cannot save, and will exit when the cluster changes"
     finding = partial(Finding, name, "folder-deleted", message, setting="dir", level="warning")
     if name in unsaved:
         return finding(_rescue_advice(evidence, name), level="error")
     if unsaved:
-        reason = "any change in the cluster ends these servers"
-        return finding(f"leave it until the keys of {listing(unsaved)} are saved: {reason}")
+        reason = "any cluster change makes these servers exit"
+        return finding(f"leave it running until the keys on {listing(unsaved)} are saved: {reason}")
     if node.link == "down" and any(view.id == node.myself.primary for view in nodes.values()):
-        return finding("let it replicate again before you end it")
+        return finding("restore its replication link before you shut it down")
     # Before a primary exits, it waits for its replicas to catch up.
     shutdown = evidence.call_command("SHUTDOWN NOSAVE", nodes=[name])
-    return finding(f"end it, since another node has the same keys: {shutdown}", needs=(evidence.start_action(name),))
+    return finding(
+        f"shut it down, since another node has the same keys: {shutdown}", needs=(evidence.start_action(name),)
+    )
 
 
 def _rescue_advice(evidence: Evidence, name: str) -> str:
     """Describe how to save the keys that a server has only in memory."""
     nodes = responding_servers(evidence.views)
-    deadline = "before anything changes in the cluster, since that ends the server"
+    deadline = "before any cluster change, which would make the server exit"
     # Case 1: all primaries respond, as `save` requires.
     if not unclaimed_slots(nodes):
         return f"save the keys {deadline}: {evidence.cluster_command('save', f'{evidence.cluster}-rescued')}"
@@ -153,13 +155,13 @@ def _report_no_cluster_mode(evidence: Evidence, name: str, view: NodeView) -> Fi
     if view.keys:
         uses.append(f"it has {plural(view.key_count, 'key')}")
     if not uses:
-        enable = "write `cluster-enabled yes` in its configuration file, and restart it"
-        return finding(f"if it should be a node of a cluster, {enable}")
-    repair = "leave its mode as it is, and pass only nodes of the cluster"
+        enable = "set `cluster-enabled yes` in its configuration file and restart it"
+        return finding(f"if it is meant to be a cluster node, {enable}")
+    repair = "do not change its mode, and pass only cluster nodes"
     if not responding_servers(evidence.views):
-        repair = "leave its mode as it is; to examine plain servers, pass the address of their Sentinel"
+        repair = "do not change its mode; to check standalone servers, pass their Sentinel's address"
     if view.link == "down":
-        repair += "; for its link, check `replicaof` and `masterauth`, and see its log"
+        repair += "; to fix its link, check `replicaof`, `masterauth` and its log"
     return finding(repair, evidence=tuple(uses))
 
 
@@ -176,16 +178,16 @@ def _explain_unreachable(evidence: Evidence, name: str, view: PollFailure) -> Fi
     if view.port_taken:
         return report_port_taken(name, view, (evidence.start_action(name),))
     if not evidence.cluster and _is_linked(evidence, name):
-        message = "the other nodes reach it, but this machine cannot connect to the address that it announces"
+        message = "the other nodes can reach it, but this machine cannot connect to its announced address"
         repair = (
-            "announce an address that also works on this machine; or name every node by an address that works here "
+            "announce an address that also works on this machine; or pass a reachable address for every node "
             "(`valkey-bootstrap doctor HOST:PORT HOST:PORT ...`) to see how clients can map the addresses"
         )
         observed = (view.reason,)
         return Finding(name, "announced-unreachable", message, repair, "cluster-announce-ip", observed, turn=Turn.START)
     if name in evidence.servers or any(probe.outcome == "open" for probe in evidence.probes if probe.node == name):
         return None
-    return Finding(name, "silent", view.reason, "check that it runs, and that its address is right")
+    return Finding(name, "silent", view.reason, "check that it is running and that its address is correct")
 
 
 def _is_linked(evidence: Evidence, name: str) -> bool:
@@ -207,24 +209,24 @@ def _explain_auth_failure(evidence: Evidence, name: str, view: PollFailure) -> F
     if not is_wrong_password:
         return _report_password_mismatch(evidence, name, view.reason)
     # `diagnose` merges these findings into one.
-    message = "only some nodes accept the login" if responding else "no node accepts the login"
+    message = "only some nodes accept the credentials" if responding else "no node accepts the credentials"
     repair = CREDENTIALS_ADVICE
     if AUTH_NOT_CONFIGURED in view.reason:
-        repair = "leave out the password"
+        repair = "omit the password"
     return Finding("", "login-refused", message, repair, evidence=(f"{name} {view.reason}",))
 
 
 def _report_password_mismatch(evidence: Evidence, name: str, reason: str) -> Finding:
-    message = "has another password than the other nodes"
+    message = "has a different password from the other nodes"
     new_value = evidence.credentials.password_in_shell
-    repair = "give it the password of the other nodes, where FILE has its present one"
+    repair = "set its password to match the other nodes, where FILE contains its current password"
     creds = replace(evidence.credentials, password_file="FILE")  # noqa: S106
     if "required" in reason:
         message = "requires a password, but other nodes do not"
         new_value = "''"
     elif AUTH_NOT_CONFIGURED in reason:
-        message = "requires no password, but other nodes do"
-        repair = "give it the password of the other nodes, while VALKEY_BOOTSTRAP_PASSWORD is not set"
+        message = "does not require a password, but other nodes do"
+        repair = "with VALKEY_BOOTSTRAP_PASSWORD unset, set its password to match the other nodes"
         if not evidence.credentials.password_file:
             new_value = "<PASSWORD>"
         creds = replace(evidence.credentials, user=None, password_file="")
@@ -235,5 +237,5 @@ def _report_password_mismatch(evidence: Evidence, name: str, reason: str) -> Fin
     )
     effect = "restores its password"
     if evidence.may_persist_users:
-        effect += " unless `ACL SAVE` stored another one"
+        effect += " unless `ACL SAVE` stored a different one"
     return evidence.restart_if_managed(finding, effect)

@@ -27,7 +27,7 @@ _NODE_ID_LENGTH = 40
 
 ANNOUNCE_IP = "cluster-announce-ip"
 
-_REMAP_ADVICE = "let clients map addresses: add `--client LIBRARY` to this command to see how"
+_REMAP_ADVICE = "map addresses in your clients: add `--client LIBRARY` to this command to see how"
 
 
 def check_connectivity(evidence: Evidence, report: HealthReport) -> tuple[Finding, ...]:
@@ -63,8 +63,8 @@ def check_self_meet(evidence: Evidence) -> Iterator[Finding]:
             continue
         peer = nodes[others[0]].peers[node.id]
         meet = evidence.call_command(*Meet(others[0], name, peer.address, peer.bus_port).command, nodes=[others[0]])
-        message = f"sends clients to {node.listed[node.id]} for itself, but other nodes know it at {known_address}"
-        yield Finding(name, "met-itself", message, f"let another node introduce it again: {meet}")
+        message = f"announces itself to clients as {node.listed[node.id]}, but other nodes know it at {known_address}"
+        yield Finding(name, "met-itself", message, f"have another node meet it again: {meet}")
 
 
 def describe_one_way_links(evidence: Evidence, node: str) -> Iterator[str]:
@@ -74,7 +74,7 @@ def describe_one_way_links(evidence: Evidence, node: str) -> Iterator[str]:
         return
     for name, details in evidence.details.items():
         if details.links and details.links.get(views[node].id) == frozenset({"from"}):
-            yield f"{node} is connected to the bus port of {name}, but {name} is not connected to that of {node}"
+            yield f"{node} is connected to the bus port of {name}, but {name} has no connection back to {node}"
 
 
 class _ListeningPort(NamedTuple):
@@ -175,7 +175,7 @@ class _ProbeAnalyzer:
         return self._report_wrong_announced_ip(probe, addresses.meet.host)
 
     def _report_wrong_announced_ip(self, probe: PortProbe, host: str) -> Finding:
-        message = f"announces {probe.address.host} to the other nodes, but it runs at {host}"
+        message = f"announces {probe.address.host} to the other nodes, but is running at {host}"
         command = self.evidence.config_command(f"CONFIG SET cluster-announce-ip {host}", nodes=[probe.node])
         return Finding(
             probe.node, "announced-address-differs", message, f"announce its own address: {command}", ANNOUNCE_IP
@@ -188,17 +188,17 @@ class _ProbeAnalyzer:
             # This is the name that it should announce.
             return replace(finding, repair=alternative)
         if evidence.cluster:
-            return evidence.restart_if_managed(finding, "restores the address that it announces")
+            return evidence.restart_if_managed(finding, "restores its announced address")
         change = partial(evidence.config_command, nodes=[probe.node])
         own_address = self._find_working_address(probe)
         if self._is_hostname(probe):
             call = change(f"CONFIG SET {ANNOUNCE_HOSTNAME}", raw_arg="<NAME>")
-            repair = f"announce a <NAME> that leads to it everywhere: {call}"
+            repair = f"announce a <NAME> that resolves to it everywhere: {call}"
         elif own_address:
             repair = f"announce its own address: {change(f'CONFIG SET {ANNOUNCE_IP} {own_address}')}"
         else:
             call = change(f"CONFIG SET {ANNOUNCE_IP}", raw_arg="<ADDRESS>")
-            repair = f"announce an <ADDRESS> at which all nodes reach it: {call}"
+            repair = f"announce an <ADDRESS> that all nodes can reach: {call}"
         return replace(finding, repair="; or ".join(filter(None, (alternative, repair))))
 
     def _find_working_address(self, probe: PortProbe) -> str:
@@ -223,7 +223,7 @@ class _ProbeAnalyzer:
         setting = listening.announce_setting
         if not local or self.evidence.setting(probe.node, setting) != str(announced) or announced == listening.number:
             return None
-        message = f"announces {_describe_port(probe)}, on which it does not listen"
+        message = f"announces {_describe_port(probe)}, but is not listening on it"
         repair = f"announce its own port: {self.evidence.config_command(f'CONFIG SET {setting} 0', nodes=[probe.node])}"
         return Finding(probe.node, "announced-port-differs", message, repair, setting, (str(probe),))
 
@@ -231,7 +231,7 @@ class _ProbeAnalyzer:
         """Report a probe that connected, but reached the wrong server or was then rejected."""
         reply = probe.result.answer
         if reply.startswith("-DENIED"):
-            line = f"{probe.address}, tested from {probe.origin}, answers {reply[1:].split()[0]}"
+            line = f"{probe.address}, tested from {probe.origin}, responds with {reply[1:].split()[0]}"
             return report_protected_mode(self.evidence, probe.node, line)
         if reply.startswith("-CERTIFICATE"):
             message = mid_sentence(reply.partition(" ")[2])
@@ -245,30 +245,30 @@ class _ProbeAnalyzer:
         return self._report_wrong_server(probe, reply)
 
     def _report_wrong_server(self, probe: PortProbe, reached_id: str) -> Finding:
-        foreign_node = f"a node of another cluster ({short_id(reached_id)})"
+        foreign_node = f"a node in another cluster ({short_id(reached_id)})"
         other = next((name for name, node_id in self.ids.items() if node_id == reached_id), foreign_node)
         host = probe.address.host
         lines = (f"{probe.address} is {other}, tested from {probe.origin}",)
         if _parse_ip(host) is None:
-            message = f"announces {host}, which leads to another server"
+            message = f"announces {host}, which resolves to a different server"
             setting = ANNOUNCE_HOSTNAME if self._is_hostname(probe) else ANNOUNCE_IP
             finding = Finding(probe.node, "announce-host-elsewhere", message, setting=setting, evidence=lines)
             return self._with_announce_repair(
                 probe, finding, alternative=f"make {host} resolve to this node everywhere"
             )
-        message = f"its address {probe.address} leads to another server"
+        message = f"its address {probe.address} points to a different server"
         return self._with_announce_repair(
             probe, Finding(probe.node, "leads-elsewhere", message, setting=ANNOUNCE_IP, evidence=lines)
         )
 
     def _report_loopback(self, probe: PortProbe) -> Finding:
-        message = f"announces {probe.address.host}, where every other node only reaches itself"
+        message = f"announces {probe.address.host}, which points every other node back to itself"
         finding = Finding(probe.node, "announced-loopback", message, setting=ANNOUNCE_IP, evidence=(str(probe),))
         return self._with_announce_repair(probe, finding)
 
     def _report_unresolvable(self, probe: PortProbe) -> Finding:
-        message = f"announces {probe.address.host}, which cannot be resolved everywhere"
-        alternative = f"make {probe.address.host} known to all nodes and clients"
+        message = f"announces {probe.address.host}, which does not resolve everywhere"
+        alternative = f"make {probe.address.host} resolvable for all nodes and clients"
         setting = ANNOUNCE_IP
         if self._is_hostname(probe):
             # Only clients are sent to host names.
@@ -287,7 +287,7 @@ class _ProbeAnalyzer:
         if self.evidence.cluster and not self.evidence.nodes[probe.node].routed:
             # The cluster was created for clients in containers.
             return Finding(probe.node, cause, message, _REMAP_ADVICE, ANNOUNCE_IP, (str(probe),), level="warning")
-        repair = "announce another address to clients (`cluster-announce-client-ipv4`, Valkey 8.1 or newer)"
+        repair = "announce a different address to clients (`cluster-announce-client-ipv4`, Valkey 8.1 or newer)"
         return Finding(probe.node, cause, message, f"{repair}; or {_REMAP_ADVICE}", ANNOUNCE_IP, (str(probe),))
 
     def _check_bind_address(self, probe: PortProbe) -> Finding | None:
@@ -308,21 +308,21 @@ class _ProbeAnalyzer:
             # CONFIG SET would bind only the data port, not the bus port. The server would fail to start with an address
             # that its machine does not have, such as a router's.
             repair = (
-                f"write `bind {bind} {probe.address.host}` in its configuration file, or `bind *` if its machine has "
+                f"set `bind {bind} {probe.address.host}` in its configuration file, or `bind *` if its machine has "
                 "no such address, and restart it"
             )
-        message = f"does not listen on {probe.address.host}, which it announces: it is bound to {listing(bound)}"
+        message = f"is not listening on its announced address {probe.address.host}: it is bound to {listing(bound)}"
         return Finding(probe.node, "not-bound", message, repair, "bind", (str(probe),))
 
     def _report_blocked_port(self, probe: PortProbe) -> Finding:
         reason = {
-            "silent": "a firewall drops what is sent there",
-            "refused": "nothing listens there, or a firewall rejects them",
-            "unreachable": "no route leads there",
+            "silent": "a firewall is dropping packets",
+            "refused": "nothing is listening, or a firewall is blocking it",
+            "unreachable": "no route to host",
         }.get(probe.outcome, "it cannot be reached")
         cause = "bus-port-blocked" if probe.port == "bus" else "data-port-blocked"
         message = f"its {probe.port} port {probe.address} {OUTCOME_PHRASES[probe.outcome]}: {reason}"
-        repair = f"open {probe.address} for the other nodes in the firewall, and check that the server listens there"
+        repair = f"open {probe.address} to the other nodes in the firewall, and check that the server is listening"
         lines = [f"tested from {probe.origin}"]
         if probe.port == "bus":
             lines += describe_one_way_links(self.evidence, probe.node)
@@ -339,8 +339,8 @@ class _ProbeAnalyzer:
         return self._report_stale_address(probe)
 
     def _report_stale_address(self, probe: PortProbe) -> Finding:
-        message = "moved to another address, and the other nodes still look for it at the old one"
-        action = CompleteFormation("give it a fixed address if it can move again, and introduce it")
+        message = "has a new address, but the other nodes still use the old one"
+        action = CompleteFormation("give it a fixed address if it might move again, and rejoin it to the cluster")
         return Finding(
             probe.node, "stale-address", message, setting=ANNOUNCE_IP, evidence=(str(probe),), needs=(action,)
         )

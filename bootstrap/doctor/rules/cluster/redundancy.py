@@ -39,12 +39,12 @@ def check_topology(evidence: Evidence, report: HealthReport) -> Iterator[Finding
 
 
 def _report_too_few_primaries(evidence: Evidence, serving: Sequence[Shard]) -> Finding:
-    advice = "use 3 primaries or more, with replicas"
+    advice = "use at least 3 primaries, with replicas"
     action: RepairAction = ManualAction(advice, Turn.GROW)
     if evidence.cluster:
         _, flags = failover_requirements([len(shard.replicas) for shard in serving])
         action = RunCommand(advice, "scale", tuple(flags.split()))
-    message = "there is no automatic failover: that needs 3 primaries"
+    message = "no automatic failover: that needs 3 primaries"
     return Finding("", "few-primaries", message, level="warning", needs=(action,))
 
 
@@ -71,7 +71,7 @@ def _action_for_gap(evidence: Evidence, gap: RedundancyGap) -> RepairAction:
         return Wait("wait until it is done")
     if evidence.cluster:
         return RunCommand("add a replica", "add-node", ("--replica-of", gap.primary))
-    return ManualAction("start an empty server, and give the doctor its address, too", Turn.GROW)
+    return ManualAction("start an empty server and also pass its address to the doctor", Turn.GROW)
 
 
 def hosts_by_node(evidence: Evidence) -> Mapping[str, str]:

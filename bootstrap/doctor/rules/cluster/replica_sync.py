@@ -72,10 +72,10 @@ def check_diverged_replicas(evidence: Evidence) -> Iterator[Finding]:
             continue
         replica, primary = nodes[name], nodes[diff.primary]
         message = (
-            f"has other keys than its primary {diff.primary}, although it is in sync: a failover would make that true"
+            f"is in sync, but has different keys from its primary {diff.primary}: a failover would make this permanent"
         )
         line = (
-            f"{name} has {plural(replica.key_count, 'key')} at the offset {replica.offset}, "
+            f"{name} has {plural(replica.key_count, 'key')} at offset {replica.offset}, "
             f"and {diff.primary} has {primary.key_count} at {primary.offset}"
         )
         actions = (*_read_only_actions(evidence, name), _resync_action(nodes, name, diff.primary))
@@ -91,15 +91,15 @@ def _read_only_actions(evidence: Evidence, replica: str) -> Iterator[RepairActio
     for key, value in _LOCAL_WRITE_SETTINGS.items():
         if evidence.setting(replica, key) == value:
             yield Configure(
-                "let only its primary change its keys", key, "yes", evidence.nodes_with_same_setting(replica, key)
+                "allow only its primary to change its keys", key, "yes", evidence.nodes_with_same_setting(replica, key)
             )
 
 
 def _resync_action(nodes: Mapping[str, NodeView], replica: str, primary: str) -> ForceFullSync:
     """Return the action that resyncs the pair. The primary's keys win, as clients see them, unless it has none."""
     if not nodes[primary].keys:
-        return ForceFullSync(f"let {primary} copy the keys", primary, successor=replica)
-    advice = "empty it for a full copy"
+        return ForceFullSync(f"resync {primary} to restore the keys", primary, successor=replica)
+    advice = "reset it to force a full sync"
     if nodes[replica].key_count > nodes[primary].key_count:
         advice = f"if its keys are the right ones, run `failover` for it instead; otherwise {advice}"
     if nodes[replica].keys:
@@ -153,7 +153,7 @@ def _report_link_down(evidence: Evidence, replica: str, primary: str) -> Finding
         replica, "replication-down", message, evidence=last_replication_errors(evidence, replica, primary)
     )
     if not primary:
-        return replace(finding, needs=(ReplaceDead(), CompleteFormation("give it a primary")))
+        return replace(finding, needs=(ReplaceDead(), CompleteFormation("assign it a primary")))
     if evidence.cluster:
         return replace(finding, needs=(Restart("restart it, which restores its settings", replica),))
     return replace(finding, repair=f"see the logs of {replica} and {primary}")

@@ -20,15 +20,15 @@ def check_hostnames(evidence: Evidence) -> Iterator[Finding]:
     nodes = responding_servers(evidence.views)
     for name in nodes_without_hostname(nodes):
         if nodes[name].myself.hostname:
-            message = "not all nodes have heard its host name: clients get `?`"
-            yield Finding(name, "no-hostname", message, needs=(CompleteFormation("let the nodes tell each other"),))
+            message = "not all nodes have learned its hostname: clients get `?`"
+            yield Finding(name, "no-hostname", message, needs=(CompleteFormation("propagate it to all nodes"),))
             continue
-        message = "announces no host name, but its clients are sent to one: they get `?`"
+        message = "announces no hostname, but clients are redirected by hostname: they get `?`"
         by_ip = evidence.config_command(f"CONFIG SET {ENDPOINT_TYPE} ip")
-        repair = f"give it a name with `{ANNOUNCE_HOSTNAME}`, or send clients to IP addresses: {by_ip}"
+        repair = f"set a hostname with `{ANNOUNCE_HOSTNAME}`, or send clients to IP addresses: {by_ip}"
         finding = Finding(name, "no-hostname", message, repair, ANNOUNCE_HOSTNAME)
         if name in evidence.announced and not looks_like_ipv4(evidence.announced[name].host):
-            finding = evidence.restart_if_managed(finding, "restores its name")
+            finding = evidence.restart_if_managed(finding, "restores its hostname")
         yield finding
 
 
@@ -38,18 +38,18 @@ def check_settings(evidence: Evidence) -> Iterator[Finding]:
     for name, details in evidence.details.items():
         leftovers = confirmed_leftovers(details.settings, evidence.expected_settings.get(name, {}))
         if leftovers:
-            message = "still has temporary settings of a command that was interrupted"
+            message = "still has temporary settings from an interrupted command"
             lines = tuple(f"{key} is {details.settings[key]} instead of {value}" for key, value in leftovers.items())
             finding = Finding(name, "formation-settings", message, "", listing(sorted(leftovers)), lines, "warning")
-            repair = "restore them" if evidence.cluster else "finish that command, which restores them"
+            repair = "restore them" if evidence.cluster else "finish that command to restore them"
             yield replace(finding, needs=(CompleteFormation(repair),))
         timeout = details.settings.get("cluster-node-timeout")
         if timeout:
             timeouts[name] = leftovers.get("cluster-node-timeout", timeout)
     common, outliers = _find_outliers(timeouts)
     for name in outliers:
-        message = f"has another node timeout than most: {timeouts[name]} ms instead of {common} ms"
-        action = Configure("make them equal", "cluster-node-timeout", common, (name,))
+        message = f"has a different node timeout from most nodes: {timeouts[name]} ms instead of {common} ms"
+        action = Configure("make them match", "cluster-node-timeout", common, (name,))
         yield Finding(name, "node-timeout", message, setting=action.key, level="warning", needs=(action,))
 
 
@@ -66,7 +66,7 @@ def check_tls_settings(evidence: Evidence) -> Iterator[Finding]:
         common, outliers = _find_outliers(known)
         for name in outliers:
             message = f"has `{setting} {known[name]}`, but most nodes have `{setting} {common}`"
-            repair = f"make them equal: {evidence.config_command(f'CONFIG SET {setting} {common}', nodes=[name])}"
+            repair = f"make them match: {evidence.config_command(f'CONFIG SET {setting} {common}', nodes=[name])}"
             yield Finding(name, "tls-differs", message, repair, setting, level=level)
 
 
@@ -90,6 +90,6 @@ def check_failover_disabled(evidence: Evidence) -> Iterator[Finding]:
     unprotected = [primary for primary, shard_replicas in replicas.items() if shard_replicas <= disabled]
     primary_names = sorted(names.get(primary, short_id(primary)) for primary in unprotected)
     if primary_names:
-        message = f"no replica may take over from {listing(primary_names, 3)}"
+        message = f"no replica is allowed to take over from {listing(primary_names, 3)}"
         action = Configure("allow it", setting, "no", tuple(sorted(disabled)))
         yield Finding("", "no-failover", message, setting=setting, level="warning", needs=(action,))

@@ -44,12 +44,12 @@ def _check_uncovered_slots(evidence: Evidence, absent: frozenset[int]) -> Iterat
     nodes = responding_servers(evidence.views)
     missing = uncovered_slots(nodes, responding_servers(evidence.previous_views)) - absent
     if missing and not _owner_may_return(evidence):
-        advice = "give them to a primary"
+        advice = "assign them to a primary"
         if not evidence.cluster and missing & expand(unowned_slots(nodes)) - evidence.key_holders.keys():
             # Their owner may be a server that all nodes have forgotten.
-            advice = f"if another server still has their keys, give the doctor its address, too; otherwise {advice}"
+            advice = f"if another server still has their keys, also pass its address to the doctor; otherwise {advice}"
         yield Finding(
-            "", "slots-uncovered", f"no primary has {slots_text(missing)}", needs=(CompleteFormation(advice),)
+            "", "slots-uncovered", f"no primary owns {slots_text(missing)}", needs=(CompleteFormation(advice),)
         )
 
 
@@ -65,7 +65,7 @@ def _check_conflicting_claims(evidence: Evidence) -> Iterator[Finding]:
         loser, winner = sorted((second, first), key=lambda name: nodes[name].key_count)
         ranges = [str(slot) for pair in merge(contested) for slot in pair]
         command = evidence.call_command("CLUSTER DELSLOTSRANGE", *ranges, nodes=[loser])
-        repair = f"leave them to {winner}, and give up the keys that {loser} has in them: {command}"
+        repair = f"keep them on {winner}, and discard the keys that {loser} has in them: {command}"
         line = f"{winner} has {plural(nodes[winner].key_count, 'key')}, and {loser} has {nodes[loser].key_count}"
         yield Finding(
             "", "slots-twice", f"{first} and {second} both claim {slots_text(contested)}", repair, evidence=(line,)
@@ -102,7 +102,7 @@ def check_lost_identities(evidence: Evidence) -> Iterator[Finding]:
     nodes = responding_servers(evidence.views)
     for name, old in find_former_ids(nodes).items():
         message = f"has lost its nodes.conf: it has its keys, but the other nodes know it as {short_id(old.id)}"
-        actions = (ReplaceDead(), CompleteFormation("let it join under its new id"))
+        actions = (ReplaceDead(), CompleteFormation("rejoin it with its new ID"))
         yield Finding(name, "identity-lost", message, setting="nodes.conf", needs=actions)
 
 
@@ -136,7 +136,7 @@ def _check_dead_owners(
         down_slots = expand(peer.slots) & absent
         if not down_slots:
             continue
-        message = f"{name or _address_or_id(peer)}, which does not answer, has {slots_text(down_slots)}"
+        message = f"{name or _address_or_id(peer)}, which is not responding, owns {slots_text(down_slots)}"
         yield Finding("", "slots-down", message, needs=(ReplaceDead(),))
 
 
@@ -166,9 +166,9 @@ def _check_open_slots(evidence: Evidence, reporters: Collection[str]) -> Iterato
         entries = [entry for entry in reported if entry.node == name]
         if entries:
             message = (
-                f"has {plural(len(entries), 'slot')} half moved: {listing([str(entry.slot) for entry in entries], 5)}"
+                f"has {plural(len(entries), 'slot')} left open: {listing([str(entry.slot) for entry in entries], 5)}"
             )
-            action = CompleteFormation("finish the move, unless a command is still at work on it")
+            action = CompleteFormation("finish the migration, unless a command is still running it")
             lines = tuple(_describe_open_slot(entry, names) for entry in entries)
             yield Finding(name, "open-slots", message, evidence=lines, needs=(action,))
 
@@ -188,9 +188,11 @@ def _report_stray_keys(evidence: Evidence, name: str) -> Finding:
     }
     chosen = sorted(counts)[:_MAX_STRAY_SLOTS]
     calls = [evidence.call_command(f"CLUSTER SETSLOT {slot} IMPORTING {owners[slot]}", nodes=[name]) for slot in chosen]
-    repair = f"mark {slots_text(chosen)} as half moved: {', '.join(calls)}"
+    repair = f"mark {slots_text(chosen)} as importing: {', '.join(calls)}"
     if len(chosen) < len(counts):
-        repair += "; the next run of the doctor has further ones"
-    action = CompleteFormation("move the keys to their owner, whose value stays if both have a key")
-    message = f"has {plural(sum(counts.values()), 'key')} that no client finds: it does not own {slots_text(counts)}"
+        repair += "; the next doctor run will list more"
+    action = CompleteFormation("move the keys to their owner, whose value wins if a key exists on both")
+    message = (
+        f"has {plural(sum(counts.values()), 'key')} that clients cannot reach: it does not own {slots_text(counts)}"
+    )
     return Finding(name, "stray-keys", message, repair, needs=(action,))

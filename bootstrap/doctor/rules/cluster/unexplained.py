@@ -25,20 +25,20 @@ class _FindingTemplate(NamedTuple):
 _TEMPLATES: Mapping[HealthIssueKind, _FindingTemplate] = {
     "belief": _FindingTemplate(
         cause="views-differ",
-        text="other nodes show it in a wrong role",
+        text="other nodes show it in the wrong role",
         action=CompleteFormation("make them agree; if that does not help, look for `Ignore stale message` in the logs"),
     ),
     "link": _FindingTemplate(
         cause="no-link",
-        text="it and other nodes do not reach each other",
-        action=ManualAction("check whether it is overloaded, and whether the bus ports of all nodes can be reached"),
+        text="has no working link to some nodes",
+        action=ManualAction("check whether it is overloaded, and whether every node's bus port is reachable"),
     ),
     "address": _FindingTemplate(
         cause="announced-other",
-        text="is announced at another address than planned",
-        action=ManualAction("correct the address that it announces"),
+        text="is announced at a different address than planned",
+        action=ManualAction("correct its announced address"),
     ),
-    "state": _FindingTemplate(cause="not-ok", text="", action=CompleteFormation("take the steps that are missing")),
+    "state": _FindingTemplate(cause="not-ok", text="", action=CompleteFormation("complete the remaining steps")),
 }
 
 
@@ -84,7 +84,7 @@ def _report_issue(evidence: Evidence, issue: HealthIssue) -> Finding:
     observed = (f"{issue.node} {issue.text}",)
     finding = Finding(issue.about, template.cause, template.text, evidence=observed, needs=(template.action,))
     if issue.kind == "address":
-        return evidence.restart_if_managed(finding, "restores the address that it announces")
+        return evidence.restart_if_managed(finding, "restores its announced address")
     return finding
 
 

@@ -12,10 +12,10 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES
 
 _SINGLE_HOST_ADVICE = (
-    "publish each node's port under its own number, and choose a HOST that leads to these ports both from here and from"
-    " the containers; give the servers `replica-announce-ip HOST` and `replicaof HOST PORT`, and the Sentinels new"
-    " files with `sentinel announce-ip HOST` and `sentinel monitor {name} HOST PORT QUORUM`; if HOST is a name, begin"
-    " these with `sentinel resolve-hostnames yes` and `sentinel announce-hostnames yes`"
+    "publish each node's port on the same host port, and choose a HOST that reaches these ports from here and from"
+    " the containers; set `replica-announce-ip HOST` and `replicaof HOST PORT` on the servers, and write new Sentinel"
+    " files with `sentinel announce-ip HOST` and `sentinel monitor {name} HOST PORT QUORUM`; if HOST is a name, start"
+    " these files with `sentinel resolve-hostnames yes` and `sentinel announce-hostnames yes`"
 )
 
 _UNRESOLVED = "Failed to resolve hostname"
@@ -36,7 +36,9 @@ def check_advertised_addresses(evidence: ReplicationEvidence) -> Iterator[Findin
         elif is_hidden and not evidence.probes:
             yield _report_unreachable(evidence, name, None)
         elif not evidence.cluster and _is_different_server(evidence, name):
-            message = f"Sentinels hand out {evidence.advertised_address(name)}, which leads to another server from here"
+            message = (
+                f"Sentinels announce {evidence.advertised_address(name)}, which points to a different server from here"
+            )
             yield Finding(name, "leads-elsewhere", message, _address_advice(evidence), "monitor")
 
 
@@ -44,13 +46,13 @@ def _report_unreachable(evidence: ReplicationEvidence, name: str, probe: PortPro
     server = evidence.servers.get(name)
     address = probe.address if probe else evidence.advertised_address(name)
     cause = "announced-unreachable"
-    message = "Sentinels hand out an address for it that does not work on this machine"
+    message = "Sentinels announce an address for it that is unreachable from this machine"
     if probe is not None and probe.outcome == "unresolvable":
         cause = "announce-host-unresolvable"
-        message = "Sentinels hand out a name for it that this machine cannot resolve"
+        message = "Sentinels announce a hostname for it that this machine cannot resolve"
     elif server is not None and address.host in server.addresses:
         cause = "announced-container-address"
-        message = "Sentinels hand out its container's address, which does not work on this machine"
+        message = "Sentinels announce its container's address, which is unreachable from this machine"
     observed = str(probe) if probe else f"{address} {OUTCOME_PHRASES['unreachable']}"
     return Finding(
         name, cause, message, _address_advice(evidence), evidence=(observed,), level=_unreachable_level(evidence, name)
@@ -70,7 +72,7 @@ def _unreachable_level(evidence: ReplicationEvidence, name: str) -> Level:
 
 def _address_advice(evidence: ReplicationEvidence) -> str:
     if evidence.cluster:
-        return "run the clients in the deployment's network, or make that address lead to the node from here"
+        return "run the clients in the deployment's network, or make the node reachable at that address from here"
     return _SINGLE_HOST_ADVICE.format(name=evidence.primary_name)
 
 
@@ -105,10 +107,10 @@ def check_vanished_hostnames(evidence: ReplicationEvidence) -> Iterator[Finding]
     # Replicas also stall while resolving their primary's name, so they may only appear to be down.
     reported_primaries = {view.named for view in evidence.responding_sentinels.values()}
     for name in logged or [node for node in down if node in reported_primaries] or down:
-        message = (
-            f"its name {hosts[name]} has gone with it: Sentinels stall while they look for it, and do not fail over"
+        message = f"its hostname {hosts[name]} disappeared with it: Sentinels stall on DNS lookups and do not fail over"
+        repair = (
+            "start it again; to prevent this, give all nodes fixed IP addresses or one hostname that always resolves"
         )
-        repair = "start it again; for the future, give all nodes fixed IP addresses, or one name that always resolves"
         observed = [f"{node} is in TILT mode" for node in stalled]
         if logged:
             observed.append(f"{_UNRESOLVED} '{hosts[name]}'")
@@ -132,7 +134,7 @@ def check_managed_announcements(evidence: ReplicationEvidence) -> Iterator[Findi
         if announced != planned:
             message = f"announces {announced} instead of {planned}"
             finding = Finding(name, "announced-other", message, setting="replica-announce-ip", level="warning")
-            yield evidence.restart_if_managed(finding, "restores the address that it announces")
+            yield evidence.restart_if_managed(finding, "restores its announced address")
 
 
 def check_external_announcements(evidence: ReplicationEvidence) -> Iterator[Finding]:
@@ -148,6 +150,6 @@ def check_external_announcements(evidence: ReplicationEvidence) -> Iterator[Find
             continue
         for address in down:
             if address == Address(host or address.host, port or view.port):
-                message = f"announces {address}, at which the Sentinels do not reach it"
+                message = f"announces {address}, where the Sentinels cannot reach it"
                 repair = "correct its `replica-announce-ip` and `replica-announce-port`, and restart it"
                 yield Finding(name, "announced-other", message, repair)

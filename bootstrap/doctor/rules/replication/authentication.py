@@ -29,7 +29,7 @@ def _check_node_group(evidence: ReplicationEvidence, names: Sequence[str], kind:
     # Case 1: the credentials are correct, because this tool stored them or other nodes of this kind accept them.
     if responding or (evidence.cluster and not _is_password_wrong(evidence)):
         for name, reason in refusing.items():
-            yield _report_password_mismatch(evidence, name, f"refuses the login of the other {kind}", reason)
+            yield _report_password_mismatch(evidence, name, f"rejects the credentials of the other {kind}", reason)
         yield from _check_mixed_auth(evidence, responding, kind)
         return
     if not refusing:
@@ -43,13 +43,13 @@ def _check_node_group(evidence: ReplicationEvidence, names: Sequence[str], kind:
         and evidence.requires_password(sentinels=True)
         and all(map(evidence.is_reachable_by_sentinels, refusing))
     ):
-        message = f"the {kind} have another password than the Sentinels, so only the Sentinels' reports were checked"
-        repair = "give clients both passwords"
+        message = f"the {kind} and the Sentinels use different passwords, so only the Sentinels' reports were checked"
+        repair = "configure clients with both passwords"
         yield Finding("", "login-refused", message, repair, evidence=observed, level="warning")
         return
 
     # Case 3: the password is missing or wrong.
-    message = f"the {kind} refuse this password" if has_password else f"the {kind} need a password"
+    message = f"the {kind} reject this password" if has_password else f"the {kind} require a password"
     yield Finding("", "login-refused", message, CREDENTIALS_ADVICE, evidence=observed)
 
 
@@ -67,12 +67,12 @@ def _is_password_wrong(evidence: ReplicationEvidence) -> bool:
 
 def _report_password_mismatch(evidence: ReplicationEvidence, name: str, message: str, reason: str) -> Finding:
     if evidence.cluster:
-        finding = Finding(name, "password-differs", "refuses the stored login", "", "requirepass", (reason,))
+        finding = Finding(name, "password-differs", "rejects the stored credentials", "", "requirepass", (reason,))
         return evidence.restart_if_managed(finding, "restores its password")
-    repair = "write the `requirepass` of the others in its configuration file, and restart it"
+    repair = "set `requirepass` in its configuration file to match the others, and restart it"
     if name not in evidence.sentinels:
         # A restart would lose the keys that are only in memory.
-        repair = f"give it the password of the others with `CONFIG SET requirepass`{evidence.config_file_hint}"
+        repair = f"set its password to match the others with `CONFIG SET requirepass`{evidence.config_file_hint}"
     return Finding(name, "password-differs", message, repair, "requirepass", (reason,))
 
 
@@ -85,12 +85,12 @@ def _check_mixed_auth(evidence: ReplicationEvidence, responding: Sequence[str], 
     if len(secured) < len(unsecured):
         for name in secured:
             yield _report_password_mismatch(
-                evidence, name, f"needs a password, but other {kind} do not", f"{unsecured[0]} needs none"
+                evidence, name, f"requires a password, but other {kind} do not", f"{unsecured[0]} does not require one"
             )
         return
     for name in unsecured:
         yield _report_password_mismatch(
-            evidence, name, f"needs no password, but other {kind} do", f"{secured[0]} needs one"
+            evidence, name, f"does not require a password, but other {kind} do", f"{secured[0]} requires one"
         )
 
 
@@ -103,10 +103,10 @@ def check_sentinel_auth(evidence: ReplicationEvidence) -> Iterator[Finding]:
         peers = [node for node in refusing if node in evidence.sentinels]
         if servers:
             command = ("SENTINEL SET", evidence.primary_name, "auth-pass")
-            message = f'cannot log in to {listing(servers, 3)}, so its clients may get "No master found"'
+            message = f'cannot authenticate to {listing(servers, 3)}, so its clients may get "No master found"'
             yield _report_sentinel_auth_failure(evidence, name, message, servers[0], command)
         if peers:
-            message = f"cannot log in to {listing(peers, 3)}, so it gets no votes from there"
+            message = f"cannot authenticate to {listing(peers, 3)}, and loses those votes"
             yield _report_sentinel_auth_failure(
                 evidence, name, message, peers[0], ("SENTINEL CONFIG SET", "sentinel-pass")
             )
@@ -134,14 +134,14 @@ def _report_sentinel_auth_failure(
     if evidence.cluster:
         return Finding(name, "sentinel-login", message, setting=setting, needs=(evidence.rewrite_config_or(name, ""),))
     credentials = evidence.node_credentials[target]
-    advice = f"give it the password of {target}"
+    advice = f"configure it with the password for {target}"
     if isinstance(evidence.views[target], NodeView):
         calls = [evidence.call_command(*command, nodes=[name], raw_arg=credentials.password_in_shell)]
     else:
-        advice += " for <PASSWORD>"
+        advice += " in place of <PASSWORD>"
         calls = [evidence.call_command(*command, nodes=[name], raw_arg="<PASSWORD>")]
     if credentials.username:
         user_setting = "auth-user" if setting == "auth-pass" else "sentinel-user"
         calls.insert(0, evidence.call_command(*prefix, user_setting, credentials.username, nodes=[name]))
-    actions = (ManualAction(f"{advice}: {', '.join(calls)}"), Wait("wait until it has asked all nodes, up to 10 s"))
+    actions = (ManualAction(f"{advice}: {', '.join(calls)}"), Wait("wait up to 10 s for it to poll all nodes"))
     return Finding(name, "sentinel-login", message, setting=setting, needs=actions)

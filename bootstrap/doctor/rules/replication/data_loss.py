@@ -36,7 +36,7 @@ def check_last_copies(evidence: ReplicationEvidence) -> Iterator[Finding]:
             name = _best_successor(evidence)
             keys = plural(servers[name].key_count, "key")
             message = f"has {keys}, but the data files of its primary {primary} have none"
-            action = Promote(f"unless they were deleted on purpose, let {name} take over", name, primary)
+            action = Promote(f"unless they were deleted intentionally, let {name} take over", name, primary)
             yield Finding(name, "last-copy", message, needs=(action,))
 
     # Case 3: an external primary is down, and nothing is known of its files.
@@ -82,10 +82,10 @@ def _best_successor(evidence: ReplicationEvidence) -> str:
 def _report_primary_down(evidence: ReplicationEvidence, primary: str) -> Finding:
     name = _best_successor(evidence)
     keys = plural(evidence.responding_servers[name].key_count, "key")
-    message = f"has {keys}, and loses them if its primary {primary} starts again without its data"
+    message = f"has {keys}, and will lose them if its primary {primary} restarts without its data"
     pending = failover_advice(evidence, primary)
     if pending:
         return Finding(name, "last-copy", message, needs=(AwaitFailover(f"do not start {primary} yet, and {pending}"),))
-    loss = "give up the writes that it has not received"
-    advice = f"unless {primary} can return with all its data, let {name} take over, and {loss}"
+    loss = "discard any writes it has not received"
+    advice = f"unless {primary} can come back with all its data, let {name} take over, and {loss}"
     return Finding(name, "last-copy", message, needs=(Promote(advice, name, primary),))

@@ -24,8 +24,8 @@ def check_sentinel_permissions(evidence: ReplicationEvidence) -> Iterator[Findin
                 for node in evidence.nodes
                 if node in by_server and by_server[node].missing_rules.get(user) == rules
             ]
-            message = f"does not allow the Sentinels' user {user} all that a failover needs"
-            repair = f"allow it: {evidence.config_command('ACL SETUSER', user, *rules, nodes=affected)}"
+            message = f"does not grant the Sentinel user {user} all permissions needed for a failover"
+            repair = f"grant them: {evidence.config_command('ACL SETUSER', user, *rules, nodes=affected)}"
             finding = Finding(name, "sentinel-forbidden", message, repair, "ACL", (f"it lacks {' '.join(rules)}",))
             yield replace(finding, level=_missing_rules_level(evidence, rules), needs=persist_users_actions(evidence))
 
@@ -48,10 +48,10 @@ def check_renamed_commands(evidence: ReplicationEvidence) -> Iterator[Finding]:
         for command in access.disabled:
             repair = (
                 f"remove `rename-command {command}` from the configuration files, and restart the replicas; restart"
-                " the primary only after `SENTINEL FAILOVER`, since it empties them if it starts without its data"
+                " the primary only after `SENTINEL FAILOVER`, since it wipes them if it starts without its data"
             )
             level = _missing_rules_level(evidence, [f"+{command.lower()}"])
-            yield finding(name, text=f"has {command} disabled, which a failover needs", repair=repair, level=level)
+            yield finding(name, text=f"has {command} disabled, but a failover requires it", repair=repair, level=level)
         for command in access.renamed:
             message = f"has {command} renamed: a failover works only if the Sentinels know the new name"
             arguments = (evidence.primary_name, "rename-command", command)
@@ -59,5 +59,8 @@ def check_renamed_commands(evidence: ReplicationEvidence) -> Iterator[Finding]:
                 "SENTINEL SET", *arguments, nodes=list(evidence.responding_sentinels), raw_arg="<NAME>"
             )
             yield finding(
-                name, text=message, repair=f"unless they know it, pass it for <NAME>: {set_command}", level="warning"
+                name,
+                text=message,
+                repair=f"unless they already know it, pass it as <NAME>: {set_command}",
+                level="warning",
             )

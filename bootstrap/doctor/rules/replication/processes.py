@@ -28,8 +28,8 @@ def recovery_actions(evidence: ReplicationEvidence, name: str) -> tuple[RepairAc
     if lost == "damaged" and name == evidence.chosen_primary:
         return _corrupt_primary_actions(evidence, name)
     if not _servers_with_keys(evidence):
-        return (CompleteFormation("no other server has the keys; give them up, and start it empty"),)
-    return (CompleteFormation("start it again, which fills it from a server that has the keys"),)
+        return (CompleteFormation("no other server has the keys; discard them and start it empty"),)
+    return (CompleteFormation("start it again to resync it from a server that has the keys"),)
 
 
 def _servers_with_keys(evidence: ReplicationEvidence) -> list[str]:
@@ -46,12 +46,12 @@ def _corrupt_primary_actions(evidence: ReplicationEvidence, name: str) -> tuple[
     fix = evidence.aof_repairs.get(name)
     if running or stopped:
         successor = freshest_replica(running, evidence.responding_servers) if running else stopped[0]
-        promote = Promote(f"let {successor} take over, and give up the writes that it lacks", successor, name)
+        promote = Promote(f"let {successor} take over, and discard any writes it is missing", successor, name)
         return promote, CompleteFormation("start it again as a replica")
     if fix:
-        repair = f"give up the writes behind the damage: {fix}; if that fails, `reset` gives up all keys"
+        repair = f"discard the writes after the damaged part: {fix}; if that fails, `reset` discards all keys"
         return ManualAction(repair), CompleteFormation("start it again")
-    return (ManualAction(f"give up all keys: {evidence.cluster_command('reset')}", Turn.START),)
+    return (ManualAction(f"discard all keys: {evidence.cluster_command('reset')}", Turn.START),)
 
 
 def _report_unresponsive(evidence: ReplicationEvidence, name: str, view: PollFailure) -> Finding:
@@ -73,7 +73,7 @@ def _report_unresponsive(evidence: ReplicationEvidence, name: str, view: PollFai
         address = evidence.advertised_address(evidence.primary)
         repair += f", with `replicaof {address.host} {address.port}`"
     if not evidence.cluster and _is_safe_to_forget(evidence, name):
-        repair += f"; if it is gone for good, {sentinel_reset_advice(evidence)}"
+        repair += f"; if it is permanently gone, {sentinel_reset_advice(evidence)}"
     finding = Finding(name, "silent", view.reason, repair, evidence=observed)
     return evidence.restart_if_managed(finding, "restores its settings")
 
@@ -89,23 +89,21 @@ def _is_safe_to_forget(evidence: ReplicationEvidence, name: str) -> bool:
 
 def sentinel_reset_advice(evidence: ReplicationEvidence) -> str:
     reset = evidence.call_command("SENTINEL RESET", evidence.primary_name, nodes=list(evidence.responding_sentinels))
-    return f"let the Sentinels find the nodes anew: {reset}"
+    return f"make the Sentinels rediscover the nodes: {reset}"
 
 
 def check_deleted_files(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find running nodes whose directory or data files were deleted."""
     without_dir = evidence.without_directory
     for name in without_dir:
-        message = "runs, but its folder was deleted: it can save nothing"
+        message = "is running, but its directory was deleted: it cannot save data"
         actions = _recreate_directory_actions(evidence, name, without_dir)
         yield Finding(name, "folder-deleted", message, setting="dir", level="warning", needs=actions)
     for name in evidence.responding_servers:
         if name in evidence.lost_files and name not in without_dir:
-            message = "runs, but its data files were deleted: it would start without keys"
+            message = "is running, but its data files were deleted: it would restart empty"
             finding = Finding(name, "files-deleted", message, setting="dir", level="warning")
-            yield replace(
-                finding, repair=f"let it write them anew: {evidence.call_command('BGREWRITEAOF', nodes=[name])}"
-            )
+            yield replace(finding, repair=f"rewrite them: {evidence.call_command('BGREWRITEAOF', nodes=[name])}")
 
 
 def _recreate_directory_actions(
@@ -124,19 +122,19 @@ def _recreate_directory_actions(
         # Without a primary, the keys cannot be saved first. So the servers have to keep running.
         to_stop = [node for node in without_dir if node in evidence.sentinels]
     # Before a primary exits, it waits for its replicas to catch up.
-    shutdown = ManualAction(f"end it: {evidence.call_command('SHUTDOWN NOSAVE', nodes=to_stop)}", Turn.STOP)
+    shutdown = ManualAction(f"shut it down: {evidence.call_command('SHUTDOWN NOSAVE', nodes=to_stop)}", Turn.STOP)
     start = CompleteFormation("start it again")
     if name in evidence.sentinels or has_other_copy:
         return shutdown, start
     if primary is None:
         best = freshest_replica(servers, servers)
         promote = evidence.call_command("REPLICAOF NO ONE", nodes=[best])
-        return (ManualAction(f"promote {best}, since only the keys of a primary can be saved: {promote}", Turn.RESCUE),)
+        return (ManualAction(f"promote {best}, since only a primary's keys can be saved: {promote}", Turn.RESCUE),)
     rescued = f"{evidence.cluster}-rescued"
     # Otherwise the primary would first write the snapshot to its directory.
     diskless = evidence.call_command("CONFIG SET repl-diskless-sync yes", nodes=[primary])
-    save = f"stop your writers, and save the keys: {diskless}, then {evidence.cluster_command('save', rescued)}"
-    load = f"load the keys again: {evidence.cluster_command('load', rescued)}"
+    save = f"stop your writers and save the keys: {diskless}, then {evidence.cluster_command('save', rescued)}"
+    load = f"reload the keys: {evidence.cluster_command('load', rescued)}"
     return ManualAction(save, Turn.RESCUE), shutdown, start, ManualAction(load, Turn.GROW)
 
 

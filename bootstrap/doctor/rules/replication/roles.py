@@ -40,16 +40,16 @@ def check_roles(evidence: ReplicationEvidence) -> Iterator[Finding]:
         if not evidence.cluster and _is_failing_over(evidence):
             cause = "wrong-primary" if view.follows else "two-primaries"
             wait = AwaitFailover("wait until the Sentinels have finished it")
-            yield Finding(name, cause, f"does not follow {primary}: a failover is in progress", needs=(wait,))
+            yield Finding(name, cause, f"is not replicating {primary}: a failover is in progress", needs=(wait,))
         elif view.follows is None:
-            message = f"is a second primary beside {primary}: what clients write to it will be lost"
-            advice = f"give up its own writes, and make it a replica of {primary}"
+            message = f"is a second primary alongside {primary}: writes to it will be lost"
+            advice = f"discard its own writes and make it a replica of {primary}"
             observed = (f"it has {plural(view.key_count, 'key')}", *_describe_sentinel_support(evidence, primary))
             action = evidence.start_or_manual(advice, f"{advice}: {replicaof}")
             yield Finding(name, "two-primaries", message, setting="replicaof", evidence=observed, needs=(action,))
         else:
-            action = evidence.start_or_manual("give it its primary", f"give it its primary: {replicaof}")
-            message = f"follows {view.follows} instead of {primary}"
+            action = evidence.start_or_manual("point it at its primary", f"point it at its primary: {replicaof}")
+            message = f"replicates {view.follows} instead of {primary}"
             yield Finding(name, "wrong-primary", message, setting="replicaof", needs=(action,))
 
 
@@ -62,7 +62,7 @@ def _is_failing_over(evidence: ReplicationEvidence) -> bool:
 def _describe_sentinel_support(evidence: ReplicationEvidence, primary: str) -> Iterator[str]:
     sentinels = [name for name, view in evidence.responding_sentinels.items() if view.named == primary]
     if sentinels:
-        yield f"{primary} is the primary for {listing(sentinels, 3)}"
+        yield f"{primary} is the primary according to {listing(sentinels, 3)}"
 
 
 def find_lost_primary(evidence: ReplicationEvidence) -> str:
@@ -87,8 +87,8 @@ def _check_missing_primary(evidence: ReplicationEvidence) -> Iterator[Finding]:
         return
     chosen = predict_primary(evidence)
     promote = f"promote {chosen}: {evidence.config_command('REPLICAOF NO ONE', nodes=[chosen])}"
-    action = evidence.start_or_manual("let the right one lead", promote)
-    observed = tuple(f"{name} follows {view.follows}" for name, view in servers.items())
+    action = evidence.start_or_manual("promote the correct server", promote)
+    observed = tuple(f"{name} replicates {view.follows}" for name, view in servers.items())
     yield Finding("", "no-primary", "all servers are replicas", setting="replicaof", evidence=observed, needs=(action,))
 
 
@@ -126,7 +126,7 @@ def is_syncing(evidence: ReplicationEvidence, name: str) -> bool:
 
 
 def _report_still_syncing(evidence: ReplicationEvidence, name: str, primary: str) -> Finding:
-    message = f"has no complete copy of {primary} yet"
+    message = f"has not completed a full sync from {primary} yet"
     if evidence.sentinels:
         message += ", but the Sentinels would promote it"
     return Finding(
@@ -144,8 +144,8 @@ def check_latent_auth_failures(evidence: ReplicationEvidence, faulty: Collection
             continue
         finding = check_replica_auth(evidence, name, primary, ())
         if finding is not None:
-            when = "as a replica, after a failover" if name == primary else "again, once its link breaks"
-            yield replace(finding, text=f"could not log in {when}", level="warning")
+            when = "as a replica after a failover" if name == primary else "again if its link drops"
+            yield replace(finding, text=f"would fail to authenticate {when}", level="warning")
 
 
 def check_refused_writes(evidence: ReplicationEvidence) -> Iterator[Finding]:
@@ -155,13 +155,13 @@ def check_refused_writes(evidence: ReplicationEvidence) -> Iterator[Finding]:
             continue
         finding = explain_error_reply(evidence, name, reply)
         if finding.cause == "memory-full" and finding.repair:
-            finding = replace(finding, repair="delete keys, or give its machine more memory")
+            finding = replace(finding, repair="delete keys, or add memory to its machine")
         yield finding
 
 
 def _report_too_few_in_sync(evidence: ReplicationEvidence, name: str, reply: str) -> Finding:
     key = "min-replicas-to-write"
-    message = "refuses writes: too few of its replicas are in sync"
+    message = "rejects writes: too few of its replicas are in sync"
     finding = Finding(name, "too-few-in-sync", message, setting=key, evidence=(reply,))
     replicas = len(evidence.nodes) - len(evidence.sentinels) - 1
     in_sync = evidence.details.get(name, NodeDetails()).info_int("min_slaves_good_slaves")
@@ -170,6 +170,6 @@ def _report_too_few_in_sync(evidence: ReplicationEvidence, name: str, reply: str
     # After a failover, one server is missing.
     value = str(max(replicas - 1, 0))
     action = Configure(
-        "allow writes with the replicas that it has", key, value, evidence.nodes_with_same_setting(name, key)
+        "allow writes with its current replicas", key, value, evidence.nodes_with_same_setting(name, key)
     )
     return replace(finding, needs=(action,))

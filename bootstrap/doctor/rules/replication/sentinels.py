@@ -58,7 +58,7 @@ def _find_first_fault(
 
     # Case 1: it monitors no server, or the wrong one.
     if sentinel.leader is None:
-        yield _report_wrong_primary(evidence, sentinel, f"does not watch {evidence.primary_name}")
+        yield _report_wrong_primary(evidence, sentinel, f"is not monitoring {evidence.primary_name}")
     elif primary is not None and sentinel.named != primary:
         yield _report_wrong_primary(
             evidence, sentinel, f"sends clients to {sentinel.named}, but {primary} is the primary"
@@ -66,7 +66,7 @@ def _find_first_fault(
 
     # Case 2: it is in TILT mode, and does not trust its clock.
     elif sentinel.tilt:
-        message = "is in TILT mode after a stall, and takes no part in failovers"
+        message = "is in TILT mode after a stall and does not participate in failovers"
         action = evidence.rewrite_config_or(name, Wait("wait until it has run for 30 s without a stall"))
         yield Finding(name, "sentinel-tilt", message, needs=(action,))
 
@@ -75,8 +75,8 @@ def _find_first_fault(
         observed = tuple(
             f"it reports {instances[node].address} as {','.join(instances[node].faults)}" for node in unreachable
         )
-        manual_advice = "check the firewall and the TLS settings; in a container, 127.0.0.1 leads to no other node"
-        message = f"does not reach {listing(unreachable, 3)}"
+        manual_advice = "check the firewall and the TLS settings; in a container, 127.0.0.1 cannot reach other nodes"
+        message = f"cannot reach {listing(unreachable, 3)}"
         yield Finding(
             name,
             "sentinel-no-link",
@@ -94,15 +94,15 @@ def _report_not_ready(
     evidence: ReplicationEvidence, sentinel: SentinelView, issues: Collection[HealthIssue]
 ) -> Finding:
     name = sentinel.id
-    advice: str | Wait = Wait("wait until it has asked all nodes, up to 10 s")
+    advice: str | Wait = Wait("wait up to 10 s for it to poll all nodes")
     if evidence.waited_for_sentinels:
         advice = (
-            "waiting does not help: see its log, and check that all Sentinels monitor the primary at one address, and"
-            " that each node announces an address of its own (`replica-announce-ip`, `sentinel announce-ip`)"
+            "waiting will not help: see its log, and check that all Sentinels monitor the primary at one address and"
+            " that each node announces a unique address (`replica-announce-ip`, `sentinel announce-ip`)"
         )
         if sentinel.leader and "failover_in_progress" in sentinel.leader.faults:
-            advice = "see in its log which step of the failover hangs; it gives up after its `failover-timeout`"
-    message = "answers, but is not ready for a failover"
+            advice = "check its log to see which failover step is stuck; it aborts after its `failover-timeout`"
+    message = "responds, but is not ready for a failover"
     observed = tuple(f"it {issue.text}" for issue in issues)
     return Finding(
         name, "sentinel-not-ready", message, evidence=observed, needs=(evidence.rewrite_config_or(name, advice),)
@@ -112,12 +112,12 @@ def _report_not_ready(
 def _report_wrong_primary(evidence: ReplicationEvidence, sentinel: SentinelView, message: str) -> Finding:
     name = sentinel.id
     primary = evidence.primary
-    advice = "write a line `sentinel monitor` for the primary in its configuration file, and restart it"
+    advice = "add a `sentinel monitor` line for the primary to its configuration file and restart it"
     if primary is not None and not evidence.cluster:
         # All of them must forget the wrong server first, or they would relearn it from each other.
         misled = [peer for peer, view in evidence.responding_sentinels.items() if view.named != primary]
         commands = (sentinel_remove_commands(evidence, misled), sentinel_monitor_commands(evidence, misled, primary))
-        advice = f"let {listing(misled, 3)} watch {primary}: {', then '.join(filter(None, commands))}"
+        advice = f"make {listing(misled, 3)} monitor {primary}: {', then '.join(filter(None, commands))}"
     action = evidence.rewrite_config_or(name, advice)
     return Finding(name, "sentinel-misled", message, setting="monitor", needs=(action,))
 
@@ -125,12 +125,12 @@ def _report_wrong_primary(evidence: ReplicationEvidence, sentinel: SentinelView,
 def check_duplicate_ids(evidence: ReplicationEvidence) -> Iterator[Finding]:
     """Find Sentinels that share a `myid`. Each takes the other's hello messages for its own, and peers see only one."""
     finding = partial(Finding, cause="same-node-id", setting="myid")
-    repair = "delete the line `sentinel myid` from its configuration file, and start it again"
+    repair = "delete the `sentinel myid` line from its configuration file, and start it again"
     name_by_id: dict[str, str] = {}
     for name, sentinel_id in evidence.sentinel_ids.items():
         other = name_by_id.setdefault(sentinel_id, name)
         if other != name:
-            message = f"has the same id as {other}: the configuration file of one of them is a copy"
+            message = f"has the same ID as {other}: one configuration file is a copy of the other"
             yield finding(name, text=message, needs=(evidence.rewrite_config_or(name, f"stop it, {repair}"),))
     # The doctor sees such a Sentinel only if the user passes its address, but each one connects to the servers.
     server = evidence.primary or min(evidence.sentinel_access, default="")
@@ -142,10 +142,10 @@ def check_duplicate_ids(evidence: ReplicationEvidence) -> Iterator[Finding]:
         expected = sum(_count_expected_connections(view, server) for view in views)
         connected = sum(sentinel_id.startswith(prefix) for prefix in connections)
         if connected > expected > 0 and not evidence.cluster:
-            message = "another Sentinel has the same id: the configuration file of one of them is a copy"
-            observed = (f"{server} has connections from {connected} Sentinels with the id {short_id(sentinel_id)}",)
+            message = "another Sentinel has the same ID: one configuration file is a copy of the other"
+            observed = (f"{server} has connections from {connected} Sentinels with ID {short_id(sentinel_id)}",)
             yield finding(
-                name, text=message, repair=f"stop each other Sentinel with this id, {repair}", evidence=observed
+                name, text=message, repair=f"stop all other Sentinels with this ID, {repair}", evidence=observed
             )
 
 
@@ -175,7 +175,7 @@ def failover_advice(evidence: ReplicationEvidence, lost: str) -> str:
         has_votes = _count_voters(evidence, sentinel) >= _votes_needed(sentinel)
         if has_votes and primary.down_age <= _FAILOVER_SECONDS:
             detection = 0 if primary.down_age else int(sentinel.options.get("down-after-milliseconds", 0)) // 1000
-            return f"wait up to {detection + _FAILOVER_SECONDS} s for the Sentinels' failover"
+            return f"wait up to {detection + _FAILOVER_SECONDS} s for the Sentinels to fail over"
         # A Sentinel refuses a forced failover during its own election, and may choose an empty replica.
         is_electing = "failover_in_progress" in primary.faults
         has_empty = any(not view.keys for view in evidence.responding_servers.values())
@@ -234,8 +234,8 @@ def check_promotable_replicas(evidence: ReplicationEvidence) -> Iterator[Finding
     replicas = {name: view for name, view in evidence.responding_servers.items() if view.follows is not None}
     if replicas and not any(view.priority for view in replicas.values()):
         key = "replica-priority"
-        action = Configure("let them be promoted", key, _DEFAULT_REPLICA_PRIORITY, tuple(replicas))
-        message = "has no replica that Sentinels may promote"
+        action = Configure("allow its replicas to be promoted", key, _DEFAULT_REPLICA_PRIORITY, tuple(replicas))
+        message = "has no replica that Sentinels can promote"
         yield Finding(
             primary, "no-successor", message, setting=key, level=failover_risk_level(evidence), needs=(action,)
         )
@@ -243,10 +243,10 @@ def check_promotable_replicas(evidence: ReplicationEvidence) -> Iterator[Finding
     if not evidence.cluster and len(evidence.nodes) - len(evidence.sentinels) == 1:
         addr = evidence.advertised_address(primary)
         repair = (
-            f"start a server with `replicaof {addr.host} {addr.port}`; if one runs, but has never got in, as with a"
-            " wrong `masterauth`, give the doctor its address, too"
+            f"start a server with `replicaof {addr.host} {addr.port}`; if one is running but never connected, as with a"
+            " wrong `masterauth`, also pass its address to the doctor"
         )
-        yield Finding(primary, "no-successor", "has no replica that Sentinels know", repair, level="warning")
+        yield Finding(primary, "no-successor", "has no replica known to the Sentinels", repair, level="warning")
 
 
 def check_stale_entries(evidence: ReplicationEvidence) -> Iterator[Finding]:
@@ -255,5 +255,5 @@ def check_stale_entries(evidence: ReplicationEvidence) -> Iterator[Finding]:
         instances = {**sentinel.replicas, **sentinel.others}
         stale = [node for node, instance in instances.items() if node not in evidence.nodes and instance.faults]
         if stale and evidence.cluster:
-            message = f"remembers {listing(stale, 3)}, which is no node of this deployment"
+            message = f"still lists {listing(stale, 3)}, which is not part of this deployment"
             yield Finding(name, "lost-node", message, level="warning", needs=(evidence.rewrite_config_or(name, ""),))

@@ -77,9 +77,9 @@ def _rejection_hint(kind: RejectionKind, affected: Sequence[str], cluster: str) 
     node_flags = " ".join(f"--node {node}" for node in affected)
     restart = f"`valkey-bootstrap restart {cluster} {node_flags}`"
     if kind == "unreachable":
-        return f"restart what hangs: {restart}"
+        return f"restart the unresponsive nodes: {restart}"
     if kind == "login":
-        return f"a restart restores users and passwords unless `ACL SAVE` stored others: {restart}"
+        return f"a restart restores users and passwords unless `ACL SAVE` overwrote them: {restart}"
     if template.code in ("not-empty", "other-shards"):
         return f"see what is wrong: `valkey-bootstrap doctor {cluster}`"
     return template.hint
@@ -93,18 +93,18 @@ class _ErrorTemplate(NamedTuple):
 
 
 _OTHER_CLUSTER_HINT = (
-    "see its cluster: `valkey-bootstrap status {node}`; to use the server for another one, reset it first with "
+    "see its cluster: `valkey-bootstrap status {node}`; to use the server in another cluster, reset it first with "
     "`CLUSTER RESET`, which can delete its data"
 )
 
 _ERROR_TEMPLATES: Mapping[RejectionKind, _ErrorTemplate] = {
     "login": _ErrorTemplate(
-        code="login-failed", hint="give the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD"
+        code="login-failed", hint="pass the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD"
     ),
     "protected": _ErrorTemplate(
         code="protected-mode",
-        hint="start them with a password, and give it with --password-file; "
-        "or in a safe network with `protected-mode no`",
+        hint="start them with a password, and pass it with --password-file; "
+        "or, on a trusted network, with `protected-mode no`",
     ),
     "unreachable": _ErrorTemplate(code="unreachable", hint="start the servers, or correct the addresses"),
     "mode": _ErrorTemplate(code="no-cluster-mode", hint="start the servers with `cluster-enabled yes`"),
@@ -112,25 +112,25 @@ _ERROR_TEMPLATES: Mapping[RejectionKind, _ErrorTemplate] = {
     "clash": _ErrorTemplate(code="incompatible-servers", hint="use either Valkey or Redis on all nodes"),
     "copy": _ErrorTemplate(
         code="same-node-id",
-        hint="stop these servers, delete the `nodes.conf` in the directory of each, and start them again",
+        hint="stop these servers, delete each server's `nodes.conf`, and start them again",
     ),
-    "twice": _ErrorTemplate(code="same-node-twice", hint="give every server once"),
+    "twice": _ErrorTemplate(code="same-node-twice", hint="list each server only once"),
     "loopback": _ErrorTemplate(
         code="loopback-address",
-        hint="give an address at which the other nodes reach it; `ip -4 address` lists the addresses of this machine",
+        hint="use an address that the other nodes can reach; `ip -4 address` lists this machine's addresses",
     ),
     "port": _ErrorTemplate(
         code="announced-port-differs",
-        hint="give the address and port at which the other nodes reach it, or announce a port that is forwarded to it",
+        hint="use the address and port that the other nodes connect to, or announce a port that is forwarded to it",
     ),
     "shard": _ErrorTemplate(
-        code="other-shards", hint="name the shards as they are: `valkey-bootstrap status {node}` shows them"
+        code="other-shards", hint="specify the existing shards: `valkey-bootstrap status {node}` shows them"
     ),
     "keys": _ErrorTemplate(
         code="not-empty", hint="use empty servers; to see what these belong to: `valkey-bootstrap status {node}`"
     ),
     "functions": _ErrorTemplate(
-        code="not-empty", hint="use empty servers; `FUNCTION FLUSH` deletes functions that are not needed any more"
+        code="not-empty", hint="use empty servers; `FUNCTION FLUSH` deletes functions that you no longer need"
     ),
     "slots": _ErrorTemplate(code="not-empty", hint=_OTHER_CLUSTER_HINT),
     "peers": _ErrorTemplate(code="not-empty", hint=_OTHER_CLUSTER_HINT),

@@ -83,7 +83,7 @@ async def _find_slot_holders(ctx: OperationContext[D], views: Views) -> Mapping[
     if any(view.keys for view in nodes.values()):
         lost = expand(unowned_slots(nodes)) - holders.keys()
         if lost:
-            ctx.reporter.warn(f"no server has keys of {slots_text(lost)}, which had no owner: they are empty now")
+            ctx.reporter.warn(f"no server has keys for {slots_text(lost)}, which had no owner: they are now empty")
     return holders
 
 
@@ -110,7 +110,7 @@ async def _finish_migrations(ctx: OperationContext[D], views: Views, command: st
     reporter = ctx.reporter
     cluster = Deployment(ctx.plan.name, None, ctx.deployment.access, ctx.plan.nodes)
     await check_writes(ctx, views)  # a migration writes keys
-    with reporter.phase("settle", "Finishing interrupted moves", "Finished interrupted moves") as phase:
+    with reporter.phase("settle", "Finishing interrupted migrations", "Finished interrupted migrations") as phase:
         override = await _config_override(ctx, command, live_change_settings)
         async with apply_migration_override(override, clients, reporter, views):
             while check_converged(views).of("open"):
@@ -125,7 +125,7 @@ async def _poll_when_loaded(clients: Clients, reporter: Reporter) -> Views:
     """Poll all nodes, waiting for any that are still loading their data."""
     views = await clients.poll_with_retries()
     if is_only_loading(views):
-        with reporter.phase("load", "Waiting until all data is loaded", "All data is loaded"):
+        with reporter.phase("load", "Waiting for data to load", "All data is loaded"):
             views = await wait_until_loaded(clients, views)
     return views
 

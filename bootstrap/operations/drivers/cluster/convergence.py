@@ -77,7 +77,7 @@ async def converge_cluster(
         # Reapply the override after each restart, because a restarted server has its configured settings.
         async with fast_gossip(ctx, ctx.clients), ctx.fail_fast(loop.stalls, ctx.clients.names):
             return await loop.run(goal)
-    message = f"the nodes did not agree after {ctx.timeout:g} s"
+    message = f"the nodes did not converge within {ctx.timeout:g} s"
     raise goal_timeout_error(ctx.deployment.command("doctor"), message, loop, goal)
 
 

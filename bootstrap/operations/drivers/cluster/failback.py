@@ -44,7 +44,7 @@ async def _switch_over(ctx: ManagedContext, primary: str, replica: str) -> None:
     def describe_lag(views: Views) -> str:
         nodes = responding_servers(views)
         in_sync = nodes.keys() == views.keys() and nodes[replica].offset == nodes[primary].offset
-        return "" if in_sync and nodes[replica].link == "up" else f"{replica} lacks the last writes of {primary}"
+        return "" if in_sync and nodes[replica].link == "up" else f"{replica} has not caught up with {primary}"
 
     def describe_role(views: Views) -> str:
         view = responding_servers(views).get(primary)

@@ -32,7 +32,7 @@ async def fail_over(ctx: OperationContext[Deployment], ref: str | int) -> Status
     dead_name = next(iter(dead), "")
     restart_hint = _restart_hint(dead_name, deployment)
     if dead and not dead[dead_name].slots:
-        message = f"{dead_name} does not answer, but owns no slots, so no replica has to take over"
+        message = f"{dead_name} does not respond, but owns no slots, so no replica has to take over"
         reporter.warn(f"{message}; {restart_hint}")
         return make_status(deployment, ctx.state, views)
     replica = best_replica(node, views, dead)
@@ -41,8 +41,8 @@ async def fail_over(ctx: OperationContext[Deployment], ref: str | int) -> Status
         message = f"{node} is a primary without a replica, so no node can take over"
         raise UsageError(message, code="no-replica", hint=hint)
     if dead:
-        loss = "writes that it had not received are lost"
-        reporter.warn(f"{dead_name} does not answer: {replica} takes over, and {loss}; {restart_hint}")
+        loss = "unreplicated writes are lost"
+        reporter.warn(f"{dead_name} does not respond: {replica} takes over, and {loss}; {restart_hint}")
     return await _promote(ctx, views, replica, dead)
 
 
@@ -92,7 +92,7 @@ async def _promote(
                 claims = await read_claims(deployment.runtime, deployment.name, dead)
                 await bump_config_epochs(claims.values(), live_clients, reporter)
             return make_status(deployment, ctx.state, views)
-        message = f"the failover to {replica} was not complete after {ctx.timeout:g} s"
+        message = f"the failover to {replica} did not complete within {ctx.timeout:g} s"
         raise goal_timeout_error(deployment.command("doctor"), message, loop, goal)
 
 

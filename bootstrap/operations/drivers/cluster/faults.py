@@ -22,7 +22,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_s
 
 def require_successor(names: Collection[str], nodes: Mapping[str, NodeView], *, by_election: bool = True) -> None:
     """Raise `Conflict` unless each primary among the named nodes has a replica that can be promoted."""
-    hint = "to lose its slots for a while, add --no-wait"
+    hint = "to make its slots temporarily unavailable, add --no-wait"
     survivors = [view for name, view in nodes.items() if name not in names]
     replicated_ids = {view.myself.primary for view in survivors if view.link == "up"}
     for name in names:
@@ -37,7 +37,7 @@ def require_successor(names: Collection[str], nodes: Mapping[str, NodeView], *, 
     primaries = sum(bool(peer.slots) for peer in witness.peers.values())
     voters = sum(bool(view.myself.slots) for view in survivors)
     if voters <= primaries / 2:
-        votes = f"that needs the votes of most primaries, and {voters} of {primaries} are left"
+        votes = f"an election needs a majority of primaries, but only {voters} of {primaries} would be left"
         hint = f"to skip the election, use `kill` or `freeze` with --promote; or {hint}"
         raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
 
@@ -90,16 +90,16 @@ def describe_pending_failover(lost_ids: Mapping[str, str], views: Views) -> str:
     """
     for name, view in views.items():
         if not isinstance(view, NodeView):
-            return f"{name} does not answer"
+            return f"{name} does not respond"
         if name in lost_ids:
             if view.state == "ok":
-                return f"{name} still serves clients"
+                return f"{name} is still serving clients"
             continue
         stale_owner = _describe_stale_owner(lost_ids, {name: view})
         if stale_owner:
             return stale_owner
         if view.state != "ok":
-            return f"{name} does not serve clients"
+            return f"{name} is not serving clients"
     return ""
 
 
@@ -109,7 +109,7 @@ def _describe_stale_owner(lost_ids: Mapping[str, str], views: Views) -> str:
         owners = {peer.id for peer in view.peers.values() if peer.slots}
         still_primary = [lost for lost, node_id in lost_ids.items() if node_id in owners]
         if still_primary:
-            return f"no replica has taken over from {listing(still_primary)} yet, as far as {name} knows"
+            return f"no replica has taken over from {listing(still_primary)} yet, according to {name}"
     return ""
 
 

@@ -56,7 +56,7 @@ async def _add_users(name: str, clients: Clients, wanted: Users, reporter: Repor
     extra = sorted(current.keys() - wanted.keys())
     if extra:
         reporter.warn(
-            f"{name} keeps users that the cluster does not have: {listing(extra)}; `ACL DELUSER` deletes them"
+            f"{name} still has users that the cluster lacks: {listing(extra)}; delete them with `ACL DELUSER`"
         )
 
 
@@ -84,7 +84,7 @@ async def copy_functions(clients: Clients, views: Views, targets: Collection[str
 def parse_library_sources(reply: Reply) -> list[str]:
     """Return the source code of the libraries in a reply to FUNCTION LIST WITHCODE."""
     if isinstance(reply, ServerError):
-        raise NodeFailed(f"the functions of the cluster cannot be copied to the new nodes: {reply}", code="refused")
+        raise NodeFailed(f"cannot copy the cluster's functions to the new nodes: {reply}", code="refused")
     sources = []
     for library in reply:
         fields = dict(zip(library[::2], library[1::2], strict=True))

@@ -118,7 +118,7 @@ async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _Start
     nodes_files = await read_files(runtime, record.name, stopped, NODES_FILE)
     restored = await restore_nodes_conf(runtime, record, nodes_files)
     for name in sorted(restored):
-        ctx.reporter.warn(f"the {NODES_FILE} of {name} was damaged or gone: it is rebuilt from another one")
+        ctx.reporter.warn(f"{NODES_FILE} on {name} was damaged or missing: rebuilt it from another node's copy")
     record = replace(record, empty=record.empty.difference(restored))
     await check_binary(ctx.plan, stopped, record, runtime, ctx.clients, ctx.reporter)
 
@@ -207,9 +207,9 @@ async def _start_without_data(
             continue
         if name in corrupt:
             raise _corrupt_last_copy_error(record, name, corrupt)
-        ctx.reporter.warn(f"the data files of {name} were deleted, and no other node has its keys: they are gone")
+        ctx.reporter.warn(f"the data files of {name} were deleted, and no other node has its keys: they are lost")
     for name in corrupt:
-        ctx.reporter.warn(f"{name} is filled from another node: its own data files are damaged, and are kept")
+        ctx.reporter.warn(f"{name} will resync from another node: its data files are damaged and have been kept")
     await write_empty_data_files(ctx, corrupt)
     # Partially deleted files can also prevent a server from starting.
     unreadable = await start_skipping_corrupt(ctx, lost, start)
@@ -219,7 +219,7 @@ async def _start_without_data(
 
 
 def _corrupt_last_copy_error(record: Record, name: str, logs: Mapping[str, str]) -> NodeFailed:
-    hint = f"give up the keys: `valkey-bootstrap remove-node {name} --lose-data --fewer-replicas -c {record.name}`"
+    hint = f"discard the keys: `valkey-bootstrap remove-node {name} --lose-data --fewer-replicas -c {record.name}`"
     repair = aof_repair_command(record, name, logs[name])
     if repair:
         hint = f"repair them: {repair}; or {hint}"
@@ -243,7 +243,7 @@ async def _protect_last_copies(ctx: ManagedContext, names: Sequence[str], others
         owners = listing(names, 3)
         verb = "does" if len(unresponsive) == 1 else "do"
         raise Conflict(
-            f"{listing(unresponsive, 3)} may have the last copy of the keys of {owners}, but {verb} not answer",
+            f"{listing(unresponsive, 3)} may have the last copy of the keys of {owners}, but {verb} not respond",
             code="data-loss",
             hint=hint,
         )

@@ -99,9 +99,9 @@ def _converged_layout(plan: Plan, views: Views, *, exact: bool) -> Layout:
             hint = f"see `valkey-bootstrap status {plan.nodes[0].addresses.host}`"
         else:
             cluster = f'"{plan.name}"'
-            hint = f"give it the planned shape: {_scale_command(plan)}"
+            hint = f"restore the planned topology: {_scale_command(plan)}"
         raise NodeFailed(
-            f"{cluster} has another shape than planned: {'; '.join(differences)}",
+            f"{cluster} does not match the planned topology: {'; '.join(differences)}",
             code="another-cluster",
             hint=hint,
         )
@@ -111,7 +111,7 @@ def _converged_layout(plan: Plan, views: Views, *, exact: bool) -> Layout:
 def _layout_warnings(plan: Plan, layout: Layout, *, exact: bool) -> Iterator[str]:
     if exact:
         for planned, promoted in promoted_replicas(layout, plan.layout).items():
-            yield f"{promoted} took over from {planned}, which did not answer while the cluster formed"
+            yield f"{promoted} took over from {planned}, which did not respond while the cluster was forming"
         return
     warning = _replica_count_warning(plan, layout)
     if warning:
@@ -130,7 +130,7 @@ def _replica_count_warning(plan: Plan, layout: Layout) -> str:
     warning = describe_replica_drift(layout, plan.layout)
     planned = sorted(len(shard.replicas) for shard in plan.layout.shards if shard.slots)
     if warning and plan.runtime != "none" and planned == sorted(replica_counts(plan.spec)):
-        return f"{warning}; to get the planned shape back, run {_scale_command(plan)}"
+        return f"{warning}; to restore the planned topology, run {_scale_command(plan)}"
     return warning
 
 

@@ -37,14 +37,14 @@ async def await_offset(
     """Wait until the replicas have reached the primary's current replication offset."""
 
     def describe_unresponsive(views: Views) -> str:
-        return "" if primary in server_views(views) else f"{primary} does not answer"
+        return "" if primary in server_views(views) else f"{primary} does not respond"
 
     target_offset = server_views(await ctx.wait_until([primary], describe_unresponsive, on_progress))[primary].offset
 
     def describe_lag(views: Views) -> str:
         servers = server_views(views)
         lagging = [name for name in replicas if name not in servers or servers[name].offset < target_offset]
-        return f"{listing(lagging, 3)} lacks the last writes of {primary}" if lagging else ""
+        return f"{listing(lagging, 3)} has not caught up with {primary}" if lagging else ""
 
     await ctx.wait_until(replicas, describe_lag, on_progress)
 

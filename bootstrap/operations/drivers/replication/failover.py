@@ -45,7 +45,7 @@ from valkey_bootstrap.reconcile.rules.sentinel_state import all_agree_on
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import STOPPED, PollFailure, Views, responding_nodes
 
-_NO_ANSWER = PollFailure("does not answer", "no-answer")
+_NO_ANSWER = PollFailure("does not respond", "no-answer")
 
 PAUSE_SECONDS = 10.0
 """The maximum time for which a primary pauses writes during a switchover, even if this process is killed."""
@@ -69,9 +69,9 @@ async def fail_over(ctx: ManagedContext, ref: str | int) -> Status:
     with ctx.reporter.phase("failover", f"Promoting {successor}", f"Promoted {successor}") as phase:
         on_progress = partial(phase.progress, 0)
         if primary is None:
-            loss = "writes that it had not received are lost"
+            loss = "unreplicated writes are lost"
             restart_hint = f"to bring the other servers back, run {ctx.deployment.command('start')}"
-            ctx.reporter.warn(f"no primary answers: {successor} takes over, and {loss}; {restart_hint}")
+            ctx.reporter.warn(f"no primary responds: {successor} takes over, and {loss}; {restart_hint}")
             await force_failover(ctx, successor, views, on_progress)
         else:
             await switch_over(ctx, successor, await await_ready(ctx, responding, on_progress), on_progress)
@@ -84,7 +84,7 @@ def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: st
     cluster = ctx.deployment
     servers = server_views(views)
     if node.sentinel:
-        hint = f"name a server: {listing(list(cluster.addresses))}"
+        hint = f"specify a server: {listing(list(cluster.addresses))}"
         raise UsageError(f"{node.name} is a Sentinel, which cannot become the primary", code="no-replica", hint=hint)
     if len(cluster.addresses) == 1:
         message = f"{node.name} is a primary without a replica, so no node can take over"
@@ -162,8 +162,7 @@ async def _pause_until_replicated(
         await _kill_for_restart(ctx, sentinels, "the replicas are slow to catch up")
     if not await try_pause(PAUSE_SECONDS, timeout=_CATCH_UP_SECONDS):
         raise NotConverged(
-            f"the replicas did not get the last writes of {primary} within {_CATCH_UP_SECONDS:g} s, "
-            "so it stays the primary",
+            f"the replicas did not catch up with {primary} within {_CATCH_UP_SECONDS:g} s, so it remains the primary",
             hint="run the same command again",
         )
 
@@ -205,7 +204,7 @@ async def _promote(ctx: ManagedContext, record: PrimaryRecord, views: Views, on_
 
 async def _kill_for_restart(ctx: ManagedContext, sentinels: Collection[str], reason: str) -> None:
     await kill_sentinels(ctx, sentinels)
-    ctx.reporter.warn(f"restarting the Sentinels, since {reason}: clients may get no +switch-master event")
+    ctx.reporter.warn(f"restarting the Sentinels because {reason}: clients may miss the +switch-master event")
 
 
 @asynccontextmanager

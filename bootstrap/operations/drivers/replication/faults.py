@@ -20,7 +20,7 @@ from valkey_bootstrap.reconcile.rules.views import Views
 
 def require_successor(targets: FaultTargets, planned_sentinels: int, *, by_election: bool = True) -> None:
     """Raise `Conflict` unless the primary among the fault's targets has a replica that can be promoted."""
-    hint = "to have no primary for a while, add --no-wait"
+    hint = "to run temporarily without a primary, add --no-wait"
     survivors = {name: view for name, view in targets.all_views.items() if name not in targets.names}
     if not _candidates(targets, monitored=bool(planned_sentinels)):
         raise Conflict(f"{targets.primaries[0]} has no replica that could take over", code="no-successor", hint=hint)
@@ -29,7 +29,7 @@ def require_successor(targets: FaultTargets, planned_sentinels: int, *, by_elect
     voters = sentinel_views(survivors)
     needed = max(majority(planned_sentinels), *(view.quorum for view in voters.values()), 1)
     if len(voters) < needed:
-        votes = f"that needs the votes of {plural(needed, 'Sentinel')}, and {len(voters)} would be left"
+        votes = f"an election needs votes from {plural(needed, 'Sentinel')}, but {len(voters)} would be left"
         hint = f"to skip the election, add --promote; or {hint}"
         raise Conflict(f"no replica can take over: {votes}", code="no-successor", hint=hint)
 

@@ -69,7 +69,7 @@ async def _send_roles(
         if name == record.primary:
             continue
         if server.follows is None:
-            ctx.reporter.warn(f"{name} was a second primary: what clients wrote to it is lost")
+            ctx.reporter.warn(f"{name} was a second primary: the writes it accepted are lost")
             demoted.append(name)
         elif server.follows == str(_NO_SERVER):
             # It stepped down in a switchover. Its clients may have reconnected, since there was no other primary yet.
@@ -82,7 +82,9 @@ async def _send_roles(
     for name in demoted:
         dropped_clients = await demote(ctx, name, replicaof)
         if not dropped_clients:
-            ctx.reporter.warn(f"{name} is a replica now, but keeps its clients: it refused `CLIENT KILL`")
+            ctx.reporter.warn(
+                f"{name} is now a replica, but its clients are still connected: it rejected `CLIENT KILL`"
+            )
     await ctx.all_clients.run_checked(commands)
 
     changed = [name for name in (*demoted, *commands) if servers[name].follows != record.primary]

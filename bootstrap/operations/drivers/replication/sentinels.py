@@ -78,10 +78,10 @@ def _describe_unconnected(names: Collection[str], views: Views) -> str:
     sentinels = sentinel_views(views)
     for name in names:
         if name not in sentinels:
-            return f"{name} does not answer"
+            return f"{name} does not respond"
         for peer in sentinels[name].others.values():
             if peer.name in names and (peer.faults or peer.pinged):
-                return f"{name} does not reach {peer.name} at {peer.address}"
+                return f"{name} cannot reach {peer.name} at {peer.address}"
     return ""
 
 
@@ -125,7 +125,7 @@ async def restart_sentinels(ctx: ManagedContext) -> None:
     running = ctx.running.intersection(ctx.deployment.sentinels)
     if not running:
         return
-    with ctx.reporter.phase("sentinels", "Restarting the Sentinels", "Gave the Sentinels the login") as phase:
+    with ctx.reporter.phase("sentinels", "Restarting the Sentinels", "Updated Sentinel credentials") as phase:
         names = running - await frozen_nodes(ctx.deployment)
         await ctx.load_secrets()
 
@@ -134,7 +134,7 @@ async def restart_sentinels(ctx: ManagedContext) -> None:
             stored = await load_primaries(ctx.deployment)
             await start_sentinels(ctx, names, stored.next_record(stored.current.primary), partial(phase.progress, 0))
 
-        await run_uninterrupted(restart, ctx.reporter, until="the Sentinels run again")
+        await run_uninterrupted(restart, ctx.reporter, until="the Sentinels are running again")
 
 
 async def require_reachable_host(ctx: ManagedContext, primary: str) -> None:
@@ -145,11 +145,11 @@ async def require_reachable_host(ctx: ManagedContext, primary: str) -> None:
     probe = await LocalOrigin().dial(address.host, address.port, timeout=_PROBE_SECONDS)
     if probe.outcome == "open":
         return
-    hint = "give --announce-host a name or an address that also leads from here to these servers"
+    hint = "set --announce-host to a name or address that also reaches these servers from here"
     if probe.outcome == "unresolvable":
         hint = f"add the name to /etc/hosts; for a container, use `--add-host {address.host}:{LOOPBACK}`"
     problem = f"{address} {OUTCOME_PHRASES[probe.outcome]}"
-    message = f"Sentinels connect to the addresses that they hand out, but here {problem}"
+    message = f"Sentinels connect to the addresses that they announce, but from here {problem}"
     raise UsageError(message, code="announce-impossible", hint=hint)
 
 
@@ -160,7 +160,7 @@ async def require_sentinel_permissions(ctx: ManagedContext, server: str) -> None
     if refused:
         commands = listing(list(dict.fromkeys(command[0] for command in refused)))
         raise UsageError(
-            f"the Sentinels could not work: on {server}, their user {user} may not run {commands}",
+            f"the Sentinels would not work: on {server}, their user {user} is not allowed to run {commands}",
             code="locks-out",
-            hint=f"give it `{' '.join(ALL_PERMISSIONS)}` in the file of --acl-file",
+            hint=f"grant it `{' '.join(ALL_PERMISSIONS)}` in the file passed to --acl-file",
         )

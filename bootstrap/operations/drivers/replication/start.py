@@ -129,7 +129,7 @@ async def _require_infra_network(cluster: ManagedDeployment, running: Collection
     detached = [name for name, server in servers.items() if server.detached]
     if detached:
         raise NodeFailed(
-            f"{listing(detached, 3)} lost the network when {infra_name(cluster.name)} was stopped or disconnected",
+            f"{listing(detached, 3)} lost network access when {infra_name(cluster.name)} was stopped or disconnected",
             code="unreachable",
             hint=f"restart all nodes: {cluster.command('stop')}, then {cluster.command('start')}",
         )
@@ -142,7 +142,7 @@ async def _poll_loaded(ctx: ManagedContext, names: Collection[str]) -> Views:
     if not loading:
         return views
 
-    with ctx.reporter.phase("load", "Waiting until all data is loaded", "All data is loaded") as phase:
+    with ctx.reporter.phase("load", "Waiting for data to load", "All data is loaded") as phase:
         return {**views, **await ctx.wait_until(loading, still_loading, partial(phase.progress, 0))}
 
 
@@ -188,7 +188,7 @@ def _refuse_unsynced_replicas(ctx: ManagedContext, replicas: Sequence[str], prim
     if not replicas:
         return
     raise Conflict(
-        f"{primary} does not answer, so the Sentinels would promote {listing(replicas, 3)}, which may lack its writes",
+        f"{primary} does not respond, so the Sentinels would promote {listing(replicas, 3)}, which may be stale",
         code="data-loss",
         hint=f"start all nodes together: {ctx.deployment.command('start')}; or leave all Sentinels stopped",
     )
@@ -199,7 +199,7 @@ def _refuse_stale_primary(ctx: ManagedContext, shard: ShardState, primary: str, 
     last = shard.last_primary
     if last in starting and primary not in {*starting, *ctx.running} and shard.files_of(last).usable:
         raise Conflict(
-            f"{primary} may have the last copy of the keys of {last}, but does not answer",
+            f"{primary} may have the last copy of the keys of {last}, but does not respond",
             code="data-loss",
             hint=f"start all servers together: {ctx.deployment.command('start')}",
         )
@@ -211,11 +211,11 @@ def _warn_of_lost_writes(ctx: ManagedContext, shard: ShardState, primary: str) -
         return
     has_files = shard.files_of(last).usable
     if primary != last:
-        reason = "whose snapshot may lack writes" if has_files else "which has no data files"
+        reason = "whose snapshot may be missing writes" if has_files else "which has no data files"
         ctx.reporter.warn(f"{primary} takes over from {last}, {reason}")
     elif shard.aof_enabled and not has_files and not ctx.deployment.record.blank:
         ctx.reporter.warn(
-            f"the data files of {last} were deleted or emptied, and no other server has any: these keys are gone"
+            f"the data files of {last} were deleted or emptied, and no other server has any: the keys are lost"
         )
 
 
@@ -235,17 +235,17 @@ async def _start_servers(ctx: ManagedContext, names: Sequence[str], record: Prim
                 error.cli_hint = _corrupt_primary_hint(ctx, record.primary, error.nodes[record.primary])
                 raise error
             for name in sorted(corrupt):
-                ctx.reporter.warn(f"{name} is filled from the primary: its own data files are damaged")
+                ctx.reporter.warn(f"{name} will resync from the primary: its data files are damaged")
         await write_empty_data_files(ctx, corrupt)
         await start(list(corrupt))
 
 
 def _corrupt_primary_hint(ctx: ManagedContext, name: str, log: str) -> str:
     record = ctx.deployment.record
-    hint = f"give up all keys: `valkey-bootstrap reset {record.name}`"
+    hint = f"discard all keys: `valkey-bootstrap reset {record.name}`"
     for replica in ctx.plan.servers:
         if replica.name != name and replica.name in ctx.running:
-            hint = f"let a replica take over: `valkey-bootstrap failover {replica.name}`, then start again"
+            hint = f"promote a replica: `valkey-bootstrap failover {replica.name}`, then start again"
     repair = aof_repair_command(record, name, log)
     if repair:
         return f"repair its files: {repair}; or {hint}"
