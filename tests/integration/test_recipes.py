@@ -1,0 +1,53 @@
+"""The recipes in docs/integrations/ work as printed. test_image.py runs those for Compose and Testcontainers."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.clients.libraries import CLIENTS, node_binary
+from tests.support.doc_reader import EXAMPLES, PROJECT
+
+FILE_BLOCK = re.compile(r'^```\w+ title="([^"]+)"\n(.*?)^```', re.DOTALL | re.MULTILINE)
+SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```", re.DOTALL | re.MULTILINE)
+PLUGINS = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "valkey_bootstrap.pytest_plugin"}
+
+pytestmark = pytest.mark.servers
+
+
+def read_recipe(name):
+    """Return the files of a page, and the last line of its first commands. The lines before it install packages."""
+    page = (PROJECT / "docs/integrations" / f"{name}.md").read_text()
+    return dict(FILE_BLOCK.findall(page)), SHELL_BLOCK.search(page)[1].splitlines()[-1]
+
+
+def run_recipe(reader, name, variables):
+    files, command = read_recipe(name)
+    for file, text in files.items():
+        (reader.directory / file).write_text(text)
+    done = reader.run("bash", "-c", command, more=variables)
+    output = done.stdout + done.stderr
+    assert done.returncode == 0, output
+    return output
+
+
+@pytest.mark.parametrize(
+    ("name", "summary"), [("unittest", "Ran 2 tests"), ("fastapi", "1 passed"), ("celery", "1 passed")]
+)
+def test_python_recipes(reader, name, summary):
+    assert summary in run_recipe(reader, name, PLUGINS)
+
+
+def test_vitest(reader):
+    (reader.directory / "node_modules").symlink_to(CLIENTS / "node_modules")
+    path = f"{Path(node_binary()).parent}:{reader.env()['PATH']}"
+    assert "2 passed" in run_recipe(reader, "nodejs", {"PATH": path, "npm_config_offline": "true"})
+
+
+def test_the_django_recipe_quotes_the_example():
+    """test_examples.py runs that project."""
+    files, command = read_recipe("django")
+    assert files
+    for file, excerpt in {**files, "README.md": command}.items():
+        source = (EXAMPLES / "django_shop" / file).read_text()
+        assert " ".join(excerpt.split()) in " ".join(source.split())
