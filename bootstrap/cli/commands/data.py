@@ -39,7 +39,7 @@ def save(same_moment: bool, timeout: float, **flags: Any) -> None:
         lambda cluster: cluster.save(directory, same_moment=same_moment, timeout=timeout, observer=ctx.progress)
     )
     megabytes = sum(saved.files.values()) / 1e6
-    message = f'Saved {plural(saved.keys, "key")} of "{saved.name}" to {directory}: {megabytes:.1f} MB'
+    message = f'Saved {plural(saved.keys, "key")} from "{saved.name}" to {directory}: {megabytes:.1f} MB'
     if saved.paused is not None:
         message += f"; writes were paused for {saved.paused * 1000:.0f} ms"
     ctx.show(saved.as_dict(), messages=[message])

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 @click.option(
     "--client",
     type=click.Choice(CLIENTS),
-    help="Client library for the example shown when clients need an address map.  [default: redis-py]",
+    metavar="LIBRARY",
+    help="Client library, as in `export`, for the example shown when clients need an address map.  [default: redis-py]",
 )
 @click.option(
     "--primary-name",

@@ -46,7 +46,8 @@ _COMMON_PARAMS = (
     "--client",
     type=click.Choice(CLIENTS),
     default="redis-py",
-    help="Client library for the snippet.  [default: redis-py]",
+    metavar="LIBRARY",
+    help=f"Client library for the snippet: {', '.join(CLIENTS)}.  [default: redis-py]",
 )
 @click.option(
     "--audience",

@@ -100,7 +100,7 @@ def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
         server_flag = "--image"
         free_space = "free up disk space; `docker system df` shows what is using it"
     else:
-        use_tls = "install a server with TLS, such as Debian's, and pass its path with --server"
+        use_tls = "install a server with TLS, such as Debian's, and pass its path with --server; or use Docker"
         location = "on this machine"
         fix_socket = "set unixsocket to a short path in a writable directory"
         server_flag = "--server"
