@@ -1,6 +1,7 @@
 """Every mode on a stand-in for Docker Desktop, from the laptop and from dev containers."""
 
 import sys
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -9,6 +10,7 @@ from tests.support.clients.libraries import CLIENTS, run_client, snippet_command
 from tests.support.commands.rigs import every_mode
 from tests.support.engine.containers import image_of, remove_container_rig, run_inside
 from tests.support.engine.desktop import desktop_engine, laptop_rig, start_dev_container
+from tests.support.stored_clusters import CLUSTERS_DIR, KEYS, NAME, restore_containers
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker, pytest.mark.root, pytest.mark.xdist_group("desktop")]
 
@@ -167,3 +169,18 @@ def test_a_dev_container_does_not_report_the_laptops_servers_as_down(desktop, la
     for command in ("status", "doctor"):
         assert "was created on the host" in inside.error(3, "inside-desktop", command)
     inside.ok("stop")
+
+
+@pytest.mark.parametrize("archive", sorted(path.name for path in CLUSTERS_DIR.glob("*-dev-container.*")))
+def test_a_new_dev_container_opens_the_cluster_of_a_released_version(desktop, laptop, archive):
+    stored = replace(laptop, name=NAME)
+    try:
+        restore_containers(CLUSTERS_DIR / archive, desktop.client.api)
+        _, inside = start_dev_container(desktop, laptop)
+        assert inside.json("start", NAME)["health"] == "ok"
+        assert set(inside.ok("cli", NAME, "KEYS", "*").split()) == KEYS.keys()
+        laptop.error(3, "inside-desktop", "status", NAME)
+        inside.ok("delete", NAME)
+        stored.assert_nothing_left()
+    finally:
+        remove_container_rig(stored)

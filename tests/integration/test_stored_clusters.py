@@ -47,6 +47,8 @@ def stored(*patterns: str, record_format: int = 1) -> pytest.MarkDecorator:
         kind = "containers" if has_containers(archive) else name.partition("-")[2]
         marks = [pytest.mark.docker, pytest.mark.slow] if kind == "containers" else []
         marks.append(pytest.mark.xdist_group(f"stored-{kind}"))
+        if name.startswith("41b2b2b") and archive.with_name(archive.name.replace("41b2b2b", "a099fa3")).exists():
+            marks.append(pytest.mark.thorough)  # both releases store this kind in the same format
         params.append(pytest.param((archive, record_format), id=name, marks=marks))
     assert params, f"no stored cluster fits {patterns}"
     return pytest.mark.parametrize("cluster", params, indirect=True)
@@ -203,7 +205,7 @@ def test_half_loaded_data_is_known_and_completed(cluster: Command, tmp_path: Pat
     assert keys_of(cluster) == KEYS
 
 
-@stored("a099fa3-half-loaded")
+@stored("a099fa3-half-loaded", "41b2b2b-half-loaded")
 def test_half_loaded_commands_are_known_by_their_source_and_reset(cluster: Command, tmp_path: Path) -> None:
     assert f"--from={ORIGINAL_ROOT / 'commands'}" in cluster.json("status")["unfinished"]
     cluster.ok("reset", NAME, "--from", unpack_saved("a099fa3", tmp_path / "saved"))
@@ -257,6 +259,30 @@ def test_a_killed_primary_in_a_container_is_known_and_healed(cluster: ContainerR
     assert_intact_with_primary("stored0", cluster.json("heal"), cluster)
     cluster.ok("delete")
     cluster.assert_nothing_left()
+
+
+@stored("*-sentinel-infra")
+def test_a_sentinel_group_keeps_its_infra_container(cluster: ContainerRig) -> None:
+    infra = cluster.engine.containers.get(f"{NAME}-infra")
+    assert_intact_with_primary("stored1", cluster.json("start"), cluster)
+    assert cluster.container(0).attrs["HostConfig"]["NetworkMode"] == f"container:{infra.id}"
+    cluster.ok("delete")
+    cluster.assert_nothing_left()
+
+
+@stored("*-mutual-tls", "*-sentinel-mtls")
+def test_client_certificates_stay_valid_and_required(cluster: Command) -> None:
+    secrets = {file: file.read_bytes() for file in (cluster.root / NAME / "secrets").iterdir()}
+    status = cluster.json("start")
+    assert status["health"] == "ok"
+    assert keys_of(cluster) == KEYS
+    assert Path(status["tls"]["cert_file"]) in secrets
+    assert {file: file.read_bytes() for file in secrets} == secrets
+    for node in status["nodes"]:
+        anonymous = redis.Redis("127.0.0.1", port_of(node), ssl=True, ssl_cert_reqs="none", retry=None)
+        with anonymous, pytest.raises(redis.ConnectionError) as caught:
+            anonymous.ping()
+        assert not isinstance(caught.value, redis.AuthenticationError)
 
 
 @pytest.mark.parametrize("release", sorted(path.name.partition(".")[0] for path in SAVED.iterdir()))

@@ -18,7 +18,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,8 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 
 from tests.support.certificates import CLIENT, SERVER, CertKeyPair
 from tests.support.commands.real import Command
+from tests.support.engine.containers import MOUNTS
+from tests.support.engine.desktop import desktop_engine, laptop_rig, start_dev_container
 from tests.support.prerequisites import find_server
 from tests.support.server_module import build_module
 from tests.support.stored_clusters import (
@@ -60,6 +62,8 @@ class Release:
 
     def __init__(self, checkout: Path, port: int) -> None:
         self.commit = subprocess.check_output(["git", "-C", checkout, "rev-parse", "--short=7", "HEAD"], text=True)[:7]
+        self.prefix: tuple[str, ...] = ()
+        """The words before each command line, such as `docker exec CONTAINER`."""
         self._program, self._port = checkout / ".venv/bin/valkey-bootstrap", port
         self._environment = os.environ | {
             "PATH": f"{ORIGINAL_ROOT}:{os.environ['PATH']}",
@@ -70,7 +74,7 @@ class Release:
         }
 
     def start(self, line: str, **streams: Any) -> subprocess.Popen[str]:
-        words = [self._program, *shlex.split(line)]
+        words = [*self.prefix, self._program, *shlex.split(line)]
         return subprocess.Popen(words, cwd=ORIGINAL_ROOT, env=self._environment, text=True, **streams)
 
     def run(self, line: str) -> None:
@@ -255,6 +259,39 @@ def sentinel_docker(release: Release) -> None:
     release.write_to_primary(1, KEYS)
 
 
+def mutual_tls(release: Release) -> None:
+    """See `tls` for how long the certificates are valid."""
+    release.run("create --nodes 2 --replicas 1 --tls --set tls-auth-clients=yes --generate-password")
+    _load_keys(release)
+
+
+def sentinel_mtls(release: Release) -> None:
+    """Clients present the user's own certificate, which has no subjectAltName."""
+    ca = CertKeyPair("authority", days=CENTURY)
+    node = CertKeyPair("node", ca, usage=(SERVER, CLIENT), days=CENTURY, names=())
+    give(ca=ca.certificate, certificate=node.certificate, key=node.key)
+    _create_sentinels(release, "--tls-ca ca --tls-cert certificate --tls-key key --set tls-auth-clients=yes")
+    _load_keys(release)
+
+
+def sentinel_infra(release: Release) -> None:
+    """Record format 4: the nodes share the network namespace of an infra container. Node 1 is the primary."""
+    _create_sentinels(release, "--runtime docker --sentinels 1 --announce client-address")
+    release.run("failover 1 --runtime docker")
+    release.write_to_primary(1, KEYS)
+
+
+def dev_container(release: Release) -> None:
+    """Record format 4: the cluster belongs to a dev container."""
+    release.run(f"create {NAME} --nodes 2 --replicas 1")
+    _load_keys(release)
+
+
+def _load_keys(release: Release) -> None:
+    give(seed=SEED)
+    release.run(f"load {NAME} {ORIGINAL_ROOT / 'seed'}")
+
+
 def saved(release: Release) -> None:
     """A folder of `save`, instead of a cluster."""
     release.run("create --nodes 3 --replicas 0")
@@ -284,21 +321,35 @@ KINDS: dict[str, tuple[Callable[[Release], None], int]] = {
     "sentinel-auth": (sentinel_auth, 19920),
     "sentinel-failover": (sentinel_failover, 19925),
     "sentinel-docker": (sentinel_docker, 19930),
+    "sentinel-infra": (sentinel_infra, 19935),
+    "dev-container": (dev_container, 19938),
+    "mutual-tls": (mutual_tls, 19810),
+    "sentinel-mtls": (sentinel_mtls, 19815),
 }
+
+CONTAINER_KINDS = ("containers", "sentinel-docker", "sentinel-infra", "dev-container")
 
 
 def store(checkout: Path, kind: str) -> None:
     make, port = KINDS[kind]
     release = Release(checkout, port)
     name = f"{release.commit}-{kind}"
-    with _working_folder():
+    with _working_folder(), ExitStack() as stack:
+        engine = docker.from_env() if kind in CONTAINER_KINDS else None
+        if kind == "dev-container":
+            desktop = stack.enter_context(desktop_engine(engine))
+            engine = desktop.client
+            container, _ = start_dev_container(
+                desktop, laptop_rig(desktop, ROOT, "cluster"), [*MOUNTS, checkout, ORIGINAL_ROOT]
+            )
+            release.prefix = ("docker", "--host", desktop.host, "exec", container.id)
         try:
             make(release)
             if kind == "saved":
                 shutil.make_archive(str(SAVED / release.commit), "xztar", ORIGINAL_ROOT / "saved")
-            elif kind in ("containers", "sentinel-docker"):
+            elif engine:
                 (CLUSTERS_DIR / f"{name}.json.xz").write_bytes(
-                    lzma.compress(json.dumps(_stopped_containers()).encode())
+                    lzma.compress(json.dumps(_stopped_containers(engine.api)).encode())
                 )
             else:
                 _stop_processes()
@@ -331,9 +382,9 @@ def _stop_processes() -> None:
         log.unlink()
 
 
-def _stopped_containers() -> dict[str, Any]:
+def _stopped_containers(api: docker.APIClient) -> dict[str, Any]:
     """Stop the containers. Return the network, volumes and containers as the engine describes them, with their data."""
-    api, wanted = docker.from_env().api, {"label": f"valkey-bootstrap.cluster={NAME}"}
+    wanted = {"label": f"valkey-bootstrap.cluster={NAME}"}
     for running in api.containers(filters=wanted):
         api.stop(running["Id"])
     found = [api.inspect_container(each["Id"]) for each in api.containers(all=True, filters=wanted)]
@@ -341,7 +392,7 @@ def _stopped_containers() -> dict[str, Any]:
         "network": api.inspect_network(f"{NAME}-net"),
         "volumes": api.volumes(filters=wanted)["Volumes"],
         "containers": [
-            {key: each[key] for key in ("Name", "Config", "HostConfig", "NetworkSettings")}
+            {key: each[key] for key in ("Id", "Name", "Config", "HostConfig", "NetworkSettings")}
             | {"Data": b"".join(api.get_archive(each["Id"], "/data/.")[0]).decode("latin-1")}
             for each in found
         ],

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.released.surface import PARTS, session
+from tests.released.surface.internal import without_members
 from tests.released.surface.words import Surface, breaks, collect, parse
 from tests.support.commands import prefork
 from tests.support.engine.containers import ready_engine
@@ -65,8 +66,9 @@ def test_values_of_the_api(server_on_the_path):
 
 @pytest.mark.servers
 @pytest.mark.slow
-def test_results_of_commands(server_on_the_path):
-    assert broken("results") == {}
+@pytest.mark.parametrize("part", ["results", "connections", "project"])
+def test_results_of_commands(server_on_the_path, part):
+    assert broken(part) == {}
 
 
 @pytest.mark.servers
@@ -93,3 +95,15 @@ def test_the_json_of_every_command_is_pinned(release):
     with_json = {name for name, words in commands.items() if "--output=json" in words} - {"ls", "rm", "top"}
     results = offered(release, "results") | offered(release, "containers")
     assert with_json - {subject for subject, words in results.items() if "exit=0" in words} == set()
+
+
+def test_internal_members_are_not_pinned():
+    described = """\
+Record: .name .state .state:str .states hash
+Record(): 1:name 2:state !state name= state= state=None
+Record.state(): plain
+Record.state.faults[]: .kind
+Status: .state
+"""
+    pinned = "Record: .name .states hash\nRecord(): 1:name !state name=\nStatus: .state"
+    assert without_members(parse(described), {"Record": "state"}) == parse(pinned)

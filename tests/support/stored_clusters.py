@@ -45,7 +45,7 @@ def restore(stored: Path, root: Path, *, record_format: int = 1) -> None:
         record_format: the format version to write into records of format 1.
     """
     if has_containers(stored):
-        _restore_containers(stored, record_format)
+        restore_containers(stored, docker.from_env().api, record_format)
     else:
         _restore_directory(stored, root, record_format)
 
@@ -74,8 +74,7 @@ def _restore_directory(stored: Path, root: Path, record_format: int) -> None:
     build_module(root.parent)
 
 
-def _restore_containers(stored: Path, record_format: int) -> None:
-    api: Any = docker.from_env().api
+def restore_containers(stored: Path, api: docker.APIClient, record_format: int = 1) -> None:
     text = lzma.decompress(stored.read_bytes()).decode().replace('version\\":1', f'version\\":{record_format}')
     network = json.loads(text)["network"]
 
@@ -88,8 +87,22 @@ def _restore_containers(stored: Path, record_format: int) -> None:
     dump = json.loads(text.replace(network["Id"], until(create_network)["Id"]))
     for volume in dump["volumes"]:
         api.create_volume(volume["Name"], labels=volume["Labels"])
-    for info in dump["containers"]:
+    # An infra container comes first, since the others name its id as their network.
+    network_modes = {}
+    for info in sorted(dump["containers"], key=lambda info: not _is_infra(info)):
+        mode = info["HostConfig"]["NetworkMode"]
+        if mode in network_modes:
+            info["HostConfig"]["NetworkMode"] = network_modes[mode]
+            # The engine reports these, but refuses them for a container without its own network.
+            info["Config"] |= {"Hostname": "", "ExposedPorts": None}
         networks = {name: {"IPAMConfig": at["IPAMConfig"]} for name, at in info["NetworkSettings"]["Networks"].items()}
         config = {**info["Config"], "HostConfig": info["HostConfig"], "NetworkingConfig": {"EndpointsConfig": networks}}
         container = api.create_container_from_config(config, info["Name"].lstrip("/"))
-        api.put_archive(container["Id"], "/data", info["Data"].encode("latin-1"))
+        if _is_infra(info):
+            network_modes[f"container:{info['Id']}"] = f"container:{container['Id']}"
+        else:
+            api.put_archive(container["Id"], "/data", info["Data"].encode("latin-1"))
+
+
+def _is_infra(container: dict[str, Any]) -> bool:
+    return container["Name"] == f"/{NAME}-infra"

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from . import action, codes, flags, modes, names, plugin, results, values
+from . import action, codes, connections, flags, modes, names, plugin, project, results, values
 from .words import Item
 
 PARTS: dict[str, Callable[[Path], Iterator[Item]]] = {
@@ -24,5 +24,7 @@ PARTS: dict[str, Callable[[Path], Iterator[Item]]] = {
     "containers": lambda _: results.describe_containers(),
     "standalone": lambda _: modes.describe("standalone"),
     "sentinel": lambda _: modes.describe("sentinel"),
+    "connections": lambda _: connections.describe(),
+    "project": lambda _: project.describe(),
 }
 """Part of a surface -> the function that describes it. It gets the checkout of the version."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from .session import Session
 from .words import Item, literal
 
-# No other test uses the ports from 19950 to 19959, and from 19970 to 19999.
+# No other test uses the ports from 19950 to 19959, 19970, and from 19980 to 19999.
 PORT = 19950
 RUN_PORT = 19970
 EXTERNAL_PORTS = (19980, 19981, 19982)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from . import flags
-from .words import PACKAGE, Item
+from .words import PACKAGE, Item, literal
 
 COMPARED_BY_VALUE = {
     "format_version", "code", "exit_code", "health", "serving", "runtime", "created", "changed", "kind",
@@ -62,6 +62,14 @@ class Session:
         with chdir(self.folder):
             return run_command([sys.executable, "-m", PACKAGE, *shlex.split(line)], env=self._environment, timeout=180)
 
+    def run_module(self, module: str, line: str, *, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        """Run a module in a new Python. That is slower than `run`, but takes input."""
+        return subprocess.run(
+            [sys.executable, "-m", module, *shlex.split(line)],
+            cwd=self.folder, env=self._environment,
+            input=stdin, capture_output=True, text=True, timeout=180, check=False,
+        )  # fmt: skip
+
     def note_json(self, line: str, *, case: str = "") -> Any:
         """Note the exit code, the document, the error and the events of a command. Return the document.
 
@@ -90,6 +98,16 @@ class Session:
         lines = [each for each in output.splitlines() if each.partition("=")[0] not in self._environment]
         words = [each for each in lines if re.match(r"VALKEY_|[^=]*$", each)]
         self.note(f"{line.split(maxsplit=1)[0]}, {case}", f"exit={done.returncode}", *words)
+
+    def note_output(self, line: str, *, case: str = "", stdin: str = "") -> None:
+        """Note the exit code of a command, and its exact output."""
+        done = self.run_module(PACKAGE, line, stdin=stdin) if stdin else self.run(line)
+        subject = f"{line.split(maxsplit=1)[0]}, {case}" if case else line
+        self.note_values(subject, exit=done.returncode, stdout=done.stdout)
+
+    def note_values(self, subject: str, **values: object) -> None:
+        for name, value in values.items():
+            self.note(subject, f"{name}={literal(value)}".replace(str(self.folder), "FOLDER"))
 
     def note(self, subject: str, *words: str) -> None:
         self.results += [(subject, word) for word in words]

@@ -65,7 +65,7 @@ def laptop_rig(desktop, root, mode):
     return replace(rig, command=PrefixedCommand(root, rig.command.environment, prefix))
 
 
-def start_dev_container(desktop, laptop):
+def start_dev_container(desktop, laptop, mounts=MOUNTS):
     """Start a container that has the engine's socket. Return it, and a rig whose commands run in it."""
     environment = {**laptop.command.environment, "HOME": "/tmp", "DOCKER_HOST": "unix:///var/run/docker.sock"}
     container = desktop.client.containers.run(
@@ -73,7 +73,7 @@ def start_dev_container(desktop, laptop):
         entrypoint=["sleep", "infinity"],
         # Of several networks, the one whose name is sorted first gets the default route.
         network=desktop.client.networks.create(f"z{secrets.token_hex(4)}", labels={CLIENT: laptop.name}).name,
-        volumes=[f"{desktop.directory}/sock:/var/run/docker.sock", *(f"{path}:{path}:ro" for path in MOUNTS)],
+        volumes=[f"{desktop.directory}/sock:/var/run/docker.sock", *(f"{path}:{path}:ro" for path in mounts)],
         environment=environment,
         labels={CLIENT: laptop.name},
         detach=True,
