@@ -17,9 +17,10 @@ from valkey_bootstrap.operations.security.protection import password_as_stored
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import Host
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.runtimes._compat_runtime import with_later_methods
+from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import migrate_record
-from valkey_bootstrap.testing import FakeRuntime, FakeServers
+from valkey_bootstrap.testing import Access, FakeRuntime, FakeServers, create
 
 IMPORTS = """
 from bootstrap.blocking import Cluster
@@ -100,3 +101,41 @@ def test_servers_in_memory() -> None:
     server.functions.append("mylib")
     servers.hold_gossip(looks=5)
     assert server.functions == {"mylib": ""}
+
+
+RUNTIME_OF_A099FA3 = (
+    "kind", "with_server", "fetch", "survey", "ask_format", "inventory", "claim", "prepare", "amend", "store_state",
+    "start", "provide", "note_program", "put", "read", "read_beginning", "changed_at", "store_secrets",
+    "stored_secrets", "control", "cut", "partition", "logs", "follow", "remove", "inspect", "vantages",
+)  # fmt: skip
+
+
+def old_runtime(fake, *more, base=object):
+    return type("OldRuntime", (base,), {name: getattr(fake, name) for name in (*RUNTIME_OF_A099FA3, *more)})()
+
+
+@pytest.mark.parametrize("base", [object, Runtime])
+async def test_a_runtime_of_a099fa3_creates_and_restarts_a_cluster(base):
+    servers = FakeServers()
+    runtime = old_runtime(FakeRuntime(servers), base=base)
+    assert (await create(ClusterSpec(), Access(servers.connector), runtime=runtime)).made
+    await runtime.control("valkey", "valkey4", "stop")
+    assert not (await create(ClusterSpec(), Access(servers.connector), runtime=runtime)).made
+    assert servers.running("valkey4")
+
+
+async def test_a_runtime_of_a099fa3_reports_a_dead_server_and_rolls_back():
+    fake = FakeRuntime()
+    fake.deaths["valkey2"] = "# Fatal: No space left on device\n"
+    with pytest.raises(valkey_bootstrap.NodeFailed) as caught:
+        await create(ClusterSpec(), Access(fake.servers.connector), runtime=old_runtime(fake))
+    assert caught.value.code == "server-disk-full"
+    assert not await fake.inventory()
+
+
+def test_every_later_method_of_a_runtime_has_a_default_that_does_not_hide_its_own():
+    fake = FakeRuntime()
+    completed = with_later_methods(old_runtime(fake, "port_holders"))
+    assert [name for name in vars(Runtime) if not name.startswith("_") and not hasattr(completed, name)] == []
+    assert completed.port_holders == fake.port_holders
+    assert with_later_methods(fake) is fake

@@ -51,6 +51,7 @@ from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
 from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment, find_record, require_record
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
+from valkey_bootstrap.runtimes._compat_runtime import with_later_methods
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 if TYPE_CHECKING:
@@ -113,6 +114,8 @@ async def create(
         runtime = choice.runtime
         if choice.reason:
             reporter.emit("note.made", message=choice.reason, important=choice.important)
+    else:
+        runtime = with_later_methods(runtime)
     result: CreateResult | None = None
     try:
         async with runtime.claim(spec.name):

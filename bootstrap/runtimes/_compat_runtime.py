@@ -1,0 +1,49 @@
+"""Keeps runtime objects working that applications wrote for the `Runtime` interface of a099fa3."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, cast
+
+from valkey_bootstrap.runtimes.base import Record, Runtime
+
+
+def with_later_methods(runtime: Runtime) -> Runtime:
+    """Return a runtime that falls back to `_LaterMethods` for the methods that this one lacks."""
+    if all(_implements(runtime, name) for name in _LATER_NAMES):
+        return runtime
+    return cast("Runtime", _LegacyRuntime(runtime))
+
+
+class _LaterMethods:
+    """The methods that `Runtime` gained after a099fa3, with that version's behavior. Every new one needs a default."""
+
+    async def are_running(self, _name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
+        return dict.fromkeys(nodes, True)  # the server at a node's address is trusted to be that node
+
+    async def port_holders(self, _ports: Collection[int]) -> Mapping[int, str]:
+        return {}
+
+    async def join_network(self, _record: Record) -> None:
+        pass
+
+    async def require_route(self, _record: Record) -> None:
+        pass
+
+
+_LATER_NAMES = frozenset(name for name in vars(_LaterMethods) if not name.startswith("_"))
+
+
+class _LegacyRuntime:
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+
+    def __getattr__(self, name: str) -> Any:
+        if name in _LATER_NAMES and not _implements(self._runtime, name):
+            return getattr(_LaterMethods(), name)
+        return getattr(self._runtime, name)
+
+
+def _implements(runtime: Runtime, name: str) -> bool:
+    # An explicit subclass of the protocol inherits its empty methods.
+    return hasattr(runtime, name) and getattr(type(runtime), name, None) is not getattr(Runtime, name)
