@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.server_config import default_settings
 from valkey_bootstrap.planning.settings import merge_settings, normalize_settings
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
-from valkey_bootstrap.planning.spec import SENTINEL_FIELDS, ClusterSpec, replica_counts, split_modules
+from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts, split_modules
 from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.base import Record
@@ -42,6 +42,15 @@ _FORMATS = (PLAIN_FORMAT, FORMAT_WITH_STATE, FORMAT_WITH_MODE, FORMAT_WITH_NETWO
 
 _NETWORKING_FIELDS = ("shared_namespace", "attached")
 """The fields of an `Announcement` that are recorded only if they are set, because older versions reject them."""
+
+# The fields of a `ClusterSpec` that are recorded even if they have their default. Never add a field here.
+_FORMAT_1_SPEC_FIELDS = frozenset({
+    "name", "nodes", "replicas", "extra_replica_of", "base_port", "server", "image", "announce", "announce_host",
+    "audience", "publish", "expose", "bind", "ephemeral", "memory", "zones", "user", "tls", "modules", "settings",
+})  # fmt: skip
+_FORMAT_3_SPEC_FIELDS = _FORMAT_1_SPEC_FIELDS | {
+    "mode", "sentinels", "quorum", "sentinel_port", "primary_name", "sentinel_settings", "sentinel_auth",
+}  # fmt: skip
 
 # The schemas of a record; see `check_types`.
 _NODE_SCHEMA = {"name": str, "index": int, "primary": str | None, "slots": [[int]]}
@@ -87,12 +96,12 @@ def identity_fields(spec: ClusterSpec) -> dict[str, Any]:
 
 
 def _recorded_spec(spec: ClusterSpec) -> dict[str, Any]:
-    """Return the `identity_fields` except those unused in cluster mode, which older versions would reject."""
-    fields = identity_fields(spec)
-    if spec.mode == "cluster":
-        for name in ("mode", *SENTINEL_FIELDS):
-            del fields[name]
-    return fields
+    """Return the `identity_fields` to store. Later fields are left out unless set, since older versions reject them."""
+    always = _FORMAT_1_SPEC_FIELDS if spec.mode == "cluster" else _FORMAT_3_SPEC_FIELDS
+    defaults = identity_fields(ClusterSpec())
+    return {
+        name: value for name, value in identity_fields(spec).items() if name in always or value != defaults.get(name)
+    }
 
 
 def spec_from_record(record: Record) -> ClusterSpec:
