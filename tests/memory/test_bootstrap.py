@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from valkey_bootstrap.operations.drivers.cluster.bootstrap import (
+    bootstrap_cluster,
     epoch_and_slot_commands,
     meet_commands,
     missing_epochs_and_slots,
@@ -16,6 +17,7 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.rules.next_steps import MAX_MESH_NODES, Goal, early_replicate_steps, next_steps
+from valkey_bootstrap.reconcile.rules.views import STOPPED
 from valkey_bootstrap.testing.simulation import Simulation
 
 STEPS = ["SET-CONFIG-EPOCH", "ADDSLOTSRANGE", "MEET", "REPLICATE"]
@@ -54,6 +56,91 @@ def test_a_server_with_keys_is_not_reset():
     simulation.put("valkey0", "key", "value")
     others = epoch_and_slot_commands(plan.nodes[1:], reset=["valkey1", "valkey2"])
     assert missing_epochs_and_slots(plan.nodes, simulation.views()) == others
+
+
+class RecordingLoop:
+    """Runs the steps of `bootstrap_cluster` on a simulation, and notes what happens before the loop takes over."""
+
+    def __init__(self, simulation):
+        self.simulation = simulation
+        self.calls = []
+
+    def report_progress(self, views):
+        pass
+
+    async def send(self, steps):
+        self.calls += [f"{step.node} {step.command[1]}" for step in steps]
+        for step in steps:
+            self.simulation.run(step)
+
+    async def send_when_known(self, steps):
+        self.simulation.views()  # completes the handshakes
+        await self.send(steps)
+
+    async def poll(self):
+        self.calls.append("poll")
+        return self.simulation.views()
+
+    async def pause(self, goal, health, *, met):
+        self.calls.append("pause after MEET" if met else "pause")
+
+    async def run(self, goal):
+        self.calls.append("run")
+
+
+async def calls_for(plan, prepared, change=lambda view: view):
+    """The `prepared` nodes have their epochs and slots already. `change` alters the first view of valkey0."""
+    simulation = Simulation.of(plan.nodes)
+    for step in epoch_and_slot_commands([plan.nodes[index] for index in prepared]):
+        simulation.run(step)
+    views = simulation.views()
+    loop = RecordingLoop(simulation)
+    await bootstrap_cluster(loop, Goal(plan.nodes), {**views, "valkey0": change(views["valkey0"])})
+    return loop.calls
+
+
+@pytest.mark.parametrize(
+    ("prepared", "first"),
+    [
+        ([], ["valkey0 SET-CONFIG-EPOCH", "valkey1 SET-CONFIG-EPOCH", "valkey0 ADDSLOTSRANGE", "poll"]),
+        ([0], ["valkey1 SET-CONFIG-EPOCH", "poll"]),
+        ([0, 1], []),
+    ],
+)
+async def test_new_servers_get_only_the_commands_that_they_lack(prepared, first):
+    rest = ["valkey0 MEET", "valkey1 REPLICATE", "pause after MEET", "run"]
+    assert await calls_for(plan_of(2, 1), prepared) == first + rest
+
+
+async def test_a_single_node_does_not_wait_for_handshakes():
+    assert await calls_for(plan_of(1, 0), [0]) == ["run"]
+
+
+def with_peer(view, **fields):
+    peer = replace(view.myself, **fields)
+    return replace(view, peers={**view.peers, peer.id: peer})
+
+
+NOT_NEW = {
+    "stopped": lambda view: STOPPED,
+    "has keys": lambda view: replace(view, keys={"db0": 1}),
+    "knows a node": lambda view: with_peer(view, id="e" * 40),
+    "is a replica": lambda view: with_peer(view, flags=frozenset({"myself", "slave"})),
+    "other epoch": lambda view: replace(view, epoch=9),
+    "other slots": lambda view: with_peer(view, slots=((0, 9),)),
+}
+
+
+@pytest.mark.parametrize("prepared", [[], [0], [0, 1]], ids=str)
+@pytest.mark.parametrize("change", NOT_NEW.values(), ids=NOT_NEW)
+async def test_the_loop_decides_everything_if_one_server_is_not_new(prepared, change):
+    assert await calls_for(plan_of(2, 1), prepared, change) == ["run"]
+
+
+def test_a_server_gets_its_epoch_before_the_others_respond():
+    plan = plan_of(2, 1)
+    views = {**Simulation.of(plan.nodes).views(), "valkey0": STOPPED}
+    assert missing_epochs_and_slots(plan.nodes, views) == epoch_and_slot_commands(plan.nodes[1:])
 
 
 @pytest.mark.parametrize("operation", ["create", "reset"])

@@ -111,6 +111,23 @@ def test_the_placement_is_optimal(nodes: list[int], data: st.DataObject) -> None
     assert score(shards_of(domains, replicas, place_nodes(domains, replicas))) == best_score(domains, replicas)
 
 
+@pytest.mark.parametrize(("names", "replicas"), [("ay ay bx cy cy cy cy", [3, 2]), ("ax bx bx bx dz dz dz fz", [3, 3])])
+def test_the_placement_is_optimal_where_swaps_alone_are_not(names: str, replicas: list[int]) -> None:
+    domains = [FailureDomain(host, zone) for host, zone in names.split()]
+    assert score(shards_of(domains, replicas, place_nodes(domains, replicas))) == best_score(domains, replicas)
+
+
+@pytest.mark.parametrize(
+    ("names", "replicas", "most"),
+    [
+        ("by by by by cz ez ez ez fy", [4, 3], (0, 3, 3, 6, 0, 0)),
+    ],
+)
+def test_swaps_improve_a_placement_that_is_too_large_to_search(names: str, replicas: list[int], most: Score) -> None:
+    domains = [FailureDomain(host, zone) for host, zone in names.split()]
+    assert score(shards_of(domains, replicas, place_nodes(domains, replicas))) <= most
+
+
 @examples(100)
 @given(sizes(30), st.data())
 def test_every_position_is_used_once_and_every_primary_has_its_replicas(nodes: list[int], data: st.DataObject) -> None:

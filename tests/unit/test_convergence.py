@@ -9,21 +9,26 @@ from typing import Any
 
 import pytest
 
+from tests.support.cluster_views import EMPTY, HIGH, LOW, ClusterViews, as_role, layout_of, node_id
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.site import Site
+from valkey_bootstrap.planning.slots import ALL_SLOTS
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.convergence import (
     HealthIssue,
+    announced_address,
     check_converged,
+    check_coverage,
     describe_replica_drift,
+    find_loopback_announcers,
     has_same_counts,
     layout_mismatches,
     promoted_replicas,
     summarize,
 )
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Peer, PollFailure, View
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed(ClusterSpec(runtime="process")))
@@ -100,6 +105,14 @@ def report_as_primary(views: Views) -> None:
     change_peer(views, "valkey0", "valkey3", flags=frozenset({"master"}), primary=None)
 
 
+def report_another_primary(views: Views) -> None:
+    change_peer(views, "valkey0", "valkey3", primary=node(views, "valkey1").id)
+
+
+def deny_cluster_info(views: Views) -> None:
+    change(views, "valkey2", state=HIDDEN)
+
+
 def report_fewer_slots(views: Views) -> None:
     change_peer(views, "valkey0", "valkey1", slots=((8192, 16382),))
 
@@ -159,6 +172,20 @@ CASES: list[tuple[Callable[[Views], None], str, str, str, str]] = [
         "belief",
         "shows valkey1 as a primary of 8192-16382",
         "role of valkey1 not yet known",
+    ),
+    (
+        report_another_primary,
+        "valkey0",
+        "belief",
+        "shows valkey3 as a replica of valkey1, but it is a replica of valkey0",
+        "role of valkey3 not yet known",
+    ),
+    (
+        deny_cluster_info,
+        "valkey2",
+        "forbidden",
+        "does not allow the user to run `CLUSTER INFO`",
+        "valkey2: does not allow",
     ),
     (report_state_fail, "valkey2", "state", "cluster_state is fail", "3/4 nodes report ok"),
     (open_a_slot, "valkey1", "open", "has open slots [93-<-abc]", "has open slots"),
@@ -335,3 +362,88 @@ def test_comparing_a_layout_with_the_planned_one(
 def test_promoted_replicas_are_found() -> None:
     assert promoted_replicas(TARGET, TARGET) == {}
     assert promoted_replicas(layout(("c", (0, 8191), "a"), ("b", (8192, 16383), "d")), TARGET) == {"a": "c"}
+    assert promoted_replicas(layout(("b", (0, 16383), "d")), TARGET) == {}, "a removed primary has no successor"
+
+
+def test_layouts_with_another_number_of_primaries_or_of_replicas_differ():
+    assert not has_same_counts(layout_of(a=ALL_SLOTS, c="a", d="a"), TARGET)
+    assert not has_same_counts(layout_of(a=LOW, b=HIGH, c="a"), TARGET)
+    assert has_same_counts(layout_of(a=LOW, b=HIGH, c="a", d="b", e=EMPTY), TARGET), "e serves no clients"
+
+
+def test_only_primaries_with_slots_that_should_have_a_replica_are_named():
+    assert describe_replica_drift(layout_of(a=LOW, b=HIGH, c=EMPTY), TARGET) == "a, b have no replica"
+    assert describe_replica_drift(layout_of(a=LOW, b=HIGH), layout_of(a=ALL_SLOTS)).startswith("the cluster has 2")
+
+
+def issues_of(views):
+    return [(issue.node, issue.kind, issue.about) for issue in check_converged(views).doubts]
+
+
+def test_an_empty_primary_that_is_shown_as_a_replica_of_no_node_has_not_converged():
+    views = ClusterViews(a=ALL_SLOTS, b=EMPTY).show("b", by="a", flags=frozenset({"slave"}))
+    assert check_converged(views).by_node() == {"a": "shows b as a replica of no node, but it is an empty primary"}
+
+
+def test_cluster_slots_lists_no_replica_of_an_empty_primary():
+    assert issues_of(ClusterViews(a=ALL_SLOTS, b=EMPTY, c="b").change("a", listed={})) == []
+
+
+def test_a_replica_is_missing_in_cluster_slots_only_once_its_role_is_known():
+    views = ClusterViews(a=ALL_SLOTS, b="a").change("a", listed={})
+    assert issues_of(views) == [("a", "hidden", "b")]
+    assert issues_of(views.show("b", by="a", **as_role(EMPTY))) == [("a", "belief", "b")]
+    assert issues_of(views.forget("b", by="a")) == [("a", "unknown", "b")]
+
+
+def test_a_handshake_does_not_hide_later_lines_and_each_issue_has_its_line():
+    views = ClusterViews(a=LOW, b=HIGH, c="a").handshake("c", by="a")
+    views.show("b", by="a", flags=frozenset({"master", "fail?"}), slots=EMPTY)
+    handshake, failing, disputed = check_converged(views).of("link", "flag", "belief")
+    assert disputed.about == "b"
+    assert handshake.peer.handshake
+    assert failing.peer.id == node_id("b")
+
+
+def test_flags_of_an_unresponsive_node_are_issues_that_are_not_displayed():
+    views = ClusterViews(a=ALL_SLOTS, b="a").lose("b").change("a", listed={node_id("b"): Address("?", 6380)})
+    report = check_converged(views)
+    silent, flag = report.doubts
+    assert (str(flag), flag.peer.id) == ("a: reports 127.0.0.1:6380 as failing (fail)", node_id("b"))
+    assert report.told == (silent,)
+    assert report.only("silent", "flag")
+    assert not report.only("silent")
+
+
+def test_an_issue_says_why_its_node_is_unresponsive():
+    views = {"a": PollFailure("stopped", stopped=True, port_taken=True), "b": PollFailure.busy("LOADING")}
+    reasons = [(issue.stopped, issue.port_taken, issue.loading) for issue in check_converged(views).doubts]
+    assert reasons == [(True, True, False), (False, False, True)]
+
+
+def test_nodes_with_the_same_id_have_no_layout():
+    views = ClusterViews(a=ALL_SLOTS, b="a")
+    views["c"] = views["b"]
+    assert issues_of(views) == [("c", "identity", "b")]
+    assert check_converged(views).layout is None
+    assert summarize(check_converged(views), 3) == "2/3 nodes know all 3"
+
+
+def test_only_slots_that_two_nodes_claim_in_both_polls_are_a_conflict():
+    def overlapping(first):
+        return ClusterViews(a=LOW, b=((first, 16383),))
+
+    assert list(check_coverage(overlapping(8190), before=overlapping(8192))) == []
+    (issue,) = check_coverage(overlapping(8190), before=overlapping(8191))
+    assert issue.text == "a and b both claim slot 8191"
+
+
+@pytest.mark.parametrize(
+    ("host", "known", "misdirects"),
+    [("10.0.0.1", True, True), ("127.0.0.1", True, False), ("", False, False), ("?", False, False)],
+)
+def test_a_loopback_address_misdirects_clients_only_if_other_nodes_know_a_better_one(host, known, misdirects):
+    address = Address(host, 6379)
+    views = ClusterViews(a=LOW, b=HIGH, c="a").change("b", listed={}).change("c", listed={node_id("a"): address})
+    assert announced_address("a", views) == (address if known else None)
+    assert find_loopback_announcers(views) == ({"a": address} if misdirects else {})

@@ -10,11 +10,15 @@ from valkey_bootstrap.planning.slots import (
     SLOTS,
     count,
     covering_key,
+    divide,
     expand,
     format_ranges,
+    is_partition,
     key_slot,
+    key_slots,
     merge,
     slot_ranges,
+    slots_text,
 )
 
 # SHA-256 of the lines "0-5460,5461-10922,..." for 1..77 primaries, joined by newlines, as printed by
@@ -92,3 +96,34 @@ def test_ranges_as_values() -> None:
     assert count(ranges) == 4
     assert format_ranges(((0, 5460), (5500, 5500))) == "0-5460,5500"
     assert (merge(()), expand(()), count(()), format_ranges(())) == ((), frozenset(), 0, "")
+
+
+def test_many_keys_have_the_same_slots_as_single_ones() -> None:
+    keys = [b"", b"foo", b"123456789", b"{foo}bar", b"{}foo", b"foo{"]
+    assert key_slots(keys) == [key_slot(key) for key in keys]
+
+
+def test_slots_are_divided_in_order_and_evenly() -> None:
+    assert divide([(20, 24), (0, 5)], 3) == [((0, 2),), ((3, 5), (20, 20)), ((21, 24),)]
+    assert divide([(7, 7)], 2) == [(), ((7, 7),)]
+
+
+@pytest.mark.parametrize(
+    ("ranges", "expected"),
+    [
+        ([(0, 0), (1, 16383)], True),
+        ([(0, 5), (7, 16383)], False),
+        ([(0, 5), (5, 16383)], False),
+        ([(0, 5), (6, 3), (4, 16383)], False),
+        ([(0, 16382)], False),
+        ([], False),
+    ],
+)
+def test_a_partition_has_every_slot_once(ranges, expected) -> None:
+    assert is_partition(ranges) == expected
+
+
+def test_a_message_names_at_most_ten_ranges() -> None:
+    assert slots_text([7]) == "slot 7"
+    assert slots_text(range(0, 20, 2)) == "slots 0,2,4,6,8,10,12,14,16,18"
+    assert slots_text([*range(0, 20, 2), 30, 31]) == "slots 0,2,4,6,8,10,12,14,16,18 and 2 more"

@@ -292,7 +292,7 @@ def _check_peer_roles(
         if id(peer) in verified:
             continue
         other = names.get(peer.id)
-        if other is None or other == name or peer.handshake:
+        if other is None or peer.handshake:
             continue
         own = nodes[other].myself
         if (peer.role, peer.primary, peer.slots) == (own.role, own.primary, own.slots):
@@ -310,7 +310,7 @@ def _check_own_state(name: str, view: NodeView) -> Iterator[HealthIssue]:
     if view.myself.open_slots:
         yield HealthIssue(name, "open", f"has open slots {listing(view.myself.open_slots, 3)}")
     if view.myself.role == "replica" and view.link != "up":
-        yield HealthIssue(name, "replication", f"replication link is {view.link or 'down'}")
+        yield HealthIssue(name, "replication", "replication link is down")
 
 
 def _check_replicas_listed(

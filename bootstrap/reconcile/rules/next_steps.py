@@ -226,7 +226,7 @@ def early_replicate_steps(goal: Goal, views: Views) -> tuple[Replicate, ...]:
     A replica can be attached as soon as it knows its primary, while other handshakes are still in progress.
     """
     nodes = responding_servers(views)
-    peers = {view.id: replace(view.myself, flags=view.myself.flags - {"myself"}) for view in nodes.values()}
+    peers = {view.id: view.myself for view in nodes.values()}
     met = {name: replace(view, peers={**peers, **view.peers}) for name, view in nodes.items()}
     return tuple(step for step in next_steps(goal, {**views, **met}).steps if isinstance(step, Replicate))
 
@@ -266,8 +266,6 @@ def _assign_unowned_slots(
         return
     # A leaving node may own slots, although the connected nodes do not know this yet.
     free = common(unowned_slots(connected), unclaimed_slots(nodes))
-    if not free:
-        return
     has_keys = any(view.keys for view in nodes.values())
     for shard in layout.shards:
         slots = common(shard.slots, free)
@@ -340,8 +338,7 @@ def _lowest_free_epoch(used: Collection[int]) -> int:
 def _meet_steps(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView]) -> Iterator[Meet]:
     """Introduce nodes that do not know each other."""
     ids = {node.name: nodes[node.name].id for node in connected}
-    known_ids = {name: {peer.id for peer in nodes[name].peers.values() if not peer.handshake} for name in ids}
-    # A failed handshake disappears after the node timeout. Until then it counts as in progress.
+    # A handshake has a temporary id. A failed one disappears after the node timeout; until then it is in progress.
     pending = {
         name: {(peer.address.port, peer.bus_port) for peer in nodes[name].peers.values() if peer.handshake}
         for name in ids
@@ -352,14 +349,14 @@ def _meet_steps(connected: Sequence[PlannedNode], nodes: Mapping[str, NodeView])
         known = nodes[node.name].peers.get(ids[other.name])
         # Nodes keep using the old address of a node that has moved until they meet it again.
         moved = known is not None and not known.connected and known.address != other.addresses.meet
-        return not in_handshake and (moved or ids[other.name] not in known_ids[node.name])
+        return not in_handshake and (moved or known is None)
 
     for hub, peer in meet_pairs(connected):
         # If only one of the two knows the other, a message was lost, or the handshake is still in progress.
         if must_meet(hub, peer):
-            yield meet_command(hub, peer, confirm=ids[hub.name] in known_ids[peer.name])
+            yield meet_command(hub, peer, confirm=ids[hub.name] in nodes[peer.name].peers)
         # If both have moved, both have to be met: a server learns its own address only from a node that meets it.
-        if ids[peer.name] in known_ids[hub.name] and must_meet(peer, hub):
+        if ids[peer.name] in nodes[hub.name].peers and must_meet(peer, hub):
             yield meet_command(peer, hub, confirm=True)
 
 
@@ -484,7 +481,7 @@ def _forget_dead_owners(
     # A replica refuses to forget its primary, so members are reassigned first. Leaving replicas keep their primary.
     orphans = {name for name, view in members.items() if view.myself.primary in ids}
     changes = _replicate_steps(layout, nodes, abandoned=ids)
-    steps = tuple(step for step in changes if step.node in orphans or isinstance(step, BumpEpoch))
+    steps = tuple(step for step in changes if step.node in orphans)
     if steps:
         return NextSteps(steps)
     if orphans:
@@ -512,7 +509,7 @@ def _replicate_steps(
         primary = nodes[primary_name]
         known = view.peers.get(primary.id)
         current = view.peers.get(view.myself.primary or "")
-        ready = known is not None and not known.handshake and known.role == primary.myself.role == "primary"
+        ready = known is not None and known.role == primary.myself.role == "primary"
         if not ready or current is known:
             continue
         if current is None:
