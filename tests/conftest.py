@@ -9,6 +9,7 @@ from collections.abc import Generator
 from typing import Any
 
 import pytest
+from hypothesis import settings
 from hypothesis.internal.constants_ast import Constants
 
 pytest.register_assert_rewrite("tests.support")
@@ -31,6 +32,10 @@ gc.set_threshold(10_000)
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    from tests.support.hypothesis_examples import PROFILE  # after `register_assert_rewrite`
+
+    settings.register_profile("valkey-bootstrap", PROFILE)
+    settings.load_profile("valkey-bootstrap")
     config.addinivalue_line("markers", "only(word, ...): has only the variants whose ids contain one of these words")
 
 
@@ -78,7 +83,8 @@ def _group(item: pytest.Item) -> str:
 
 def _weight(item: pytest.Item) -> int:
     """Return roughly how long a test takes. The last tests should be short, so that all workers end together."""
-    weights = {"slow": 4, "docker": 2, "servers": 1}
+    # Slow tests without servers never wait, and would take the CPU from servers that have timeouts.
+    weights = {"servers": 4, "slow": 2, "docker": 1}
     return sum(weights.get(name, 0) for name in {mark.name for mark in item.iter_markers()})
 
 
@@ -87,8 +93,10 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Genera
     """Summarize skipped tests by reason. pytest's own summary has a line for each source location."""
     yield
     skipped = Counter(report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
+    if skipped:
+        terminalreporter.section("skipped on this machine", yellow=True)
     for reason, number in skipped.most_common():
-        terminalreporter.write_line(f"{number} skipped: {reason.removeprefix('Skipped: ')}", yellow=True)
+        terminalreporter.write_line(f"{number:5} {reason.removeprefix('Skipped: ')}", yellow=True)
 
 
 @pytest.fixture(scope="session")

@@ -113,6 +113,7 @@ FAULTS: dict[str, Callable[[InMemoryCli], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled("stopped")
 @pytest.mark.parametrize("faults", list(combinations(FAULTS, 2)), ids="+".join)
 def test_any_two_faults(shop: InMemoryCli, faults: tuple[str, str]) -> None:

@@ -5,6 +5,7 @@ import itertools
 import pytest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--user", "admin")], ids=["same login", "other login"])
 def test_a_killed_change_of_users_locks_nothing_out(command, tmp_path, flags):
     users = tmp_path / "users.acl"

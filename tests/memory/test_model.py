@@ -84,6 +84,7 @@ def model_in_state(stage, state):
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", PENDING_STATES)
 def test_any_sequence_of_steps(stage, trouble):
     begin = model_in_state(stage, trouble)
@@ -103,6 +104,7 @@ def test_any_sequence_of_steps(stage, trouble):
     check_invariants()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled("half-loaded", "upgrading", "protecting", "memory-full", "nodes-lost", "cache")
 @pytest.mark.parametrize("trouble", PENDING_STATES)
 def test_each_step_in_each_pending_state(stage, trouble):

@@ -55,6 +55,7 @@ REPLY = st.recursive(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", hostile.TEXTS)
 @quick
 @given(text=TEXT)

@@ -36,6 +36,7 @@ def unpacked_sdist(directory: Path) -> Path:
     return directory / name.removesuffix(".tar.gz")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through_sdist", [False, True], ids=["directly", "through the sdist"])
 @pytest.mark.parametrize("symlinks", [True, False], ids=["with symlinks", "without symlinks"])
 def test_a_wheel_has_the_whole_package(symlinks, through_sdist, windows_clone, tmp_path, monkeypatch) -> None:
