@@ -18,11 +18,11 @@ jobs:
       fail-fast: false
       matrix:
         # The parts of scripts/test.
-        part: ${{ fromJSON(github.event_name == 'schedule' && '["all"]' || '["quick", "processes", "containers"]') }}
+        part: ${{ fromJSON(github.event_name == 'schedule' && '["all"]' || '["memory", "processes", "containers"]') }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       # The tests need root, micromamba, and packages that only Debian has. They start a Docker Engine in the container,
-      # which needs the other flags. Even `quick` needs scripts/programs here: it installs Python, which the image lacks.
+      # which needs the other flags. Even `memory` needs scripts/programs here: it installs Python, which the image lacks.
       # The sysctls make its network like that of a new machine: it has ::1, and the engine enables forwarding itself.
       # Only then does the engine set the FORWARD policy to DROP. --init reaps the servers that tests kill.
       - run: >-

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tests.support.doc_reader import DocReader
 from tests.support.commands.real import Command, kill_servers
 from tests.support.commands.timing import FASTEST_POLL
-from tests.support.prerequisites import VERSIONS, cli_path, find_server, require_root, skip_or_fail
+from tests.support.prerequisites import VERSIONS, cli_path, find_server, not_installed, require_root
 
 if not hasattr(RedisCluster, "aclose"):
     RedisCluster.aclose = RedisCluster.close  # its name in redis-py 5.0.0, which `scripts/test lowest` has
@@ -74,7 +74,7 @@ def valkey_cli() -> str:
     """The path of valkey-cli, with which tests check clusters independently."""
     path = cli_path()
     if path is None:
-        skip_or_fail("servers", "no valkey-cli")
+        not_installed("valkey-cli", "servers")
     return path
 
 

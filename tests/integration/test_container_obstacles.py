@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import shlex
 import socket
+import tempfile
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -22,7 +24,7 @@ from tests.support.commands.failures import LONG_TIMEOUT, assert_fails_cleanly, 
 from tests.support.commands.real import Command
 from tests.support.engine.containers import ContainerRig, image_of, mapped_name
 from tests.support.network.free_ports import free_block
-from tests.support.prerequisites import require_root
+from tests.support.prerequisites import find_server, require_root
 from valkey_bootstrap import blocking
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker]
@@ -107,10 +109,17 @@ def nobody(tmp_path: Path, engine: docker.DockerClient) -> Iterator[Command]:
     home = tmp_path / "home"
     home.mkdir()
     os.chown(home, NOBODY, NOBODY)
-    unprivileged = AsNobody(home / "state", {"HOME": str(home), "VALKEY_BOOTSTRAP_RUNTIME": "auto"})
-    yield unprivileged
-    for process in unprivileged.processes():
-        process.kill()
+    # The search for a server ignores the capability to read all files, so the server needs a public directory.
+    with tempfile.TemporaryDirectory(dir="/tmp") as public:
+        server = Path(public, "valkey-server")
+        server.write_text(f'#!/bin/sh\nexec {shlex.quote(find_server("valkey-9.1"))} "$@"\n')
+        server.chmod(0o755)
+        server.parent.chmod(0o755)
+        path = f"{public}{os.pathsep}{os.environ['PATH']}"
+        unprivileged = AsNobody(home / "state", {"HOME": str(home), "PATH": path, "VALKEY_BOOTSTRAP_RUNTIME": "auto"})
+        yield unprivileged
+        for process in unprivileged.processes():
+            process.kill()
 
 
 @pytest.mark.root

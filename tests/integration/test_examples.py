@@ -21,7 +21,7 @@ from tests.support.clients.libraries import CLIENTS, node_binary
 from tests.support.doc_reader import EXAMPLES, PROJECT, DocReader, run_suite
 from tests.support.engine.containers import image_of
 from tests.support.network.free_ports import free_block
-from tests.support.prerequisites import PROGRAMS, require_binary, skip_or_fail
+from tests.support.prerequisites import PROGRAMS, not_installed, require_binary
 from tests.support.raw_client import nodes_known_to
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
@@ -250,7 +250,7 @@ def test_the_python_of_conda_forge_starts_servers(reader: DocReader) -> None:
     """It lacks functions that other builds have, such as `setsid` in `os.posix_spawn`."""
     python = PROGRAMS / "python/bin/python"
     if not python.exists():
-        skip_or_fail("further", "no Python of conda-forge")
+        not_installed("Python of conda-forge", "further")
     own, lock = reader.directory / "venv/bin", PROJECT / "scripts/requirements/run.lock"
     for argv in (
         (python, "-m", "venv", own.parent),

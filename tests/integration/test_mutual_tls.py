@@ -11,7 +11,7 @@ from tests.support.clients.libraries import run_client, snippet_command
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import every_mode
 from tests.support.paths import PROJECT
-from tests.support.prerequisites import PROGRAMS, skip_or_fail
+from tests.support.prerequisites import PROGRAMS, not_installed
 from valkey_bootstrap import blocking
 
 pytestmark = pytest.mark.servers
@@ -131,7 +131,7 @@ def newer_python(tmp_path_factory):
     """Python 3.13 or newer, with this package and valkey-py."""
     python = PROGRAMS / "python/bin/python"
     if not python.exists():
-        skip_or_fail("further", "no Python of conda-forge")
+        not_installed("Python of conda-forge", "further")
     venv = tmp_path_factory.mktemp("venv")
     subprocess.run([python, "-m", "venv", venv], check=True, timeout=120)
     install = [venv / "bin/python", "-I", "-m", "pip", "install", "--quiet", PROJECT, "valkey"]

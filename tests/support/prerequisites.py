@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 from typing import NoReturn
 
@@ -20,14 +21,8 @@ THOROUGH = bool(os.environ.get("VALKEY_BOOTSTRAP_TESTS_THOROUGH"))
 PROGRAMS = PROJECT / ".programs"
 """The directory into which `scripts/programs` installs the servers."""
 
-REMEDIES = {
-    "servers": "scripts/programs installs it",
-    "further": "scripts/programs all installs it",
-    "clients": "scripts/programs installs Node.js, and scripts/test the libraries",
-    "docker": "scripts/engine says why, and as root it starts one",
-    "root": "run the tests as root",
-}
-"""How to obtain each missing prerequisite."""
+FROM_DEBIAN = ("valkey-8.1", "docker-registry", "wine")
+"""What `scripts/programs` cannot install from conda-forge."""
 
 VERSIONS = ("valkey-9.1", "valkey-8.1", "redis-7.0")
 EXTRA_VERSIONS = ("valkey-9.0", "redis-8.8")
@@ -38,19 +33,40 @@ ALL_VERSIONS = (*VERSIONS, *EXTRA_VERSIONS)
 def skip_or_fail(requirement: str, reason: str) -> NoReturn:
     """Fail the test if this run must have what is missing, otherwise skip it.
 
-    The last lines of a run count the skipped tests for each reason. So a reason names one missing thing, and no more.
+    The last lines of a run count the skipped tests for each reason. So a reason names one missing thing and its remedy.
     """
     if requirement in REQUIRED:
-        pytest.fail(f"{reason}, and this run demands {requirement}")
-    pytest.skip(f"{reason}: {REMEDIES[requirement]}")
+        pytest.fail(f"{reason} (this run requires {requirement})")
+    pytest.skip(reason)
+
+
+def not_installed(name: str, requirement: str) -> NoReturn:
+    """Skip or fail a test that needs something from `scripts/programs`. Say if this machine has no source for it."""
+    script = "scripts/programs all" if requirement == "further" else "scripts/programs"
+    if name in FROM_DEBIAN and not _is_debian():
+        remedy = f"{script} needs Debian to install it"
+    elif name not in FROM_DEBIAN and not any(map(shutil.which, ("micromamba", "mamba", "conda"))):
+        remedy = f"{script} needs micromamba to install it"
+    else:
+        remedy = f"run {script}"
+    skip_or_fail(requirement, f"no {name}: {remedy}")
+
+
+def _is_debian() -> bool:
+    try:
+        return platform.freedesktop_os_release()["ID"] == "debian"
+    except OSError:
+        return False
 
 
 def require_binary(name: str, requirement: str) -> str:
     """Return the path of a binary, or skip or fail the test if it is missing."""
     path = shutil.which(name)
-    if path is None:
-        skip_or_fail(requirement, f"no {name}")
-    return path
+    if path is not None:
+        return path
+    if name in ("actionlint", "docker-registry", "node"):
+        not_installed(name, requirement)
+    skip_or_fail(requirement, f"no {name}: install its system package")
 
 
 def server_path(version: str) -> str | None:
@@ -70,11 +86,11 @@ def find_server(version: str) -> str:
     """Return the path of a server of that version, or skip or fail the test if it is missing."""
     path = server_path(version)
     if path is None:
-        skip_or_fail("further" if version in EXTRA_VERSIONS else "servers", f"no {version}")
+        not_installed(version, "further" if version in EXTRA_VERSIONS else "servers")
     return path
 
 
 def require_root() -> None:
     """Skip or fail a test that does not run as root. Firewall rules and mounts need root."""
     if os.geteuid() != 0:
-        skip_or_fail("root", "no root")
+        skip_or_fail("root", "not root: firewall rules, mounts and namespaces need root")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from packaging.version import Version
 
-from tests.support.prerequisites import require_binary, skip_or_fail
+from tests.support.prerequisites import not_installed, require_binary, skip_or_fail
 
 LIBRARIES = ("redis-py", "valkey-py", "valkey-glide", "ioredis", "iovalkey")
 CLIENTS = Path(__file__).parent
@@ -24,9 +24,9 @@ def node_binary() -> str:
     needed = json.loads((CLIENTS / "package.json").read_text())["engines"]["node"].removeprefix(">=")
     version = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=30, check=True).stdout
     if Version(version) < Version(needed):
-        skip_or_fail("clients", f"no Node.js {needed} or newer")
+        not_installed(f"Node.js {needed} or newer", "clients")
     if not (CLIENTS / "node_modules" / "installed").exists():
-        skip_or_fail("clients", "no clients for Node.js, since `npm ci` failed")
+        skip_or_fail("clients", "no clients for Node.js: scripts/test installs them with `npm ci`")
     return path
 
 

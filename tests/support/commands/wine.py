@@ -9,7 +9,7 @@ from pathlib import Path, PureWindowsPath
 from tests.support.network import named_pipe
 from tests.support.network.relay import Relay
 from tests.support.paths import PROJECT
-from tests.support.prerequisites import PROGRAMS, skip_or_fail
+from tests.support.prerequisites import PROGRAMS, not_installed
 
 _SCRIPT = PROJECT / "scripts" / "wine"
 
@@ -70,7 +70,7 @@ def open_windows(root, engine_socket, prefix):
     `prefix` is the command that enters the namespaces in which it runs.
     """
     if not (PROGRAMS / "wine" / "wheels" / "requirements").exists():
-        skip_or_fail("further", "no wine")
+        not_installed("wine", "further")
     windows = Windows(root, (*prefix, str(_SCRIPT), "run"))
     windows.directory.mkdir()
     with (

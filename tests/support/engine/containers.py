@@ -45,6 +45,7 @@ _numbers = itertools.count()
 @cache
 def image_of(version: str) -> str:
     """The name of the image with a server of that version. The first call makes the image."""
+    ready_engine()
     image, cli = f"valkey-bootstrap-test:{version}", cli_path()
     command = [str(PROJECT / "scripts" / "engine"), "image", image, find_server(version), *([cli] if cli else [])]
     result = subprocess.run(command, capture_output=True, text=True, timeout=170, check=False)
@@ -69,7 +70,7 @@ def ready_engine() -> docker.DockerClient:
     """The machine's container engine."""
     client = _connect()
     if client is None:
-        skip_or_fail("docker", "no container engine answers")
+        skip_or_fail("docker", "no access to Docker: start it, and join the group `docker`")
     return client
 
 

@@ -7,7 +7,7 @@ from functools import cache
 from pathlib import Path
 
 from tests.support.engine.containers import PROJECT, docker_cli
-from tests.support.prerequisites import cli_path, find_server, require_root
+from tests.support.prerequisites import cli_path, find_server, require_binary, require_root
 from tests.support.server_module import build_module
 
 BASE = "valkey-bootstrap-test:debian"
@@ -19,6 +19,7 @@ ALPINE_BUNDLE = "valkey-bootstrap-test:alpine-bundle"
 def make_base(tag: str, version: str) -> str:
     """Build a Debian image with a server, as a stand-in for its official image."""
     require_root()
+    require_binary("mmdebstrap", "root")
     binaries = filter(None, (find_server(version), cli_path()))
     command = [str(PROJECT / "scripts" / "engine"), "image", "--debian", tag, *binaries]
     result = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)

@@ -18,7 +18,7 @@ import psutil
 
 from tests.support.certificates import SERVER, CertKeyPair
 from tests.support.engine.containers import docker_cli
-from tests.support.prerequisites import PROGRAMS, require_root, skip_or_fail
+from tests.support.prerequisites import PROGRAMS, not_installed, require_root
 from tests.support.waiting import until
 
 INSTALLED = PROGRAMS / "kubernetes"
@@ -218,7 +218,7 @@ def kubernetes(directory: Path, images: Sequence[str] = ()) -> Iterator[Kubernet
     """Start Kubernetes with three machines that have these images of the engine. Without any, only its API server."""
     require_root()
     if not (INSTALLED / "bin" / "kube-apiserver").exists():
-        skip_or_fail("further", "no Kubernetes")
+        not_installed("Kubernetes", "further")
     cluster = Kubernetes(directory, machines=bool(images))
     try:
         if images:
