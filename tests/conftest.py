@@ -75,6 +75,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items.sort(key=lambda item: weights[_group(item)], reverse=True)
 
 
+def pytest_collection_finish() -> None:
+    """Modules and collected tests stay until the end, so the garbage collector need not scan them again and again."""
+    gc.freeze()
+
+
 def _group(item: pytest.Item) -> str:
     """Return the xdist_group of a test, whose tests run one after the other, or the test's id if it has none."""
     mark = item.get_closest_marker("xdist_group")

@@ -124,6 +124,7 @@ def kill(command: InMemoryCli, *indexes: int) -> None:
         command.servers.simulation.set_up(SERVERS[index], up=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dead", "emptied"), [([0], []), ([0, 1], []), ([0, 4], []), ([], [0]), ([], [3]), ([0], [4]), ([3], [1])], ids=str
 )

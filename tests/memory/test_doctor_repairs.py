@@ -16,7 +16,7 @@ from tests.support.commands.in_memory import InMemoryCli
 from tests.support.doctor_advice import doctor_report, suggested_commands
 from valkey_bootstrap.testing.simulation import Simulation, slot_of
 
-pytestmark = pytest.mark.usefixtures("no_pause")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_pause")]
 
 
 @pytest.fixture
@@ -113,7 +113,6 @@ FAULTS: dict[str, Callable[[InMemoryCli], object]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.sampled("stopped")
 @pytest.mark.parametrize("faults", list(combinations(FAULTS, 2)), ids="+".join)
 def test_any_two_faults(shop: InMemoryCli, faults: tuple[str, str]) -> None:

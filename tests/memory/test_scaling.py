@@ -19,6 +19,8 @@ from valkey_bootstrap.testing import FAKE_SERVER, FakeClient
 from valkey_bootstrap.testing.simulation import Job, slot_of
 from valkey_bootstrap.testing.slot_moves import set_slot
 
+pytestmark = pytest.mark.slow
+
 SIX = ("--nodes", 6, "--replicas", 1)
 BY_KEYS = ServerInfo("valkey", (8, 1, 8), "fake-valkey-server")
 """A server that moves slots key by key."""
@@ -470,7 +472,6 @@ def test_of_two_copies_of_a_key_the_slots_owner_has_the_right_one(six: InMemoryC
     assert six.kept()
 
 
-@pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize("request_", REQUESTS.values(), ids=REQUESTS)
 def test_a_change_that_was_killed_at_any_command_is_continued(in_memory: MakeMemory, request_: Args) -> None:

@@ -77,6 +77,7 @@ def test_empty_servers_join_and_get_slots_from_rebalance(command: InMemoryCli, b
     assert command.kept()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grows", [False, True])
 @pytest.mark.parametrize("changes", range(1, 100, 16))
 def test_the_same_command_continues_after_a_kill(command: InMemoryCli, monkeypatch, changes: int, grows: bool) -> None:

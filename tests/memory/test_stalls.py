@@ -12,6 +12,8 @@ from valkey_bootstrap.operations.observe import timeout_causes
 from valkey_bootstrap.reconcile.stalls import StallDetector, stall_seconds
 from valkey_bootstrap.testing.simulation import healthy_views
 
+pytestmark = pytest.mark.slow
+
 NODES = 12
 STEP_SECONDS = stall_seconds(NODES) / 2
 

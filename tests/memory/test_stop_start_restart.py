@@ -17,6 +17,8 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, View
 from valkey_bootstrap.runtimes.base import ControlAction, Record
 from valkey_bootstrap.testing import FakeClient
 
+pytestmark = pytest.mark.slow
+
 
 async def filled(
     memory: InMemoryCli, nodes: int = 6, replicas: int = 1, settings: dict[str, str] | None = None

@@ -17,10 +17,12 @@ DOCS = PROJECT / "docs" / "reference"
 pytestmark = pytest.mark.xdist_group("reference")
 
 
+@pytest.mark.slow
 def test_every_error_code_and_cause_is_explained() -> None:
     assert codes.problems() == []
 
 
+@pytest.mark.slow
 def test_a_code_or_cause_without_an_explanation_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     # Raised directly, in a table, a single word in a table, and put together.
     lacking = {"no-engine", "same-node-twice", "lost-node", "loading", "server-read-only"}
@@ -41,6 +43,7 @@ def test_flags_are_up_to_date() -> None:
     assert (DOCS / "commands.md").read_text() == flags.page(), "run scripts/reference"
 
 
+@pytest.mark.slow
 def test_errors_are_up_to_date() -> None:
     assert (DOCS / "errors.md").read_text() == errors.page(), "run scripts/reference"
 

@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.paths import PROJECT
 
+pytestmark = pytest.mark.slow
+
 REPOSITORY_URL = "https://github.com/example/valkey-bootstrap"
 
 

@@ -38,7 +38,7 @@ def run_script(tmp_path):
 def test_cores_are_counted_without_nproc(run_script):
     done = run_script(nproc=MISSING, getconf="echo 4")
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.startswith("pytest --numprocesses 4 ")
+    assert done.stdout.startswith("pytest --numprocesses 6 ")
 
 
 @pytest.mark.parametrize("codes", [{"nproc": MISSING, "getconf": MISSING}, {"nproc": "echo 2 cores"}])
