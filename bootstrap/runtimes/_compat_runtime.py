@@ -45,5 +45,6 @@ class _LegacyRuntime:
 
 
 def _implements(runtime: Runtime, name: str) -> bool:
+    method = getattr(runtime, name, None)
     # An explicit subclass of the protocol inherits its empty methods.
-    return hasattr(runtime, name) and getattr(type(runtime), name, None) is not getattr(Runtime, name)
+    return method is not None and getattr(method, "__func__", None) is not getattr(Runtime, name)

@@ -114,10 +114,21 @@ def old_runtime(fake, *more, base=object):
     return type("OldRuntime", (base,), {name: getattr(fake, name) for name in (*RUNTIME_OF_A099FA3, *more)})()
 
 
+class Forwarding:
+    def __init__(self, runtime):
+        self.runtime = runtime
+
+    def __getattr__(self, name):
+        return getattr(self.runtime, name)
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
 @pytest.mark.parametrize("base", [object, Runtime])
-async def test_a_runtime_of_a099fa3_creates_and_restarts_a_cluster(base):
+async def test_a_runtime_of_a099fa3_creates_and_restarts_a_cluster(base, wrapped):
     servers = FakeServers()
     runtime = old_runtime(FakeRuntime(servers), base=base)
+    if wrapped:
+        runtime = Forwarding(runtime)
     assert (await create(ClusterSpec(), Access(servers.connector), runtime=runtime)).made
     await runtime.control("valkey", "valkey4", "stop")
     assert not (await create(ClusterSpec(), Access(servers.connector), runtime=runtime)).made
