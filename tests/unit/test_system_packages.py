@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.paths import PROJECT
 
-TOOLS = "bash cat chmod comm dirname env find fold getconf ln mkdir mv rm sed sort xargs echo"
+TOOLS = "bash cat chmod comm dirname env find fold getconf ln mkdir mv rm sed sort tty xargs echo"
 
 APT_GET = """
 case "$*" in *install*) ;; *) exit ;; esac
@@ -61,7 +61,8 @@ def run_at_terminal(machine, typed):
     outer, inner = pty.openpty()
     with os.fdopen(outer, "r+b", buffering=0) as screen, os.fdopen(inner, "r+b", buffering=0) as terminal:
         screen.write(typed.encode())
-        run_tests(machine, terminal)
+        with os.fdopen(os.open(os.ttyname(inner), os.O_RDONLY | os.O_NOCTTY)) as keyboard:  # as with `</dev/tty`
+            run_tests(machine, keyboard)
         terminal.write(b"END")
         shown = b""
         while not shown.endswith(b"END"):

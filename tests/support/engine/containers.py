@@ -70,7 +70,10 @@ def ready_engine() -> docker.DockerClient:
     """The machine's container engine."""
     client = _connect()
     if client is None:
-        skip_or_fail("docker", "no access to Docker: start it, and join the group `docker`")
+        endpoint = os.environ.get("DOCKER_HOST", "/var/run/docker.sock").removeprefix("unix://")
+        if os.access(endpoint, os.F_OK) and not os.access(endpoint, os.W_OK):
+            skip_or_fail("docker", "no permission to use Docker: join the group `docker`")
+        skip_or_fail("docker", "Docker is not running: as root, scripts/engine installs and starts it")
     return client
 
 
