@@ -80,6 +80,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    from tests.support.prerequisites import require_root  # after `register_assert_rewrite`
+
+    if item.get_closest_marker("root"):
+        require_root()
+
+
 def _group(item: pytest.Item) -> str:
     """Return the xdist_group of a test, whose tests run one after the other, or the test's id if it has none."""
     mark = item.get_closest_marker("xdist_group")
