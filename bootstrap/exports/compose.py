@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from valkey_bootstrap.errors import UsageError
@@ -31,20 +31,23 @@ def render_compose_file(spec: ClusterSpec, audience: Audience = "host", *, per_n
     """
     if per_node and not spec.discovery.has_slots:
         raise UsageError(f"--per-node is only for clusters, not for --mode {spec.mode}", code="only-for-clusters")
-    settings = {key: value for key, value in spec.settings.items() if not _omission_reason(key, value)}
-    spec = replace(spec, settings=settings)
+    spec = replace(spec, settings=_exportable(spec.settings), sentinel_settings=_exportable(spec.sentinel_settings))
     render = _render_per_node if per_node else _render_single_container
     return "\n".join([*render(spec, audience), ""])
 
 
 def compose_warnings(spec: ClusterSpec) -> Iterator[str]:
     """Yield a warning for each setting that the file does not contain."""
-    for key, value in spec.settings.items():
+    for key, value in (*spec.settings.items(), *spec.sentinel_settings.items()):
         reason = _omission_reason(key, value)
         if reason:
             yield f"the file omits {key}: {reason}"
     if spec.modules:
         yield "the file omits loadmodule: a module must be in the image"
+
+
+def _exportable(settings: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in settings.items() if not _omission_reason(key, value)}
 
 
 def _omission_reason(key: str, value: str) -> str:

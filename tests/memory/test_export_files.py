@@ -49,3 +49,11 @@ def test_only_local_processes_share_a_socket(command):
     done = command("export", "--format", "kubernetes", *socket)
     assert "unixsocket /data/socket" in done.stdout
     assert "only valkey0 listens" not in done.stderr
+
+
+def test_a_compose_file_omits_the_secrets_of_sentinels(command):
+    settings = ("--sentinel-set", "tls-key-file-pass=hunter2", "--sentinel-set", "parallel-syncs=2")
+    done = command("export", "--format", "compose", "--mode", "sentinel", *settings)
+    assert "--sentinel-set=parallel-syncs=2" in done.stdout
+    assert "hunter2" not in done.stdout + done.stderr
+    assert "omits tls-key-file-pass: it is a secret" in done.stderr
