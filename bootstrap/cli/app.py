@@ -97,7 +97,7 @@ _EPILOG = """\
 Flags without a command imply `create`. `ls` is short for `list`, `rm` for `delete`, and `top` for `status --watch`.
 
 CLUSTER is the name of a cluster, or the HOST:PORT or URL of one of its nodes. You can usually omit it if there is
-only one cluster.
+only one cluster, or if pyproject.toml names it.
 
 NODE is a node's name (valkey3), its index (3), a prefix of its ID, or its HOST:PORT.
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -22,6 +23,7 @@ import click
 from valkey_bootstrap.cli import options, render, signals, style
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import log_events, make_progress, show_warning
+from valkey_bootstrap.config.project import find_named_project
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.exports.environment import hosts_line
@@ -145,9 +147,11 @@ class ClusterCliContext(CliContext):
     Args:
         nodes: every NODE on the command line. A node's full name or address identifies its cluster.
         for_one_node: see `ClusterQuery`.
+        only_displays: whether the command neither changes the cluster nor directs clients to it. If the project has no
+            cluster, such a command falls back to one from elsewhere.
     """
 
-    def __init__(self, flags: dict[str, Any], *nodes: str, for_one_node: str = "") -> None:
+    def __init__(self, flags: dict[str, Any], *nodes: str, for_one_node: str = "", only_displays: bool = False) -> None:
         super().__init__(flags)
         clusters, default = pop_clusters(flags)
         clusters = tuple(address for arg in clusters for address in split_addresses(arg))
@@ -155,7 +159,11 @@ class ClusterCliContext(CliContext):
             reject_multiple_clusters(clusters)
         addresses = tuple(map(url_to_address, clusters))
         node_refs = tuple(map(url_to_address, nodes))
-        self.query = ClusterQuery(addresses, node_refs, url_to_address(default), raw_args(), for_one_node)
+        query = ClusterQuery(addresses, node_refs, url_to_address(default), raw_args(), for_one_node)
+        self.query = with_project(query, self.output)
+        self._is_named = bool(clusters or default)
+        self._only_displays = only_displays
+        self._fallback_name = ""  # the last one that was reported; `wait` looks up its cluster repeatedly
         self.urls = [ref for ref in (*(clusters or [default]), *nodes) if is_url(ref)]
         # A command without credential flags rejects external servers without connecting to them.
         self._only_managed = "password_file" not in flags
@@ -165,7 +173,7 @@ class ClusterCliContext(CliContext):
         self._location_flags = {name: flags[name] for name in ("runtime", "state_root")}
         self._runtime, self._state_root = pop_location(flags, self.query)
         self._external_seeds: tuple[str, ...] = ()
-        self._warn_on_other_cluster = not (clusters or default)
+        self._warn_on_other_cluster = not self._is_named
 
     def run_disruptive(self, work: Callable[[Cluster], Awaitable[T]]) -> T:
         """Call `run_on_cluster`. Under `run`, warn about any cluster but its own, even an explicitly named one."""
@@ -225,19 +233,38 @@ class ClusterCliContext(CliContext):
         return deployment
 
     async def _find_target(self) -> ListedCluster | tuple[str, ...]:
-        """Find the cluster. If the command line leaves open which one is meant, take that of the enclosing `run`."""
+        """Find the cluster, or else the fallback for a command line that names none."""
+        try:
+            return await self._look_up(self.query)
+        except UsageError as error:
+            if self._is_named or error.code not in ("which-cluster", "no-such-cluster"):
+                raise
+            run_info = current_run_cluster()
+            if run_info is not None:
+                self.query = replace(self.query, clusters=(run_info.name,))
+                self._runtime, self._state_root = pop_location(dict(self._location_flags), self.query)
+                return await self._look_up(self.query)
+            if self.query.project and self._only_displays and error.code == "no-such-cluster":
+                return await self._find_outside_project(error)
+            raise
+
+    async def _find_outside_project(self, project_error: UsageError) -> ListedCluster | tuple[str, ...]:
+        try:
+            target = await self._look_up(replace(self.query, project=None))
+        except UsageError as error:
+            if error.code == "no-such-cluster":
+                raise project_error from None
+            raise
+        if not isinstance(target, tuple) and target.record.name != self._fallback_name:
+            self._fallback_name = target.record.name
+            message = f'this project has no cluster: showing "{self._fallback_name}", which does not belong to it'
+            Reporter(self._fallback_name, self.progress).emit("note.made", message=message, important=True)
+        return target
+
+    async def _look_up(self, query: ClusterQuery) -> ListedCluster | tuple[str, ...]:
         from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds
 
-        try:
-            return await find_cluster_or_seeds(self.query, self._runtime, state_root=self._state_root)
-        except UsageError as error:
-            run_info = current_run_cluster()
-            is_named = self.query.clusters or self.query.default
-            if run_info is None or is_named or error.code not in ("which-cluster", "no-such-cluster"):
-                raise
-        self.query = replace(self.query, clusters=(run_info.name,))
-        self._runtime, self._state_root = pop_location(dict(self._location_flags), self.query)
-        return await find_cluster_or_seeds(self.query, self._runtime, state_root=self._state_root)
+        return await find_cluster_or_seeds(query, self._runtime, state_root=self._state_root)
 
     def _warn_if_not_run_cluster(self, deployment: Deployment) -> None:
         """Warn if this is not the cluster of the enclosing `run`, since the tests it started would not notice."""
@@ -246,6 +273,17 @@ class ClusterCliContext(CliContext):
             self._warn_on_other_cluster = False
             message = f'"{deployment.name}" is not the `run` cluster; to target that one, use -c {run_info.name}'
             self.reporter(deployment).warn(message)
+
+
+def with_project(query: ClusterQuery, output: OutputOptions) -> ClusterQuery:
+    """Restrict a query that names no cluster to the current project, if any. An enclosing `run` takes precedence."""
+    if query.clusters or query.default:
+        return query
+    project = find_named_project(partial(show_warning, output))
+    run_info = current_run_cluster()
+    if project and run_info:
+        return replace(query, default=run_info.name)
+    return replace(query, project=project)
 
 
 def pop_location(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKind, str | None]:

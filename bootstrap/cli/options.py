@@ -318,7 +318,9 @@ def _completion_records(context: click.Context) -> Sequence[Record]:
     return ()
 
 
-_CLUSTER_HELP = "Name of the cluster, or the HOST:PORT or URL of one of its nodes.  [default: the only cluster]"
+_CLUSTER_HELP = (
+    "Name of the cluster, or the HOST:PORT or URL of one of its nodes.  [default: the project's or the only cluster]"
+)
 
 
 def cluster_option(function: F, help_text: str = _CLUSTER_HELP) -> F:

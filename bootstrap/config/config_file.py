@@ -11,6 +11,8 @@ from typing import Any
 
 from valkey_bootstrap.config.input_files import read_config
 from valkey_bootstrap.errors import Problem, SpecError, UsageError
+from valkey_bootstrap.planning.field_values import is_cluster_name
+from valkey_bootstrap.planning.server_config import has_shared_socket_path
 from valkey_bootstrap.planning.spec import CONTAINER_FIELDS, ClusterSpec
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, expand_primaries, parse_spec
 from valkey_bootstrap.planning.text import listing
@@ -87,8 +89,13 @@ class ConfigFile:
         return replace(self, fields={name: value for name, value in self.fields.items() if name not in names})
 
     def for_another_cluster(self) -> ConfigFile:
-        """Return a copy without the name and the ports, for a cluster that runs beside the one described."""
-        return self.without("name", *(name for name in _PORT_FIELDS if self.fields.get(name) != "auto"))
+        """Return a copy without the name, the ports and an absolute socket path, which two clusters cannot share."""
+        copy = self.without("name", *(name for name in _PORT_FIELDS if self.fields.get(name) != "auto"))
+        settings = copy.fields.get("settings")
+        if not isinstance(settings, Mapping):
+            return copy
+        kept = {key: value for key, value in settings.items() if not has_shared_socket_path({key.lower(): str(value)})}
+        return replace(copy, fields={**copy.fields, "settings": kept})
 
     def for_runtime(self, runtime: str | None) -> ConfigFile:
         """Return a copy that drops the fields of the other runtime with a warning."""
@@ -144,6 +151,15 @@ class ConfigFile:
         ignored = INPUT_FIELDS - {"name", "runtime"}
         with self.locating_problems():
             return parse_spec({name: value for name, value in self.fields.items() if name not in ignored})
+
+
+def read_project_name(file: Path) -> str | None:
+    """Return the `name` in the table of a ``pyproject.toml``. Raises `UsageError` if it is unreadable or invalid."""
+    document, _ = read_config(file)
+    name = _project_table(file, document).get("name")
+    if name is None or (isinstance(name, str) and is_cluster_name(name)):
+        return name
+    raise UsageError(f"`name` in `{file}` is not a valid cluster name", code="bad-config")
 
 
 def _project_table(file: Path, document: Mapping[str, Any]) -> dict[str, Any]:

@@ -82,7 +82,9 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
 
     try:
         fields = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+    except RecursionError as error:
+        raise UsageError(f"`{file}` is nested too deeply", code="bad-config") from error
+    except ValueError as error:
         first_line = next((line for _, line in _numbered_lines(text)), "")
         if _SERVER_SETTING.match(first_line):
             return _parse_server_config(file, text)

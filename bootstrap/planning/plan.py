@@ -221,6 +221,7 @@ class Plan:
         base_port: the first data port of the block that the cluster was created with, 0 for external servers.
         underway: the unfinished change that has this plan as its goal, None if the cluster is not being changed.
         sources: the full names of a new cluster's seed data sources. None keeps the recorded ones.
+        working_directory: the directory to record for a new cluster; see `Record`.
     """
 
     spec: ClusterSpec
@@ -238,6 +239,7 @@ class Plan:
     base_port: int = 0
     underway: UnfinishedChange | None = None
     sources: tuple[str, ...] | None = field(default=None, repr=False, compare=False)
+    working_directory: str = field(default="", repr=False, compare=False)
 
     @property
     def name(self) -> str:

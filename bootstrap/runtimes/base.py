@@ -74,6 +74,7 @@ class Record:
         sources: the full names of the sources that the cluster was created from, or None if an older version wrote the
             record and they are unknown.
         allow_eviction: see `ClusterSpec`. It is stored outside `spec`, where older versions would reject it.
+        working_directory: where the cluster was created, which determines its project. "" if that is unknown.
     """
 
     name: str
@@ -98,6 +99,7 @@ class Record:
     programs: Mapping[str, ServerInfo] = field(default_factory=dict, repr=False, compare=False)
     sources: tuple[str, ...] | None = field(default=None, repr=False)
     allow_eviction: bool = field(default=False, repr=False)
+    working_directory: str = field(default="", repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "running", NodeNames(self.running))

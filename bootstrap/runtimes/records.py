@@ -202,6 +202,7 @@ def dump_record(plan: Plan, *, created_at: str, owner: dict[str, Any], state: St
         state=state or StoredState(),
         sources=plan.sources,
         allow_eviction=plan.spec.allow_eviction,
+        working_directory=plan.working_directory,
     )
     return record_to_json(record)
 
@@ -214,6 +215,7 @@ def dump_amended_record(plan: Plan, existing: Record) -> str:
         plan = replace(plan, server=existing.program)
     if plan.sources is None:
         plan = replace(plan, sources=existing.sources)
+    plan = replace(plan, working_directory=existing.working_directory)
     return dump_record(plan, created_at=existing.created_at, owner=owner, state=existing.state)
 
 
@@ -263,6 +265,8 @@ def record_to_json(record: Record) -> str:
         document["sources"] = record.sources
     if record.allow_eviction:
         document["allow_eviction"] = True
+    if record.working_directory:
+        document["working_directory"] = record.working_directory
     if record.state != StoredState():
         document["state"] = state_document(record.state)
     return json.dumps(document, indent=2) + "\n"
@@ -334,6 +338,8 @@ def _parse_record(document: Mapping[str, Any], runtime: str, directory: str) -> 
         check_types(underway, _UNDERWAY_SCHEMA, "underway")
     modules = document["server"].get("modules", [])
     check_types(modules, [str], "modules")
+    working_directory = document.get("working_directory", "")
+    check_types(working_directory, str, "working_directory")
     return Record(
         name=document["name"],
         runtime=runtime,
@@ -352,6 +358,7 @@ def _parse_record(document: Mapping[str, Any], runtime: str, directory: str) -> 
         state=load_state(document["state"]) if "state" in document else StoredState(),
         sources=_parse_sources(document.get("sources")),
         allow_eviction=document.get("allow_eviction") is True,
+        working_directory=working_directory,
     )
 
 

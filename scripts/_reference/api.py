@@ -43,8 +43,10 @@ INTERNAL_MEMBERS = {
     # Class -> the members that only other modules of the package need.
     "ClusterSpec": "discovery",
     "Credentials": "flags cli_variable password_in_shell cli_flags",
-    "Plan": "underway layout",
-    "Record": "program program_of programs kept discovery upgrading with_files blank state underway empty",
+    "Plan": "underway layout working_directory",
+    "Record": (
+        "program program_of programs kept discovery upgrading with_files blank state underway empty working_directory"
+    ),
     "ClientAccess": "discovery files",
     "Status": "discovery",
     "Finding": "mend needs turn",

@@ -6,7 +6,7 @@ import os
 import pytest
 
 import valkey_bootstrap
-from tests.support.prerequisites import require_root
+from valkey_bootstrap import blocking
 
 TABLE = '[tool.valkey-bootstrap]\nname = "shop"\nprimaries = 2\nbase-port = 7100\n'
 
@@ -85,7 +85,6 @@ def test_a_broken_table_is_an_error_that_names_the_file(command, project, text):
 
 @pytest.mark.root
 def test_a_file_of_another_user_is_ignored(command, project):
-    require_root()
     os.chown(project, 12345, -1)
     assert planned(command) == DEFAULT
     assert "is owned by another user" in command("--dry-run").stderr
@@ -100,3 +99,11 @@ def test_insecure_needs_an_explicit_config(command, project):
 def test_run_takes_the_url_variable_from_the_table(command, project):
     project.write_text(TABLE + 'url-env = "CACHE_URL"\n')
     assert command("run", "sh", "-c", 'test "$CACHE_URL" = "$VALKEY_URL"').returncode == 0
+
+
+@pytest.mark.parametrize(("path", "kept"), [("/run/shop.sock", {}), ("shop.sock", {"unixsocket": "shop.sock"})])
+def test_another_cluster_does_not_take_an_absolute_socket_path(command, project, path, kept):
+    project.write_text(TABLE + f'settings = {{ unixsocket = "{path}", hz = 20 }}\n')
+    command.ok("create", "other")
+    [record] = blocking.clusters(runtime="process")
+    assert record.spec["settings"] == {"hz": "20", **kept}

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options, style
-from valkey_bootstrap.cli.context import CliContext, pop_clusters, pop_location, raw_args
+from valkey_bootstrap.cli.context import CliContext, pop_clusters, pop_location, raw_args, with_project
 from valkey_bootstrap.cli.signals import print_error
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import BootstrapError, UsageError
@@ -34,7 +34,7 @@ from valkey_bootstrap.runtimes.base import Record
 def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     """Delete clusters with their servers, data and logs. The command does not ask for confirmation.
 
-    Without a name, it deletes the only cluster.
+    Without a name, it deletes the only cluster. If pyproject.toml names a cluster, only the project's clusters count.
 
     Deleting a cluster that does not exist is not an error, unless the name looks like a typo.
     """
@@ -44,14 +44,16 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     default = url_to_address(default)
     if sum((bool(clusters), all_, orphans)) > 1:
         raise UsageError("a cluster name, --all and --orphans cannot be combined", hint="pass only one of them")
+    queries = [ClusterQuery((cluster,), argv=raw_args(), node_command="remove-node") for cluster in clusters]
+    if not (clusters or all_ or orphans):
+        queries = [with_project(ClusterQuery(default=default, argv=raw_args()), ctx.output)]
     # Several names are all looked up in the regular runtime and state root, even under `run`.
-    runtime, state_root = pop_location(flags, ClusterQuery(clusters if len(clusters) == 1 else ()))
+    runtime, state_root = pop_location(flags, queries[0] if len(queries) == 1 else ClusterQuery())
     deleter = _ClusterDeleter(runtime, state_root, dry_run=dry_run)
-    if all_ or orphans:
-        ctx.run(lambda: deleter.delete_all(only_orphans=orphans))
+    if queries:
+        ctx.run(lambda: deleter.delete_matching(queries))
     else:
-        queries = [ClusterQuery((cluster,), argv=raw_args(), node_command="remove-node") for cluster in clusters]
-        ctx.run(lambda: deleter.delete_matching(queries or [ClusterQuery(default=default, argv=raw_args())]))
+        ctx.run(lambda: deleter.delete_all(only_orphans=orphans))
     notes = deleter.notes
     if not (deleter.deleted or deleter.would_delete or notes or deleter.errors):
         notes = ["There is nothing to delete"]

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 def logs(follow: bool, tail: int | None, export: str | None, **flags: Any) -> None:
     """Print node logs, by default for all nodes. With several nodes, each line starts with the node name."""
     nodes = [node for node in pop_optional_nodes(flags) if node]
-    ctx = ClusterCliContext(flags, *nodes)
+    ctx = ClusterCliContext(flags, *nodes, only_displays=True)
 
     async def work(deployment: Deployment) -> None:
         if export is None:

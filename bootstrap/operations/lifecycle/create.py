@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
 
-from valkey_bootstrap.concurrency import run_shielded
+from valkey_bootstrap.concurrency import in_thread, run_shielded
 from valkey_bootstrap.errors import Conflict, PortTaken, Taken
 from valkey_bootstrap.events import LEGACY_READY_FIELDS, Observer, Reporter
 from valkey_bootstrap.operations.context import DEFAULT_TIMEOUT, Deadline, ManagedContext, OperationContext
@@ -266,6 +267,8 @@ class _ClusterCreator:
         values = SecretValues.from_files(old_secrets.files)
         spec = values.conceal_spec(self.spec, record.spec if record else None)
         plan = await plan_for_site(spec, self.runtime, record, explicit_fields=options.given, busy=busy_ports)
+        if record is None:
+            plan = replace(plan, working_directory=await in_thread(_working_directory))
         if fresh:
             plan = replace(plan, sources=await self._source_names())
         if spec.allow_eviction:
@@ -423,6 +426,13 @@ class _ClusterCreator:
             unprotected=unprotected,
             unresolved=str(stale_host or ""),
         )
+
+
+def _working_directory() -> str:
+    try:
+        return str(Path.cwd())
+    except OSError:
+        return ""  # it was deleted
 
 
 def _are_user_specified(ports: Collection[int], spec: ClusterSpec) -> bool:

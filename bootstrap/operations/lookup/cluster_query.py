@@ -7,7 +7,7 @@ HOST:PORT. A full name or an address also identifies the node's cluster.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from valkey_bootstrap.errors import UsageError
@@ -25,16 +25,30 @@ OPTIONAL_NODE_COMMANDS = {
 
 
 @dataclass(frozen=True, slots=True)
+class Project:
+    """A project whose ``pyproject.toml`` names its cluster. Clusters that were created in it also belong to it.
+
+    Args:
+        contains: returns whether a directory is part of the project. It reads files.
+    """
+
+    cluster_name: str
+    contains: Callable[[str], bool]
+
+
+@dataclass(frozen=True, slots=True)
 class KnownCluster:
     """A cluster that this tool created.
 
     Args:
         addresses: the ``host:port`` addresses of its nodes. Empty if none of its servers is running, since other
             servers may have taken the ports.
+        in_project: whether it belongs to the project of the query.
     """
 
     name: str
     addresses: frozenset[str] = frozenset()
+    in_project: bool = False
 
     def has_node(self, node: str) -> bool:
         """Return whether `node` is the address or full name of a node. Names match with any index."""
@@ -52,6 +66,7 @@ class ClusterQuery:
         argv: the command line without the program name, which hints repeat with a correction. Empty for API calls.
         node_command: the single-node equivalent of the command, for hints: ``remove-node`` for ``delete``; "" if there
             is none.
+        project: the project in which the command runs. It applies if nothing else identifies a cluster.
     """
 
     clusters: tuple[str, ...] = ()
@@ -59,6 +74,7 @@ class ClusterQuery:
     default: str = ""
     argv: tuple[str, ...] = field(default=(), repr=False)
     node_command: str = ""
+    project: Project | None = None
 
     @property
     def name(self) -> str:
@@ -140,15 +156,16 @@ def choose_cluster(
     if query.default:
         return choose_cluster(replace(query, clusters=split_addresses(query.default), nodes=()), known)
 
-    # Case 6: there is only one cluster.
-    if len(names) == 1 and complete:
-        return names[0]
-    if not names:
+    # Case 6: there is only one cluster. Inside a project, only its own clusters count.
+    candidates = list(dict.fromkeys(cluster.name for cluster in known if cluster.in_project or not query.project))
+    if len(candidates) == 1 and complete:
+        return candidates[0]
+    if not candidates:
         raise no_cluster_error(query, known)
     misplaced_name = next((arg for arg in query.argv[1:] if arg in names), "")
     if misplaced_name:
         raise misplaced_cluster_error(query.argv, misplaced_name)
-    raise _ambiguous_cluster_error(query.argv, names)
+    raise _ambiguous_cluster_error(query.argv, candidates)
 
 
 def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: bool) -> UsageError:
@@ -171,10 +188,20 @@ def _ambiguous_cluster_error(argv: Sequence[str], names: Sequence[str]) -> Usage
 
 def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:
     """Return the error for an unknown cluster name. Without a name, it reports that no cluster exists."""
+    if query.project and not query.name:
+        return _no_project_cluster_error(query.project, known)
     message = "there is no cluster"
     if query.name:
         message += f' "{query.name}"'
     return UsageError(message, code="no-such-cluster", hint=_no_cluster_hint(query, known))
+
+
+def _no_project_cluster_error(project: Project, known: Sequence[KnownCluster]) -> UsageError:
+    hint = "create it: `valkey-bootstrap create`; or select another cluster with -c NAME"
+    if known:
+        hint += f" (existing clusters: {listing([cluster.name for cluster in known])})"
+    message = f'this project has no cluster: "{project.cluster_name}" does not exist'
+    return UsageError(message, code="no-such-cluster", hint=hint)
 
 
 def _no_cluster_hint(query: ClusterQuery, known: Sequence[KnownCluster]) -> str:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, KnownCluster, choose_cluster
+from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, KnownCluster, Project, choose_cluster
 from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
 from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.operations.security.protection import open_deployment
@@ -47,7 +48,10 @@ async def find_cluster_or_seeds(
             # The addresses alone are enough to reach external servers.
             return query.clusters
         raise
-    known = [known_cluster(listed.record) for listed in inventory.clusters]
+    known = [
+        known_cluster(listed.record, in_project=await _belongs_to(query.project, listed.record))
+        for listed in inventory.clusters
+    ]
     try:
         chosen = choose_cluster(query, known, complete=not inventory.errors)
     except UsageError as error:
@@ -66,13 +70,20 @@ async def find_cluster_or_seeds(
     return cluster
 
 
+async def _belongs_to(project: Project | None, record: Record) -> bool:
+    if project is None:
+        return False
+    return record.name == project.cluster_name or await in_thread(project.contains, record.working_directory)
+
+
 def _raise_if_engine_failed(
     error: UsageError, failures: Sequence[RuntimeUnavailable], known: Sequence[KnownCluster]
 ) -> None:
     """Raise an engine failure in preference to `error`, since that engine may be running the cluster."""
     if error.code == "which-cluster" and known:
+        example = next((cluster for cluster in known if cluster.in_project), known[0])
         for failure in failures:
-            failure.cli_hint = f"specify the cluster, for example `-c {known[0].name}`; or {failure.cli_hint}"
+            failure.cli_hint = f"specify the cluster, for example `-c {example.name}`; or {failure.cli_hint}"
     raise_engine_error(failures)
 
 
@@ -136,11 +147,10 @@ async def _is_any_port_open(addresses: Sequence[str]) -> bool:
     return False
 
 
-def known_cluster(record: Record) -> KnownCluster:
+def known_cluster(record: Record, *, in_project: bool = False) -> KnownCluster:
     """Return the name and the addresses by which a command line can refer to a recorded cluster."""
-    if not record.running:
-        return KnownCluster(record.name)
-    return KnownCluster(record.name, _address_aliases(record))
+    addresses = _address_aliases(record) if record.running else frozenset()
+    return KnownCluster(record.name, addresses, in_project)
 
 
 def _address_aliases(record: Record) -> frozenset[str]:

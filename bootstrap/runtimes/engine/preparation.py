@@ -38,13 +38,12 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
     symbols = _resolve_symbols(images, plan)
     if existing is None:
         created_at = datetime.now(UTC).isoformat()
-        sources = plan.sources
+        recorded = fill_symbols(plan, symbols)
         for record in list_records(api, plan.name):
             # Only the network was removed. The cluster predates this process.
             created_at = record.created_at
             owner = None
-            sources = record.sources
-        recorded = replace(fill_symbols(plan, symbols), sources=sources)
+            recorded = replace(recorded, sources=record.sources, working_directory=record.working_directory)
         with engine_errors(f"create the network {plan.network.name}"):
             _create_network(api, plan.network, recorded, created_at, owner)
     return symbols
