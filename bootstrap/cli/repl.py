@@ -19,12 +19,12 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.replies import format_reply
 from valkey_bootstrap.cli.signals import print_error
-from valkey_bootstrap.errors import BootstrapError, UsageError
-from valkey_bootstrap.operations.connect.routing import match_command
+from valkey_bootstrap.errors import BootstrapError, NodeFailed, UsageError
+from valkey_bootstrap.operations.connect.routing import has_failed, match_command
 from valkey_bootstrap.operations.connect.session import Session, SessionOptions, open_session
 from valkey_bootstrap.planning.quoting import split_args
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import Reply, ServerError
+from valkey_bootstrap.reconcile.nodes import Reply
 
 _HELP = """\
 Type a server command, such as `SET greeting "hello world"` or `KEYS *`. `COMMAND DOCS SET` describes one.
@@ -40,7 +40,7 @@ class ReplyPrinter:
         self._raw = raw
 
     def show_reply(self, command: Sequence[bytes], reply: Reply) -> None:
-        if isinstance(reply, ServerError):
+        if has_failed(command, reply):
             self.failed = True
         sys.stdout.buffer.write(format_reply(command, reply, raw=self._raw))
         sys.stdout.buffer.flush()
@@ -63,6 +63,9 @@ def run_session(deployment: Deployment, options: SessionOptions, printer: ReplyP
         else:
             for line in _piped_commands():
                 _execute(portal, session, line)
+            if session.in_transaction:
+                message = "the input ended inside `MULTI`, so the transaction was discarded"
+                raise NodeFailed(message, code="open-transaction", hint="end it with EXEC")
     return not printer.failed
 
 

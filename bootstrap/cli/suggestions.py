@@ -44,6 +44,17 @@ _CLIENT_FLAG_HINTS: Mapping[str, str] = {
 }
 
 
+class ClientCommand(click.Command):
+    """A command that replaces valkey-cli in scripts. There, ``-h HOST`` must not print the help and exit with 0."""
+
+    def get_help(self, ctx: click.Context) -> str:
+        args = ctx.obj or ()
+        if any(arg == "-h" and not next_arg.startswith("-") for arg, next_arg in pairwise(args)):
+            hint = "replace -h HOST -p PORT with -c HOST:PORT"
+            raise UsageError(f"`{self.name}` has no flag for the host: -h shows its help", hint=hint)
+        return super().get_help(ctx)
+
+
 def explain_click_error(error: click.ClickException, argv: Sequence[str], commands: Collection[str]) -> UsageError:
     """Convert a click parsing error into a `UsageError` with a hint."""
     order_error = misplaced_command_error(argv, commands)

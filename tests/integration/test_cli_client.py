@@ -6,6 +6,7 @@ import select
 import signal
 import subprocess
 from contextlib import closing, contextmanager
+from itertools import pairwise
 
 import pytest
 
@@ -211,3 +212,57 @@ def test_flushall_empties_nothing_if_a_primary_is_down(processes):
     processes.ok("stop", "--node", 1)
     assert processes("cli", "FLUSHALL").returncode == 5
     assert processes.ok("cli", "--node", 0, "DBSIZE") == "1\n"
+
+
+@contextmanager
+def forbidding(port, name):
+    ask(port, "ACL", "SETUSER", "default", f"-{name}")
+    try:
+        yield
+    finally:
+        ask(port, "ACL", "SETUSER", "default", "+@all")
+
+
+@pytest.mark.parametrize("primary", [0, 1])
+def test_the_error_of_any_primary_fails_flushall(shop, primary):
+    with forbidding(shop.ports()[primary], "flushall"):
+        result = shop("cli", "FLUSHALL")
+    assert (result.returncode, result.stdout.split()[0]) == (5, "NOPERM")
+
+
+@pytest.mark.parametrize(
+    ("script", "code"),
+    [
+        (b"MULTI\nSET a x\n", 5),
+        (b"MULTI\nSET a x\nINCR a\nEXEC\n", 5),
+        (b"MULTI\nSET a 1\nINCR a\nEXEC\nMULTI\nDISCARD\n", 0),
+    ],
+)
+def test_an_unfinished_or_failed_transaction_fails_a_script(shop, script, code):
+    assert pipe(shop, script).returncode == code
+
+
+def test_wait_goes_to_the_node_of_the_last_write(processes):
+    processes.ok("--nodes", 3, "--replicas", 0)
+    processes.ok("add-node", "--replica-of", 0)  # `b` has a replica, and `a` has none
+    replicas_after = {
+        "SET a 1; GET b": "0",
+        "SET a 1; SET b 1; GET a": "1",
+        "SET b 1; XGROUP CREATE {a}stream group $ MKSTREAM": "0",
+        "SET b 1; MULTI; SET a 1; EXEC": "0",
+        "SET a 1; MULTI; SET b 1; DISCARD": "0",
+        "FLUSHALL": "0",
+    }
+    script = ""
+    for commands, replicas in replicas_after.items():
+        script += f"{commands}; ECHO replicas; WAIT 1 {50_000 if replicas == '1' else 100}; "
+    words = replies(processes, script)
+    assert [word for label, word in pairwise(words) if label == "replicas"] == list(replicas_after.values())
+    with forbidding(processes.ports()[0], "command"):
+        assert replies(processes, "SET a 1; GET b; WAIT 1 100; WAITAOF 0 1 100")[-3::2] == ["0", "0"]
+
+
+def test_config_set_names_its_one_node_at_a_terminal(shop):
+    with prompt(shop) as (_, type_keys):
+        type_keys("config set hz 10\n", "This changed only valkey0", "set valkey KEY=VALUE", "> ")
+    assert shop("cli", "CONFIG", "SET", "hz", 10).stderr == ""

@@ -135,3 +135,9 @@ def test_the_syntax_in_a_hint_is_not_masked(command, address):
 
 def test_master_name_is_the_primary_name(command):
     assert command.json("--mode", "sentinel", "--master-name", "orders", "--dry-run")["primary_name"] == "orders"
+
+
+@pytest.mark.parametrize("start", ["cli", "call", "cli --raw", "cli 127.0.0.1:7000"])
+def test_the_host_flag_of_valkey_cli_is_not_a_request_for_help(command, start):
+    assert "-c HOST:PORT" in command.fails(2, *start.split(), "-h", "127.0.0.1", "-p", 7000, "SET", "a", 1)
+    assert command.ok(*start.split(), "-h").startswith("Usage:")

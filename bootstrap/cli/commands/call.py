@@ -11,7 +11,7 @@ from valkey_bootstrap._compat import REFUSED_AFTER_COMMAND
 from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.context import ClusterCliContext, Exit, raw_args
 from valkey_bootstrap.cli.progress import show_warning
-from valkey_bootstrap.cli.suggestions import misplaced_options_error
+from valkey_bootstrap.cli.suggestions import ClientCommand, misplaced_options_error
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import is_address, misplaced_cluster_error
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 
 @click.command(
+    cls=ClientCommand,
     short_help="Send a server command to all nodes.",
     context_settings={"ignore_unknown_options": False, "allow_interspersed_args": False},
 )

@@ -10,7 +10,7 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import ClusterCliContext, Exit, is_existing_cluster, is_from_command_line, raw_args
-from valkey_bootstrap.cli.suggestions import misplaced_options_error
+from valkey_bootstrap.cli.suggestions import ClientCommand, misplaced_options_error
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.lookup.cluster_query import is_address
 from valkey_bootstrap.reconcile.urls import parse_url
@@ -20,7 +20,9 @@ _NEVER_CLUSTER_NAMES = {"cluster", "sentinel"}
 
 
 @click.command(
-    short_help="Run server commands, as with valkey-cli.", context_settings={"allow_interspersed_args": False}
+    cls=ClientCommand,
+    short_help="Run server commands, as with valkey-cli.",
+    context_settings={"allow_interspersed_args": False},
 )
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[CLUSTER] [COMMAND [ARG]...]")
 @options.cluster_option
@@ -67,7 +69,8 @@ def cli(
     if raw is None:
         raw = not sys.stdout.isatty()
     addresses = ctx.query.addresses
-    session_options = SessionOptions(timeout, node, db or 0, address=addresses[0] if len(addresses) == 1 else None)
+    address = addresses[0] if len(addresses) == 1 else None
+    session_options = SessionOptions(timeout, node, db or 0, address, at_terminal=sys.stdout.isatty())
     if not run_session(deployment, session_options, ReplyPrinter(ctx.output, raw=raw), command):
         raise Exit(NodeFailed.exit_code)
 

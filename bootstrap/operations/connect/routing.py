@@ -56,7 +56,18 @@ def merge_replies(command: Sequence[bytes], replies: Sequence[Reply]) -> Reply:
         return sum(replies)
     if match_command(command, {"KEYS"}):
         return [key for keys in replies for key in keys]
+    if match_command(command, {"WAIT"}):
+        return min(replies)
+    if match_command(command, {"WAITAOF"}):
+        return [min(counts) for counts in zip(*replies, strict=True)]
     return replies[0]
+
+
+def has_failed(command: Sequence[bytes], reply: Reply) -> bool:
+    """Return whether a reply is an error, or is that of a transaction in which a command failed."""
+    if match_command(command, {"EXEC"}) and isinstance(reply, list):
+        return any(isinstance(item, ServerError) for item in reply)
+    return isinstance(reply, ServerError)
 
 
 class ScanCursor(NamedTuple):

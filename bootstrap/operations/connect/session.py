@@ -15,6 +15,7 @@ from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.connect import routing
 from valkey_bootstrap.operations.connect.connections import Connections
 from valkey_bootstrap.operations.connect.seed import find_seed_node, find_sentinel
+from valkey_bootstrap.operations.connect.write_history import LIST_WRITE_COMMANDS, WriteHistory
 from valkey_bootstrap.operations.lookup.call import has_shut_down
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
@@ -33,12 +34,14 @@ class SessionOptions:
         timeout: seconds to wait for each reply.
         node: the node that receives every command first. By default, the session chooses.
         address: the ``host:port`` by which the user named the cluster. Commands without a key go there.
+        at_terminal: whether a user reads the replies, rather than a script.
     """
 
     timeout: float
     node: str | None = None
     database: int = 0
     address: str | None = None
+    at_terminal: bool = False
 
 
 class SessionOutput(Protocol):
@@ -62,7 +65,7 @@ async def open_session(
     async with aclosing(Connections(deployment, options.timeout)) as connections:
         if options.database:
             connections.setup["SELECT"] = [b"SELECT", b"%d" % options.database]
-        yield Session(connections, output, pinned=pinned, named=named)
+        yield Session(connections, output, pinned=pinned, named=named, at_terminal=options.at_terminal)
 
 
 async def _find_named_node(deployment: Deployment, address: str) -> Address:
@@ -77,16 +80,29 @@ class Session:
     """Runs one command at a time. A command is never repeated after a lost connection, since it may have run."""
 
     def __init__(
-        self, connections: Connections, output: SessionOutput, *, pinned: Address | None, named: Address | None
+        self,
+        connections: Connections,
+        output: SessionOutput,
+        *,
+        pinned: Address | None,
+        named: Address | None,
+        at_terminal: bool,
     ) -> None:
         self._connections = connections
         self._pinned = pinned
         self._named = named
+        self._at_terminal = at_terminal
         self._output = output
+        self._history = WriteHistory()
         self._default: Address | None = None  # the node for commands without a key
         self._watching: Address | None = None  # the node that has received WATCH
         self._transaction: Address | None = None  # the node that has received MULTI
+        self._queued: list[Sequence[bytes]] = []  # the commands of that transaction
         self._can_move_transaction = False
+
+    @property
+    def in_transaction(self) -> bool:
+        return self._transaction is not None
 
     @property
     def prompt(self) -> str:
@@ -145,7 +161,10 @@ class Session:
             # If a primary is down, `FLUSHALL` must fail before it has emptied the others.
             for primary in nodes:
                 await self._connections.request(primary, [b"PING"])
-            reply = routing.merge_replies(command, [await self._connections.request(each, command) for each in nodes])
+            reply = await self._broadcast(nodes, command)
+        elif routing.match_command(command, {"WAIT", "WAITAOF"}):
+            nodes = await self._nodes_of_last_write(node)
+            reply = await self._broadcast(nodes, command)
         else:
             node, reply = await self._follow_redirections(node, command)
             nodes = [node]
@@ -156,6 +175,8 @@ class Session:
             if streams:
                 await self._disconnect()  # other primaries may have accepted the command
             return
+        self._history.record(command, nodes)
+        self._note_scope_of_config_set(node, command)
         await self._track_state(node, command)
         for _ in range(routing.reply_count(command) - 1):
             confirmations = [await self._connections.next_reply(each) for each in nodes]
@@ -163,6 +184,25 @@ class Session:
         if streams:
             self._output.show_note("Reading messages (press Ctrl-C to stop)")
             await self._stream(nodes, command)
+
+    async def _broadcast(self, nodes: Sequence[Address], command: Sequence[bytes]) -> Reply:
+        return routing.merge_replies(command, [await self._connections.request(node, command) for node in nodes])
+
+    async def _nodes_of_last_write(self, default: Address) -> Sequence[Address]:
+        if set(self._history.nodes) <= {default}:
+            return [default]
+        write_commands = await self._connections.request(default, LIST_WRITE_COMMANDS)
+        return self._history.nodes_of_last_write(write_commands) or [default]
+
+    def _note_scope_of_config_set(self, node: Address, command: Sequence[bytes]) -> None:
+        deployment = self._connections.deployment
+        if not self._at_terminal or self._pinned or len(deployment.addresses) == 1:
+            return
+        if routing.match_command(command, {"CONFIG SET"}):
+            for_all = deployment.call("CONFIG", "SET", "KEY", "VALUE")
+            if deployment.runtime:
+                for_all = f"`valkey-bootstrap set {deployment.name} KEY=VALUE`"
+            self._output.show_note(f"This changed only {self._connections.name_of(node)}; for all servers: {for_all}")
 
     async def _first_node(self, command: Sequence[bytes]) -> Address:
         connections = self._connections
@@ -248,6 +288,7 @@ class Session:
             self._watching = node
         elif name == b"MULTI":
             self._transaction = node
+            self._queued = []
             self._can_move_transaction = self._watching is None
         elif name in (b"EXEC", b"DISCARD", b"UNWATCH"):
             self._transaction = None
@@ -272,6 +313,11 @@ class Session:
             self._transaction = node
             reply = await connections.request(node, command)
         self._can_move_transaction = False
+        if reply == "QUEUED":
+            self._queued.append(command)
+        elif isinstance(reply, list):  # `EXEC` has run them
+            for queued in self._queued:
+                self._history.record(queued, [node])
         # `EXEC` ends a transaction even if it fails.
         has_ended = reply in ("OK", "RESET") or routing.match_command(command, {"EXEC"})
         if has_ended:
