@@ -95,6 +95,10 @@ class _Stream:
     async def send(self, commands: Iterable[RawCommand], seconds: float | None) -> None:
         await self.write(b"".join(map(_encode_command, commands)), seconds)
 
+    async def query(self, command: RawCommand, seconds: float | None) -> Reply:
+        await self.send([command], seconds)
+        return await self.receive(seconds)
+
     async def write(self, packed: bytes, seconds: float | None) -> None:
         self.writer.write(packed)
         with anyio.fail_after(seconds):
@@ -311,6 +315,8 @@ class NodeConnection(NodeClient, StreamingClient):
         await self._verify_peer()
         if self._credentials.username or self._credentials.password:
             await self._authenticate(stream, seconds)
+        if self.verify_member is not None:
+            await self.verify_member(partial(stream.query, seconds=seconds))
         return stream
 
     async def _verify_peer(self) -> None:
@@ -319,15 +325,13 @@ class NodeConnection(NodeClient, StreamingClient):
 
     async def _authenticate(self, stream: _Stream, seconds: float | None) -> None:
         # Through a tunnel, an announced address may reach another application, which must not get the password.
-        await stream.send([("PING",)], seconds)
-        reply = await stream.receive(seconds)
+        reply = await stream.query(("PING",), seconds)
         if reply != "PONG" and not isinstance(reply, ServerError):
             raise Unreachable(f"{self.address} is not a Valkey server, so the password was not sent")
         user = self._credentials.username
         password = self._credentials.password or ""
         command = ("AUTH", user, password) if user else ("AUTH", password)
-        await stream.send([command], seconds)
-        reply = await stream.receive(seconds)
+        reply = await stream.query(command, seconds)
         if reply != "OK":
             raise self._auth_error(reply)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -22,6 +22,7 @@ from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
 from valkey_bootstrap.reconcile.health_checkers.cluster import ClusterHealthChecker
 from valkey_bootstrap.reconcile.journal import read_entries, unrestored_settings
+from valkey_bootstrap.reconcile.membership import Membership
 from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
 from valkey_bootstrap.reconcile.server_identity import verifying_connect
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, fetch_run_ids
@@ -45,11 +46,15 @@ class Access:
     credentials: Credentials = field(default_factory=Credentials, repr=False)
     verifying: Callable[[Connect], Connect] | None = field(default=None, repr=False, compare=False, kw_only=True)
     """Adds the check that an address belongs to its managed node; see `server_identity`. None for external servers."""
+    membership: Membership | None = field(default=None, repr=False, compare=False, kw_only=True)
+    """Checks the addresses that an external cluster announces. None if no node was discovered."""
 
     @property
     def connect(self) -> Connect:
         """The function that connects to a node with these credentials."""
         connect = self.connector(self.credentials)
+        if self.membership is not None:
+            connect = partial(self.membership.connect, connect)
         return self.verifying(connect) if self.verifying else connect
 
     def with_login(self, credentials: Credentials) -> Access:
@@ -148,6 +153,17 @@ class Deployment(LegacyCredentialFields):
         from valkey_bootstrap.reconcile.health_checkers.replication import ReplicationHealthChecker
 
         return ReplicationHealthChecker(self.nodes, self.discovery.primary_name)
+
+    def trusting(self, addresses: Iterable[Address]) -> Self:
+        """Return a deployment that accepts any external server at these addresses, because the user passed them."""
+        if self.access.membership is None:
+            return self
+        return replace(self, access=replace(self.access, membership=self.access.membership.trusting(addresses)))
+
+    def trusting_nodes(self, refs: Iterable[str | int]) -> Self:
+        """Call `trusting` for the nodes that `refs` identify by address, rather than by index or id."""
+        typed = {url_to_address(str(ref)) for ref in refs}
+        return self.trusting(node.addresses.control for node in self.nodes if node.addresses.spellings & typed)
 
     def command(self, verb: str) -> str:
         """Return a command line for this cluster, in backticks. It includes credential flags for external servers."""

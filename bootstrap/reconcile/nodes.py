@@ -47,6 +47,9 @@ class ServerError:
 Reply = Any
 """A decoded reply: a string, a number, None, a list of replies, or a `ServerError`."""
 
+Query = Callable[[Command], Awaitable[Reply]]
+"""Runs one command on an open connection."""
+
 
 def escape_reply(reply: Reply) -> Reply:
     """Return a reply with its control characters escaped, so that it is safe to print to a terminal."""
@@ -76,6 +79,10 @@ class Unreachable(NodeFailed):
 
 class ForeignServer(Unreachable):
     """A managed node is stopped, and another process accepts connections at its address."""
+
+
+class NotAMember(Unreachable):
+    """An address that an external cluster announces reaches a server outside that cluster."""
 
 
 class SnapshotRefused(Unreachable):
@@ -290,6 +297,9 @@ class NodeClient(Protocol):
     verify_peer: Callable[[], Awaitable[None]] | None = None
     """Called for each new connection, before anything is sent. It raises `Unreachable` to refuse the connection."""
 
+    verify_member: Callable[[Query], Awaitable[None]] | None = None
+    """The same after authentication, for a check that queries the server."""
+
     async def run(self, *commands: Command) -> Sequence[Reply]:
         """Send commands in one round trip, and return their replies in order. Raises `Unreachable`."""
 
@@ -329,7 +339,7 @@ def failure_from_error(error: Unreachable) -> PollFailure:
     if error.code == "login-failed":
         return PollFailure(reason, "login")
     code: PollFailureCode = next((known for known in get_args(PollFailureCode) if known == error.code), "unreachable")
-    return PollFailure(reason, code)
+    return PollFailure(reason, code, mismatch=isinstance(error, NotAMember))
 
 
 Connect = Callable[[Address], Awaitable[NodeClient]]

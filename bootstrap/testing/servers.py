@@ -158,8 +158,8 @@ class FakeClient(NodeClient):
         """Send commands and return the server's replies unmodified. All of this client's commands go through here."""
         await anyio.lowlevel.checkpoint()
         peer = self._servers.listening_at(self.address)
-        if peer is not None and peer is not self._peer and self.verify_peer is not None:
-            await self.verify_peer()
+        if peer is not None and peer is not self._peer:
+            await self._verify_connection()
         self._peer = peer
         if len(commands) == 1 and commands[0][0] == "AUTH":
             return [self._authenticate(commands[0][-1])]
@@ -176,6 +176,17 @@ class FakeClient(NodeClient):
                     raise Unreachable(f"{self.address} cannot be reached: connection closed by server")
                 return [ServerError(_UNBLOCKED)]
             return [self._servers.answer(server, command) for command in commands]
+
+    async def _verify_connection(self) -> None:
+        async def query(command: Command) -> Reply:
+            server = self._servers.reach(self.address, self._credentials)
+            server.queue = None
+            return self._servers.answer(server, command)
+
+        if self.verify_peer is not None:
+            await self.verify_peer()
+        if self.verify_member is not None:
+            await self.verify_member(query)
 
     def _authenticate(self, password: str) -> Reply:
         """Switch to this password if the server requires it. A passwordless server accepts any for a named user."""

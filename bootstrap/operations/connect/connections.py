@@ -9,7 +9,7 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.connect import routing
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import NodeClient, Reply, ServerError, StreamingClient, Unreachable
+from valkey_bootstrap.reconcile.nodes import NodeClient, NotAMember, Reply, ServerError, StreamingClient, Unreachable
 
 
 class Connections:
@@ -91,6 +91,8 @@ class Connections:
         """Yield a node's connection. Its errors get the node's name and a hint."""
         try:
             yield self._clients[address].streaming()
+        except NotAMember:
+            raise  # it has both
         except Unreachable as error:
             error.cli_hint = f"see which nodes respond: {self.deployment.command('status')}"
             if error.code == "no-answer":

@@ -105,8 +105,12 @@ def parse_redirection(reply: Reply) -> Redirection | None:
 
 def parse_slot_owners(slots: Reply) -> list[Address]:
     """Return the announced addresses of the primaries in a reply to `CLUSTER SLOTS`, ordered by slot."""
-    owners = {first: Address((host or b"").decode(errors="replace"), port) for first, _, (host, port, *_), *_ in slots}
-    return list(dict.fromkeys(owners[first] for first in sorted(owners)))
+    primaries = {first: primary for first, _last, primary, *_replicas in slots}
+    addresses_by_id = {}
+    for first in sorted(primaries):
+        host, port, node_id, *_ = primaries[first]
+        addresses_by_id[node_id] = Address((host or b"").decode(errors="replace"), port)
+    return list(addresses_by_id.values())
 
 
 def reachable_address(announced: Address, nodes: Sequence[Node]) -> Address | None:

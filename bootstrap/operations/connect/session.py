@@ -60,6 +60,7 @@ async def open_session(
         raise NodeFailed(f'the cluster "{deployment.name}" is stopped', code="stopped", hint=hint)
     pinned = None
     if options.node is not None:
+        deployment = deployment.trusting_nodes([options.node])
         pinned = (await find_node(deployment, options.node)).addresses.control
     named = await _find_named_node(deployment, options.address) if options.address else None
     async with aclosing(Connections(deployment, options.timeout)) as connections:
@@ -252,7 +253,11 @@ class Session:
                 return [node]  # an external server without cluster mode
             message = f"{connections.name_of(node)} rejected `CLUSTER SLOTS`: {slots}"
             raise NodeFailed(message, code="refused", hint="choose one node with --node")
-        return [await connections.resolve(owner, node) for owner in routing.parse_slot_owners(slots)] or [node]
+        primaries = [await connections.resolve(owner, node) for owner in routing.parse_slot_owners(slots)]
+        if len(set(primaries)) < len(primaries):
+            hint = f"see why: {connections.deployment.command('doctor')}"
+            raise Unreachable("several primaries announce the same address, which reaches only one", hint=hint)
+        return primaries or [node]
 
     async def _scan(self, primaries: Sequence[Address], command: Sequence[bytes]) -> Reply:
         name, number, *arguments = command

@@ -62,7 +62,7 @@ async def call(
     if not command:
         hint = f"put the command at the end: `valkey-bootstrap call -c {deployment.name} PING`"
         raise UsageError("no command specified", hint=hint)
-    deployment = await deployment.refreshed()
+    deployment = (await deployment.refreshed()).trusting_nodes(_as_refs(which))
     async with deployment.all_clients() as clients:
         views = await clients.poll()
         nodes = describe_nodes(deployment, views)
@@ -73,10 +73,15 @@ async def call(
             which = await _owner_of_first_key(command, clients, views, nodes) or "all"
         targets = [node.name for node in await _select_nodes(deployment, which, roles, views)]
         timeouts = {name: None if isinstance(view, PollFailure) else timeout for name, view in views.items()}
-        replies, errors = await run_per_node(targets, lambda name: clients.read(name, command, within=timeouts[name]))
+        replies, errors = await run_per_node(
+            dict.fromkeys(targets), lambda name: clients.read(name, command, within=timeouts[name])
+        )
     answers = []
-    for name in targets:
-        if name in errors and has_shut_down(command[0], errors[name]):
+    for index, name in enumerate(targets):
+        if name in targets[:index]:
+            # External nodes are named by their addresses.
+            answers.append(Answer(name, roles[name], None, "its announced address reaches another node"))
+        elif name in errors and has_shut_down(command[0], errors[name]):
             answers.append(Answer(name, roles[name], "OK"))
         elif name in errors:
             answers.append(Answer(name, roles[name], None, node_error_message(name, errors[name])))
@@ -125,10 +130,14 @@ async def _select_nodes(
     ids = {
         name: info.id for name, info in deployment.topology.roles(views).items() if name in responding_servers(views)
     }
-    refs = [which] if isinstance(which, str | int) else which
+    refs = _as_refs(which)
     names = await resolve_host_refs(deployment, refs)
     nodes = [resolve_node(names.get(ref, ref), deployment.nodes, ids) for ref in refs]
     return list(dict.fromkeys(nodes))
+
+
+def _as_refs(which: str | int | Sequence[str | int]) -> Sequence[str | int]:
+    return [which] if isinstance(which, str | int) else which
 
 
 def _answer_from_reply(name: str, role: Role | None, raw_reply: Reply) -> Answer:

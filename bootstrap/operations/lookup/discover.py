@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -16,6 +16,7 @@ from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
+from valkey_bootstrap.reconcile.membership import Membership
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
@@ -90,7 +91,8 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
         raise error
     discovered: dict[str, _DiscoveredNode] = {}
     _add_members(discovered, nodes, tls=access.credentials.tls)
-    member_views = await _poll_other_members(discovered, views, access)
+    member_views = await _poll_other_members(discovered, views, _restrict_to_members(access, discovered, seeds))
+    access = _restrict_to_members(access, discovered, seeds)
     if nodes and len(responding_servers(member_views)) < len(member_views):
         first_seed = Address.parse(next(iter(nodes)))
         await _retry_on_host(first_seed.host, discovered, member_views, access)
@@ -109,6 +111,12 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     deployment = external_deployment(name, access, tuple(members))
     seed_nodes = {seed: str(discovered[view.id].address) for seed, view in nodes.items() if view.id in discovered}
     return replace(deployment, seeds=seed_nodes)
+
+
+def _restrict_to_members(access: Access, node_ids: Collection[str], seeds: Sequence[Address]) -> Access:
+    if not node_ids:
+        return access
+    return replace(access, membership=Membership(frozenset(node_ids), trusted=frozenset(seeds)))
 
 
 def _may_be_sentinel(view: View) -> bool:

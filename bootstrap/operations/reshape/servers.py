@@ -113,7 +113,9 @@ class ExternalServers:
         members = [view for name, view in responding_servers(views).items() if name not in new_names]
         functions = {name for view in members if view.myself.slots for name in view.functions}
         suspected = (*check_loopback(new, self.inputs.nodes), *check_announced_ports(new, views))
-        misplaced = await confirm_rejections(suspected, new, views, self.inputs.cluster.access.connect)
+        # This only polls the addresses that the new servers announce. They are not members yet.
+        connect = replace(self.inputs.cluster.access, membership=None).connect
+        misplaced = await confirm_rejections(suspected, new, views, connect)
         member_ids = {view.id for view in members}
         rejections = (*check_can_join(new, views, functions=functions, members=member_ids), *misplaced)
         if rejections:
@@ -169,6 +171,7 @@ class ExternalServers:
 async def external_servers(deployment: Deployment, request: Request, options: ChangeOptions) -> ExternalServers:
     """Return the servers of a cluster that this tool did not create, and the servers that the request adds."""
     targets = _servers_to_add(deployment, request)
+    deployment = deployment.trusting(target.address for target in targets.values())
     members = deployment.addresses
     hosts = {node.name: node.addresses.meet.host for node in deployment.nodes}
     ips = await _resolve_hosts(hosts | {name: target.address.host for name, target in targets.items()})

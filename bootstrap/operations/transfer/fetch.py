@@ -36,9 +36,9 @@ async def fetch_snapshots(source: ServerUrl, access: Access, reporter: Reporter,
     async with open_clients(access.connect, {name: source.address}) as clients:
         view = await _poll_source(name, clients)
     cluster = await discover([source.address], access) if view.cluster_mode else None
-    addresses = cluster.addresses if cluster else {name: source.address}
+    connections = cluster.clients() if cluster else open_clients(access.connect, {name: source.address})
     with ExitStack() as stack, reporter.phase("fetch", f"Fetching from {name}", f"Fetched from {name}") as phase:
-        async with open_clients(access.connect, addresses) as clients:
+        async with connections as clients:
             owners = await slot_owners(cluster, clients) if cluster else {name: view}
             files = {owner: stack.enter_context(await in_thread(temporary_file, owner)) for owner in owners}
             await _download_data(clients, files, phase, timeout, source.database)

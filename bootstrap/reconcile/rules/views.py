@@ -166,6 +166,7 @@ class PollFailure:
     reply: str = ""  # the error reply of a ``busy`` server
     stopped: bool = False  # whether the runtime reports the server as stopped
     port_taken: bool = False  # whether another process has the port of the stopped server; `reason` names it
+    mismatch: bool = False  # whether the announced address of an external node reaches a server outside its cluster
 
     @classmethod
     def busy(cls, reply: str) -> PollFailure:
@@ -177,6 +178,9 @@ class PollFailure:
         """Whether the server is still loading its data."""
         return self.reply.startswith("LOADING")
 
+
+STANDALONE_SERVER = "a server without cluster mode"
+"""The end of the `reason` for a `mismatch` with such a server."""
 
 STOPPED = PollFailure("stopped", stopped=True)
 """The view of a node whose server is not running."""

@@ -27,7 +27,7 @@ from valkey_bootstrap.planning.slots import common
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, PollFailure, responding_servers
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, STANDALONE_SERVER, NodeView, PollFailure, responding_servers
 
 
 def recovery_actions(evidence: Evidence, name: str) -> tuple[RepairAction, ...]:
@@ -177,6 +177,8 @@ def _explain_failure(evidence: Evidence, name: str, view: PollFailure) -> Findin
 def _explain_unreachable(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
     if view.port_taken:
         return report_port_taken(name, view, (evidence.start_action(name),))
+    if view.mismatch:
+        return _explain_mismatch(evidence, name, view)
     if not evidence.cluster and _is_linked(evidence, name):
         message = "the other nodes can reach it, but this machine cannot connect to its announced address"
         repair = (
@@ -188,6 +190,32 @@ def _explain_unreachable(evidence: Evidence, name: str, view: PollFailure) -> Fi
     if name in evidence.servers or any(probe.outcome == "open" for probe in evidence.probes if probe.node == name):
         return None
     return Finding(name, "silent", view.reason, "check that it is running and that its address is correct")
+
+
+def _explain_mismatch(evidence: Evidence, name: str, view: PollFailure) -> Finding:
+    """Explain why the announced address of an external node reaches a server outside the cluster."""
+    finding = partial(Finding, name, evidence=(f"{name} {view.reason}",))
+
+    # Case 1: the node works, at another address.
+    if _is_linked(evidence, name):
+        message = "the other nodes can reach it, but on this machine its announced address points to a different server"
+        repair = (
+            "publish it at the address that it announces; or pass the real address of every node "
+            "(`valkey-bootstrap doctor HOST:PORT HOST:PORT ...`) to see which setting to correct"
+        )
+        return finding("leads-elsewhere", message, repair, turn=Turn.START)
+
+    # Case 2: it is down, or was restarted with another configuration.
+    if view.reason.endswith(STANDALONE_SERVER):
+        repair = (
+            "if this server is the node, set `cluster-enabled yes` in its configuration file and restart it; "
+            "otherwise free the port, and start the node"
+        )
+        return finding("no-cluster-mode", "is not in cluster mode", repair, "cluster-enabled")
+
+    # Case 3: it is down, or was restarted without its files.
+    repair = "free the port, and start the node; if this server is the node, pass its address to `doctor` as well"
+    return finding("leads-elsewhere", "a different server has its address", repair, needs=(ReplaceDead(),))
 
 
 def _is_linked(evidence: Evidence, name: str) -> bool:

@@ -257,6 +257,9 @@ class _ProbeAnalyzer:
                 probe, finding, alternative=f"make {host} resolve to this node everywhere"
             )
         message = f"its address {probe.address} points to a different server"
+        wrong_port = self._check_announced_port(probe)
+        if wrong_port and wrong_port.cause == "announced-port-differs":
+            return Finding(probe.node, "leads-elsewhere", message, wrong_port.repair, wrong_port.setting, lines)
         return self._with_announce_repair(
             probe, Finding(probe.node, "leads-elsewhere", message, setting=ANNOUNCE_IP, evidence=lines)
         )
