@@ -68,7 +68,8 @@ def _section(name: str, command: click.Command, shared: Mapping[str, Rows]) -> I
             own = {flag: row for flag, row in own.items() if flag not in same}
             missing = ", ".join(f"`{flag}`" for flag in group if flag not in rows)
             links.append(_link(heading.lower()) + (f" (except {missing})" if missing else ""))
-    usage = " ".join(command.collect_usage_pieces(click.Context(command)))
+    # click caches a command's help option, whose names come from the context.
+    usage = " ".join(command.collect_usage_pieces(click.Context(command, **cli.context_settings)))
     yield f"## {name}\n\n`valkey-bootstrap {name} {usage}`\n\n{inspect.cleandoc(command.help or '')}\n"
     if own:
         yield _table(own)

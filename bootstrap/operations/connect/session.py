@@ -189,11 +189,11 @@ class Session:
     async def _broadcast(self, nodes: Sequence[Address], command: Sequence[bytes]) -> Reply:
         return routing.merge_replies(command, [await self._connections.request(node, command) for node in nodes])
 
-    async def _nodes_of_last_write(self, default: Address) -> Sequence[Address]:
+    async def _nodes_of_last_write(self, default: Address) -> list[Address]:
         if set(self._history.nodes) <= {default}:
             return [default]
         write_commands = await self._connections.request(default, LIST_WRITE_COMMANDS)
-        return self._history.nodes_of_last_write(write_commands) or [default]
+        return list(self._history.nodes_of_last_write(write_commands)) or [default]
 
     def _note_scope_of_config_set(self, node: Address, command: Sequence[bytes]) -> None:
         deployment = self._connections.deployment
