@@ -52,6 +52,16 @@ async def test_a_command_is_killed_after_each_of_its_effects(model, step):
     assert effects > 1
 
 
+@pytest.mark.parametrize("model", MODES, indirect=True)
+@pytest.mark.parametrize("fault", ["kill and promote", "freeze and promote"])
+@pytest.mark.sampled("kill and promote-sentinel")
+async def test_the_former_primary_is_started_first(model, fault):
+    model.required_acks = 0  # no step may lose a write
+    for step in (fault, "stop", "start the first server", "start the third server", "start the second server"):
+        assert await model.take(step) == "done", model
+    await model.follow_the_advice()
+
+
 def test_the_steps_cover_the_table():
     commands = {row.split()[0] for row in POLICY_TABLE.keys() - CLUSTER_ONLY_ROWS}
     assert commands <= {step.split()[0] for step in STEPS}

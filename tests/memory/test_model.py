@@ -17,8 +17,9 @@ from tests.support.prerequisites import THOROUGH
 from valkey_bootstrap.operations.state import policy_table
 
 STEPS = [
-    "create", "start", "start --node shop0", "start --node shop4", "stop", "stop --node shop1", "serve", "reset",
-    "restart", "restart --node shop0", "failover shop1", "heal",
+    "create", "start", "start --node shop0", "start --node shop4", "start --node shop0 --node shop1",
+    "stop", "stop --node shop1", "serve", "reset",
+    "restart", "restart --node shop0", "failover shop1", "heal", "kill shop0 --promote", "freeze shop1 --promote",
     "kill shop1", "kill shop0 shop4 --no-wait", "freeze shop5", "fill-memory shop0 shop1", "hold-slot --key key1",
     "set timeout=300", "set tcp-backlog=400", "set maxmemory=200mb", "set maxmemory-policy=allkeys-lru",
     "set maxclients=10", "set appendonly=no", "set appendonly=yes",
@@ -50,6 +51,7 @@ PENDING_STATES = {
     "protecting": [("set --generate-password", halfway(lambda server: bool(server.passwords)))],
     "two-passwords": [("set --generate-password", None), ("set --generate-password", None)],
     "nodes-lost": [("kill shop0 shop4 --no-wait", None)],
+    "failed-over": [("kill shop0 shop1 --promote", None), ("write", None), ("stop", None)],
     "memory-full": [("fill-memory shop0", None)],
     "slot-held": [("hold-slot --key key1", None)],
     "cache": [("set maxmemory-policy=allkeys-lru", None)],
@@ -105,7 +107,7 @@ def test_any_sequence_of_steps(stage, trouble):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled("half-loaded", "upgrading", "protecting", "memory-full", "nodes-lost", "cache")
+@pytest.mark.sampled("half-loaded", "upgrading", "protecting", "memory-full", "nodes-lost", "failed-over", "cache")
 @pytest.mark.parametrize("trouble", PENDING_STATES)
 def test_each_step_in_each_pending_state(stage, trouble):
     begin = model_in_state(stage, trouble)

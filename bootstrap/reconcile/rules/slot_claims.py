@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.slots import SlotRange, common, gaps
@@ -21,6 +21,7 @@ class SlotClaim:
     slots: tuple[SlotRange, ...]
     epoch: int
     primary_bus_port: int | None = None  # of a replica's primary; with TLS, the file has 0 as its data port
+    peers: Mapping[str, Peer] = field(default_factory=dict, compare=False, repr=False)  # all nodes that it knows
 
 
 def parse_claim(nodes_file: bytes) -> SlotClaim | None:
@@ -41,8 +42,44 @@ def claim_from_peers(peers: Mapping[str, Peer]) -> SlotClaim | None:
             slots = primary.slots if primary else ()
             epoch = own.epoch if own.role == "primary" else 0
             primary_bus_port = primary.bus_port if primary and own.primary else None
-            return SlotClaim(slots, epoch, primary_bus_port)
+            return SlotClaim(slots, epoch, primary_bus_port, peers)
     return None
+
+
+def claims_from_views(nodes: Mapping[str, NodeView]) -> dict[str, SlotClaim]:
+    return {name: claim for name, view in nodes.items() if (claim := claim_from_peers(view.peers))}
+
+
+def replaced_primaries(claims: Mapping[str, SlotClaim], witnesses: Collection[SlotClaim]) -> dict[str, Peer]:
+    """Return the primaries that have missed a failover which a witness knows of, each with its latest successor."""
+    replaced = {}
+    for name, claim in claims.items():
+        successors = [peer for witness in witnesses for peer in _successors(claim, witness)]
+        if successors:
+            replaced[name] = max(successors, key=lambda peer: peer.epoch)
+    return replaced
+
+
+def _successors(claim: SlotClaim, witness: SlotClaim) -> list[Peer]:
+    """Return the nodes that have taken over from a primary, according to the witness.
+
+    A higher config epoch alone does not prove that: a former owner may have raised its epoch while it was isolated.
+    """
+    if not claim.epoch:
+        return []
+    own_id = next(peer.id for peer in claim.peers.values() if "myself" in peer.flags)
+    seen = witness.peers.get(own_id)
+    if seen is not None and seen.slots:
+        return []
+    rivals = [peer for peer in witness.peers.values() if peer.epoch > claim.epoch and common(peer.slots, claim.slots)]
+
+    # Case 1: the witness has seen the primary lose all slots that it had in its current epoch.
+    if seen is not None and seen.role == "primary" and seen.epoch >= claim.epoch:
+        return rivals
+
+    # Case 2: the primary still takes the rival for its replica.
+    replica_ids = {peer.id for peer in claim.peers.values() if peer.primary == own_id}
+    return [peer for peer in rivals if peer.id in replica_ids]
 
 
 def cluster_shards(claims: Mapping[str, SlotClaim], responding: Collection[str]) -> dict[str, list[str]]:

@@ -192,6 +192,15 @@ class ClusterModel:
         self._run("stop")
         return self._call(serve)
 
+    def _write(self):
+        """Write more keys, which stopped nodes lack."""
+        simulation = self.world.servers.simulation
+        self.keys = {f"late-{key}": value for key, value in self.keys.items()} | self.keys
+        for key, value in self.keys.items():
+            (owner,) = [node for node in simulation.nodes.values() if node.up and node.slots >> slot_of(key) & 1]
+            simulation.put(owner.name, key, value)
+        return "done"
+
     def _crash(self, node):
         if self.world.servers.running(node):
             self.world.servers.simulation.set_up(node, up=False)

@@ -34,6 +34,7 @@ STEPS = {
     "start": lambda model: model.cluster.start(timeout=SECONDS),
     "start the first server": lambda model: model.cluster.start(0, timeout=SECONDS),
     "start the second server": lambda model: model.cluster.start(1, timeout=SECONDS),
+    "start the third server": lambda model: model.cluster.start(2, timeout=SECONDS),
     "stop": lambda model: model.cluster.stop(),
     "stop the first server": lambda model: model.cluster.stop(0),
     "restart": lambda model: model.cluster.restart(timeout=SECONDS),
@@ -43,6 +44,7 @@ STEPS = {
     "kill and promote": lambda model: model.cluster.kill(promote=True, timeout=SECONDS),
     "kill the last node": lambda model: model.cluster.kill(model.cluster.nodes[-1].name, wait=False),
     "freeze the primary": lambda model: model.cluster.freeze(key="any", wait=False),
+    "freeze and promote": lambda model: model.cluster.freeze(promote=True, timeout=SECONDS),
     "fill-memory": lambda model: model.cluster.fill_memory(),
     "heal": lambda model: model.cluster.heal(timeout=SECONDS),
     "set at once": lambda model: model.cluster.configure({"timeout": "300"}),
@@ -67,6 +69,7 @@ class ReplicatedModel:
     cluster: Cluster
     directory: Path
     effects_left: int | None = None
+    required_acks: int = 2
     keys: set[str] = field(default_factory=set)
     history: list[str] = field(default_factory=list)
 
@@ -170,7 +173,7 @@ class ReplicatedModel:
     # Invariants.
 
     async def _write(self):
-        """Try to write a new key to every server. It must survive if all replicas acknowledge it."""
+        """Try to write a new key to every server. It must survive if `required_acks` replicas acknowledge it."""
         deployment = self.cluster._deployment
         servers = await deployment.runtime.inspect(deployment.name)
         key = f"key{len(self.history)}"
@@ -186,7 +189,7 @@ class ReplicatedModel:
                     )
                     if written == "OK":
                         writable.append(name)
-                    if written == "OK" and acks == 2:
+                    if written == "OK" and acks in range(self.required_acks, 3):
                         self.keys.add(key)
         assert len(writable) <= 1, f"{self}\n{writable} take writes"
 

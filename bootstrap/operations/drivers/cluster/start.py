@@ -21,6 +21,10 @@ from valkey_bootstrap.operations.drivers.cluster.fast_rejoin import (
     fast_rejoin_lines,
     select_fast_rejoin,
 )
+from valkey_bootstrap.operations.drivers.cluster.former_primaries import (
+    refuse_former_primaries,
+    warn_of_former_primaries,
+)
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_nodes_conf
 from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_cluster_state, initial_files
 from valkey_bootstrap.operations.nodes.binary_compat import check_binary, require_readable_format
@@ -41,7 +45,13 @@ from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.next_steps import required_takeovers, unresponsive_replicas
-from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, claim_from_peers, cluster_shards, is_owned_elsewhere
+from valkey_bootstrap.reconcile.rules.slot_claims import (
+    SlotClaim,
+    claims_from_views,
+    cluster_shards,
+    is_owned_elsewhere,
+    replaced_primaries,
+)
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
@@ -126,8 +136,13 @@ async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _Start
     data = await inspect_data(runtime, record, [name for name in stopped if name not in record.empty])
     # A server that relies on snapshots may never have saved one.
     returning = [name for name, files in data.items() if files.usable or not uses_aof]
-    claims = parse_claims({name: restored.get(name, nodes_files[name]) for name in returning})
-    await bump_config_epochs(claims.values(), ctx.clients.only(record.running), ctx.reporter)
+    all_claims = parse_claims({**nodes_files, **restored})
+    claims = {name: claim for name, claim in all_claims.items() if name in returning}
+    running = responding_servers(await ctx.clients.only(record.running).poll_with_retries())
+    await refuse_former_primaries(ctx, all_claims, running)
+    replaced = replaced_primaries(claims_from_views(running), claims.values())
+    warn_of_former_primaries(ctx, replaced)
+    await bump_config_epochs(claims.values(), ctx.clients.only(running.keys() - replaced.keys()), ctx.reporter)
 
     outdated: set[str] = set()
     # A primary with data in its AOF always remains the primary, so no other node has to be inspected.
@@ -173,9 +188,10 @@ async def _read_shards(
     settings = ctx.plan.spec.settings
     absent = sorted(record.with_files.difference(views, returning))
     claims = {**returning, **await read_claims(runtime, record.name, absent)}
-    claims |= {name: claim for name, view in views.items() if (claim := claim_from_peers(view.peers))}
+    claims |= claims_from_views(views)
+    replaced = replaced_primaries(claims_from_views(views), returning.values())
     shards = []
-    for last_primary, members in cluster_shards(claims, views).items():
+    for last_primary, members in cluster_shards(claims, views.keys() - replaced.keys()).items():
         if returning.keys().isdisjoint(members):
             continue
         shard = ShardState(
@@ -201,7 +217,10 @@ async def _start_without_data(
     others = {node.name for node in plan.nodes} - names
     nodes = responding_servers(await _protect_last_copies(ctx, lost, others))
     claims = await read_claims(ctx.deployment.runtime, plan.name, names)
-    await bump_config_epochs(claims.values(), ctx.clients.only(nodes), ctx.reporter)
+    # A former primary may not have heard of the takeover yet, and must not outrank the promoted replica.
+    primaries = cluster_shards(claims_from_views(nodes), nodes)
+    current = [name for name, view in nodes.items() if name in primaries or not view.slots]
+    await bump_config_epochs(claims.values(), ctx.clients.only(current), ctx.reporter)
     for name in sorted(names & claims.keys()):
         if is_owned_elsewhere(claims[name], nodes):
             continue

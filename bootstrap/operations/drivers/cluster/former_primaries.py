@@ -1,0 +1,41 @@
+"""Keeps a former primary from erasing the keys of its successor, in whichever order the two start."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
+from valkey_bootstrap.planning.text import short_id
+from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, claims_from_views, replaced_primaries
+from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
+
+
+async def refuse_former_primaries(
+    ctx: ManagedContext, starting: Mapping[str, SlotClaim], running: Mapping[str, NodeView]
+) -> None:
+    """Raise `Conflict` if no node could tell a starting primary that it was replaced. Its writes would be lost."""
+    cluster = ctx.deployment
+    if not any(claim.epoch for claim in starting.values()):
+        return
+    absent = await read_claims(cluster.runtime, cluster.name, cluster.record.with_files.difference(starting, running))
+    present = [*starting.values(), *claims_from_views(running).values()]
+    for name, peer in replaced_primaries(starting, absent.values()).items():
+        if not replaced_primaries({name: starting[name]}, present):
+            successor = _node_name(ctx, peer)
+            raise Conflict(
+                f"{name} would start as a primary with stale data: {successor} has replaced it, but is down",
+                code="data-loss",
+                hint=f"start {successor} first; or start all servers together: {cluster.command('start')}",
+            )
+
+
+def warn_of_former_primaries(ctx: ManagedContext, replaced: Mapping[str, Peer]) -> None:
+    """Warn about former primaries that are already running, for example after `docker start`."""
+    for name, peer in replaced.items():
+        ctx.reporter.warn(f"{name} was replaced by {_node_name(ctx, peer)}: any writes it has accepted since are lost")
+
+
+def _node_name(ctx: ManagedContext, peer: Peer) -> str:
+    return next((node.name for node in ctx.plan.nodes if node.addresses.bus_port == peer.bus_port), short_id(peer.id))

@@ -1,0 +1,66 @@
+"""After a failover and a stop, no order of starting a shard's nodes loses the successor's keys."""
+
+import subprocess
+from itertools import permutations
+
+import pytest
+
+from tests.support.commands.rigs import every_mode
+from tests.support.raw_client import ask
+from valkey_bootstrap import Conflict, blocking
+
+every_order = pytest.mark.parametrize("order", list(permutations(["former", "successor", "replica"])), ids="-".join)
+with_and_without_aof = pytest.mark.parametrize("appendonly", ["yes", "no"])
+
+
+def fail_over_and_stop(cluster, *, promote=True):
+    """Return the nodes of the first shard by their roles. Only the former primary lacks the new value of `b`."""
+    former = cluster.node(0).name
+    replicas = {node.name for node in cluster.status().nodes if node.primary == former}
+    ask(cluster.node(former).address.port, "SET", "b", "old")
+    ask(cluster.node(former).address.port, "SAVE")
+    successor = cluster.kill(former, promote=promote).successors[former]
+    assert ask(cluster.node(successor).address.port, "SET", "b", "new")
+    cluster.stop()
+    [replica] = replicas - {successor}
+    return {"former": former, "successor": successor, "replica": replica}
+
+
+def start_in_order(cluster, nodes, order):
+    refusals = []
+    for role in order:
+        try:
+            cluster.start(nodes[role])
+        except Conflict as error:
+            refusals.append((role, error.code))
+    is_refused = cluster.mode == "cluster" and order[0] == "former"
+    assert refusals == ([("former", "data-loss")] if is_refused else [])
+    cluster.start()
+    assert ask(cluster.node(nodes["successor"]).address.port, "GET", "b") == "new"
+
+
+@pytest.mark.sampled("cluster-yes-former-successor", "cluster-no-replica-former", "standalone-no-former-replica")
+@every_order
+@with_and_without_aof
+@every_mode
+def test_after_a_promotion(processes, appendonly, order):
+    cluster = blocking.create(**processes.spec(nodes=3, replicas=2, settings={"appendonly": appendonly}))
+    start_in_order(cluster, fail_over_and_stop(cluster), order)
+
+
+@pytest.mark.thorough
+@every_order
+@with_and_without_aof
+def test_after_an_election(processes, appendonly, order):
+    cluster = blocking.create(**processes.spec(nodes=9, replicas=2, settings={"appendonly": appendonly}))
+    start_in_order(cluster, fail_over_and_stop(cluster, promote=False), order)
+
+
+@pytest.mark.sampled("yes")
+@with_and_without_aof
+def test_a_former_primary_that_docker_has_started_becomes_a_replica(containers, appendonly):
+    cluster = blocking.create(**containers.spec(nodes=3, replicas=2, settings={"appendonly": appendonly}))
+    nodes = fail_over_and_stop(cluster)
+    subprocess.run(["docker", "start", nodes["former"]], check=True, capture_output=True)
+    assert f"{nodes['former']} was replaced by {nodes['successor']}" in containers.stderr("start")
+    assert containers.ask(nodes["successor"], "GET", "b") == "new"
