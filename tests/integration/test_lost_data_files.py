@@ -1,5 +1,6 @@
 """A server whose data files are missing or corrupt empties no other server, in any mode."""
 
+import json
 import re
 import shlex
 import shutil
@@ -10,6 +11,7 @@ import pytest
 from tests.support.commands.rigs import KEYS, every_mode, open_rig
 from tests.support.prerequisites import VERSIONS, find_server
 from tests.support.raw_client import ask
+from valkey_bootstrap.operations.nodes.data_files import EMPTY_AOF_MARKER
 from valkey_bootstrap.planning.server_config import aof_manifest_path
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import runtime_for
@@ -174,3 +176,23 @@ def test_the_advised_command_repairs_a_corrupt_aof(tmp_path, version, mode):
         subprocess.run(shlex.split(advised), executable=server, input=b"y\n", check=True, capture_output=True)
         rig.ok("start")
         assert rig.kept()
+
+
+@pytest.mark.sampled("process-cluster", "docker-standalone")
+@every_mode
+async def test_an_aof_that_was_empty_at_a_clean_stop_causes_no_warning(rig):
+    create_with_keys(rig)
+    rig.ok("cli", "FLUSHALL")
+    # After this full sync, only the replica's AOF mentions the deleted keys.
+    rig.ok("kill", "--promote")
+    rig.ok("heal")
+    rig.ok("stop")
+    assert "empty AOF" not in rig.stderr("start")
+
+    rig.fill()
+    rig.await_replicas()
+    rig.ok("stop")
+    runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
+    marker = json.loads(await runtime.read(rig.name, rig.node(0), EMPTY_AOF_MARKER))
+    await runtime.put(rig.name, rig.node(0), {path: b"" for path in marker["files"] if path.endswith(".incr.aof")})
+    assert "empty AOF" in rig.stderr("start")

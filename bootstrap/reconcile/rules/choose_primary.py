@@ -26,6 +26,7 @@ class DataFiles:
         rdb_version: the format of the snapshot, or of the AOF's base file. 0 if there is none.
         header: the replication id and offset of the snapshot. An AOF has neither.
         written_at: when the files were last written, as a Unix timestamp.
+        confirmed_empty: whether the server had no keys when it was stopped, and its AOF has not changed since.
     """
 
     paths: tuple[str, ...] = ()
@@ -34,6 +35,7 @@ class DataFiles:
     rdb_version: int = 0
     header: RdbHeader | None = None
     written_at: float = 0.0
+    confirmed_empty: bool = False
 
     @property
     def missing(self) -> bool:
@@ -161,7 +163,7 @@ def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) ->
         ]
 
     # Case 4: it loads its AOF. That has no offset, but a power cut can leave it empty.
-    if own_files.has_data:
+    if own_files.has_data or own_files.confirmed_empty:
         return []
     known_empty = {name for name, view in shard.responding.items() if not (view.keys or view.functions)}
     return [name for name in others if name not in known_empty]
