@@ -5,6 +5,7 @@ import os
 import threading
 from contextlib import contextmanager, suppress
 
+import anyio
 import pytest
 import redis
 
@@ -12,6 +13,7 @@ from tests.support.commands.rigs import IDLE_SETTINGS, every_mode, open_rig
 from tests.support.raw_client import ask, setting
 from tests.support.waiting import until
 from valkey_bootstrap import UsageError, blocking
+from valkey_bootstrap.reconcile.client import NodeConnection
 
 ROUNDS = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_ROUNDS", "2"))
 NUMBERS = itertools.count()
@@ -133,3 +135,51 @@ def test_all_primaries_are_replaced_and_return_with_their_settings(processes):
         assert {key: setting(cluster.node(name).address.port, key) for key in IDLE_SETTINGS} == IDLE_SETTINGS
         assert "swapdb" not in (processes.command.root / "valkey" / name / "valkey.conf").read_text()
         assert "Bio thread" not in cluster.logs(name), "a sync that goes to disk is loaded a second late"
+
+
+@every_mode
+@pytest.mark.parametrize(("kind", "replicas"), [("kill", 1), ("freeze", 1), ("kill", 2)])
+@pytest.mark.sampled("kill-1")
+def test_a_paused_replica_takes_writes_once_it_is_promoted(processes, kind, replicas):
+    cluster = blocking.create(**processes.spec(nodes=1 + replicas, replicas=replicas))
+    cluster.call("CLIENT", "PAUSE", "600000", "WRITE", which="replicas")
+    cluster.call("SET", "key", "unreplicated", which=0)
+    [successor] = getattr(cluster, kind)(promote=True).successors.values()
+    assert ask(cluster.node(successor).address.port, "SET", "key", "new")
+    cluster.call("CLIENT", "UNPAUSE", which="replicas")
+    cluster.heal()
+    assert ask(cluster.node(0).address.port, "GET", "key") == "new"
+
+
+@pytest.mark.sampled("REPLICAOF")
+@pytest.mark.parametrize("moment", ["REPLICAOF", *range(5)])
+def test_the_sentinels_promote_first_and_drop_the_connection(processes, monkeypatch, moment):
+    """They act just before the given command, or before the nth request to the replica after the kill."""
+    cluster = without_detection(processes.in_mode("sentinel"), replicas=1)
+    port = cluster.node(1).address.port
+    exchange = NodeConnection._exchange
+    requests = itertools.count()
+    elections = []
+
+    def elect(commands):
+        if elections or "valkey0" in processes.running() or moment not in (commands[0][0], next(requests)):
+            return
+        elections.append(moment)
+        if ask(port, "ROLE")[0] == "master":
+            ask(port, "CLIENT", "KILL", "TYPE", "normal")
+            return
+        ask(cluster.nodes[-1].address.port, "SENTINEL", "FAILOVER", "mymaster")
+        until(lambda: "MODE enabled (user request" in processes.log("valkey1").rpartition("Connection with")[2])
+
+    async def exchange_after_election(connection, commands, *args, **kwargs):
+        if connection.address.port == port:
+            await anyio.to_thread.run_sync(elect, commands)
+        return await exchange(connection, commands, *args, **kwargs)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(NodeConnection, "_exchange", exchange_after_election)
+        assert cluster.kill(promote=True).successors == {"valkey0": "valkey1"}
+    assert elections
+    assert ask(port, "SET", "key", "new")
+    cluster.heal()
+    assert ask(cluster.node(0).address.port, "GET", "key") == "new"

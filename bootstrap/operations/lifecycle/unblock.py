@@ -9,6 +9,7 @@ from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
+from valkey_bootstrap.reconcile.rules.commands import UNPAUSE
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, Views, responding_servers
 from valkey_bootstrap.runtimes.server_state import Server
 
@@ -43,7 +44,7 @@ async def _unblock(clients: Clients, cluster: ManagedDeployment) -> Views:
 
 
 async def unpause_writes(clients: Clients, views: Views) -> None:
-    await run_per_node(responding_servers(views), lambda name: clients.run(name, ("CLIENT", "UNPAUSE")))
+    await run_per_node(responding_servers(views), lambda name: clients.run(name, UNPAUSE))
 
 
 async def _kill_scripts(clients: Clients) -> Views:

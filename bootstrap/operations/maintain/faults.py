@@ -30,6 +30,7 @@ from valkey_bootstrap.planning.slots import ALL_SLOTS, key_slot
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
+from valkey_bootstrap.reconcile.rules.commands import UNPAUSE
 from valkey_bootstrap.reconcile.rules.manual_failover import find_slot_owner
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_nodes, responding_servers
@@ -123,6 +124,8 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
                 await driver.promote_successors(ctx.for_step(), targets, on_progress)
             if awaits_failover:
                 successors = await driver.await_failover(ctx.for_step(), kind, targets, on_progress)
+                # A write pause that made a replica stale outlasts its promotion.
+                await clients.run_checked({name: [UNPAUSE] for name in successors.values()}, optional=[UNPAUSE])
         return Fault(request.kind, tuple(targets.names), successors, reporter.elapsed)
 
 

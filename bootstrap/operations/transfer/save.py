@@ -29,7 +29,7 @@ from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.commands import write_pause_command
+from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, write_pause_command
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers
 from valkey_bootstrap.reconcile.tuning import apply_override, external_override, read_journals
 
@@ -118,7 +118,7 @@ async def take_snapshots(
         if waiting or anyio.current_time() - started_at >= PAUSE_SECONDS:
             message = f"the {PAUSE_SECONDS:g} s write pause expired before all snapshots started: {listing([*waiting])}"
             raise NotConverged(message, code="pause-ended", hint="try again, or omit --same-moment")
-        await clients.run_checked({name: [("CLIENT", "UNPAUSE")] for name in clients.names})
+        await clients.run_checked({name: [UNPAUSE] for name in clients.names})
         paused = anyio.current_time() - started_at
 
     phase.progress(0, "servers may wait 5 s before starting")
@@ -131,9 +131,7 @@ async def take_snapshots(
         await run_concurrently(tasks)
     finally:
         if pause_writes and paused is None:
-            await run_shielded(
-                partial(run_per_node, clients.names, lambda name: clients.run(name, ("CLIENT", "UNPAUSE")))
-            )
+            await run_shielded(partial(run_per_node, clients.names, lambda name: clients.run(name, UNPAUSE)))
     return paused
 
 

@@ -198,7 +198,9 @@ class AdvanceOffset(Step):
     optional = True
 
 
-CLEAR_ANY_SERVER: tuple[Command, ...] = (("CLIENT", "UNPAUSE"), ("SCRIPT", "FLUSH", "SYNC"))
+UNPAUSE: Command = ("CLIENT", "UNPAUSE")
+
+CLEAR_ANY_SERVER: tuple[Command, ...] = (UNPAUSE, ("SCRIPT", "FLUSH", "SYNC"))
 CLEAR_PRIMARY: tuple[Command, ...] = (*CLEAR_ANY_SERVER, ("FUNCTION", "FLUSH", "SYNC"))
 """These commands clear the state that clients have left on a server, except for keys."""
 

@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.scaling import primary_after_failover
 from valkey_bootstrap.planning.server_versions import limits_manual_failovers
 from valkey_bootstrap.reconcile.loop import run_steps
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.commands import TakeOver, write_pause_command
+from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, TakeOver, write_pause_command
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
@@ -58,4 +58,4 @@ async def _switch_over(ctx: ManagedContext, primary: str, replica: str) -> None:
         await run_steps(pair, ctx.reporter, [TakeOver(replica)])
         if (await poll_until(pair, describe_role, _STEP_SECONDS)).missing:
             return  # It stays paused, since it would lose the writes that it accepts now.
-    await pair.run(primary, ("CLIENT", "UNPAUSE"))
+    await pair.run(primary, UNPAUSE)

@@ -15,7 +15,7 @@ from valkey_bootstrap.operations.observe.status import Status, goal_timeout_erro
 from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
-from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, Step
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged, summarize
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
@@ -89,6 +89,7 @@ async def _promote(
         with anyio.move_on_after(ctx.timeout):
             views = {**views, **await loop.run(goal)}
             if deployment.runtime:
+                await live_clients.run(replica, UNPAUSE)  # a test may have paused it, to make it stale
                 claims = await read_claims(deployment.runtime, deployment.name, dead)
                 await bump_config_epochs(claims.values(), live_clients, reporter)
             return make_status(deployment, ctx.state, views)

@@ -12,7 +12,7 @@ from functools import partial
 
 import anyio
 
-from valkey_bootstrap.errors import NotConverged, UsageError
+from valkey_bootstrap.errors import NodeFailed, NotConverged, UsageError
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.convergence import await_links, await_offset, await_ready
 from valkey_bootstrap.operations.drivers.replication.launch_with_roles import existing_servers
@@ -37,8 +37,9 @@ from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.clients import Clients
 from valkey_bootstrap.reconcile.nodes import Unreachable
-from valkey_bootstrap.reconcile.rules.commands import write_pause_command
+from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, write_pause_command
 from valkey_bootstrap.reconcile.rules.replication_health import current_primary
 from valkey_bootstrap.reconcile.rules.replication_views import sentinel_views, server_views
 from valkey_bootstrap.reconcile.rules.sentinel_state import all_agree_on
@@ -129,7 +130,7 @@ async def switch_over(ctx: ManagedContext, successor: str, views: Views, on_prog
             finally:
                 # If this fails, the pause expires on its own.
                 with suppress(Unreachable):
-                    await ctx.all_clients.run(primary, ("CLIENT", "UNPAUSE"))
+                    await ctx.all_clients.run(primary, UNPAUSE)
             # A short pause may have expired before the demotion. A demoted primary still sends its last writes.
             await await_offset(ctx.for_step(), primary, [successor], on_progress)
             await _promote(ctx, record, views, on_progress)
@@ -189,7 +190,7 @@ async def _promote(ctx: ManagedContext, record: PrimaryRecord, views: Views, on_
     """Give the servers their new roles, and tell the Sentinels. Kill the Sentinels if they do not agree."""
     servers = ctx.all_clients.only(server_views(views))
     sentinels = {name: view for name, view in sentinel_views(views).items() if name in ctx.running}
-    await assign_roles(ctx, record, await servers.poll_with_retries())
+    await _assign_roles_with_retries(ctx, record, servers)
     if sentinels:
         await poll_until(servers, partial(describe_unlinked_replicas, record.primary), _PARTIAL_SYNC_SECONDS)
         await announce_primary(ctx, sentinels, record)
@@ -198,8 +199,19 @@ async def _promote(ctx: ManagedContext, record: PrimaryRecord, views: Views, on_
             await _kill_for_restart(ctx, sentinels, f"they did not accept {record.primary} as the primary")
             # An election may have used the same epoch, and changed roles.
             record = await _record_primary(ctx, record.primary, servers.names)
-            await assign_roles(ctx, record, await servers.poll_with_retries())
+            await _assign_roles_with_retries(ctx, record, servers)
     await await_links(ctx, record.primary, servers.names, on_progress)
+
+
+async def _assign_roles_with_retries(ctx: ManagedContext, record: PrimaryRecord, servers: Clients) -> None:
+    """Call `assign_roles`. Sentinels that fail over at the same time drop the connections of each server once."""
+    for _ in servers.names:
+        try:
+            return await assign_roles(ctx, record, await servers.poll_with_retries())
+        except NodeFailed as error:
+            if error.code != "unreachable":
+                raise
+    return await assign_roles(ctx, record, await servers.poll_with_retries())
 
 
 async def _kill_for_restart(ctx: ManagedContext, sentinels: Collection[str], reason: str) -> None:

@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_addre
 from valkey_bootstrap.planning.server_config import CONFIG_FILE
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import ServerError
-from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, Command
 from valkey_bootstrap.reconcile.rules.replication_views import ServerView, server_views
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.sentinel_commands import DROP_CLIENTS
@@ -59,7 +59,8 @@ async def _send_roles(
     primary = servers.get(record.primary)
     needs_promotion = primary is not None and primary.follows is not None
     if needs_promotion:
-        await ctx.all_clients.run_checked({record.primary: [("REPLICAOF", "NO", "ONE")]})
+        # A write pause outlasts the promotion. It would block clients, and the Sentinels' pings.
+        await ctx.all_clients.run_checked({record.primary: [("REPLICAOF", "NO", "ONE"), UNPAUSE]}, optional=[UNPAUSE])
 
     address = primary_address(ctx.plan, record.primary)
     replicaof: Command = ("REPLICAOF", address.host, str(address.port))
