@@ -5,7 +5,7 @@ from itertools import permutations
 
 import pytest
 
-from tests.support.commands.rigs import every_mode
+from tests.support.commands.rigs import every_mode, open_rig
 from tests.support.raw_client import ask
 from valkey_bootstrap import Conflict, blocking
 
@@ -64,3 +64,32 @@ def test_a_former_primary_that_docker_has_started_becomes_a_replica(containers, 
     subprocess.run(["docker", "start", nodes["former"]], check=True, capture_output=True)
     assert f"{nodes['former']} was replaced by {nodes['successor']}" in containers.stderr("start")
     assert containers.ask(nodes["successor"], "GET", "b") == "new"
+
+
+def test_a_former_primary_that_could_be_elected_waits_for_its_successor(processes):
+    cluster = blocking.create(**processes.spec(nodes=3, replicas=2, settings={"cluster-replica-validity-factor": 0}))
+    nodes = fail_over_and_stop(cluster)
+    cluster.start(nodes["replica"])
+    assert f"start {nodes['successor']} first" in processes.error(4, "data-loss", "start", "--node", nodes["former"])
+    start_in_order(cluster, nodes, ["successor", "former"])
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
+def test_a_replica_that_missed_the_failover_delays_no_start(version, tmp_path):
+    with open_rig("process", tmp_path / "state", version) as rig:
+        cluster = blocking.create(**rig.spec(nodes=9, replicas=2))
+        cluster.stop(5)
+        nodes = fail_over_and_stop(cluster)
+        cluster.start(*(node.name for node in cluster.nodes[1:] if node.name != nodes["successor"]))
+        start_in_order(cluster, nodes, ["replica", "former"])
+
+
+def test_a_failover_to_a_stale_server_keeps_the_files_of_the_primary(processes):
+    cluster = blocking.create(**processes.spec(mode="standalone", replicas=2))
+    nodes = fail_over_and_stop(cluster)
+    cluster.start(nodes["former"])
+    assert "is kept as" in processes.stderr("failover", nodes["former"])
+    cluster.start()
+    [kept] = (processes.directory / nodes["successor"]).glob("kept-*/*.incr.aof")
+    assert b"new" in kept.read_bytes()

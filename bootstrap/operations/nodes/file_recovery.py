@@ -46,7 +46,7 @@ async def back_up_divergent_files(
 ) -> None:
     """Back up the data files that may contain writes the chosen primary lacks, and warn about them."""
     for name in files_to_keep(shard, primary, starting):
-        location = await _copy_files(ctx.deployment, name, shard.files[name])
+        location = await copy_data_files(ctx.deployment, name, shard.files[name])
         if shard.aof_enabled:
             ctx.reporter.warn(
                 f"the primary {primary} has an empty AOF, but {name} may have keys: its AOF is kept as {location}"
@@ -62,7 +62,7 @@ async def back_up_divergent_files(
         ctx.reporter.warn(f"{primary} does not save on shutdown, so it is starting from its snapshot taken at {saved}")
 
 
-async def _copy_files(cluster: ManagedDeployment, node: str, files: DataFiles) -> str:
+async def copy_data_files(cluster: ManagedDeployment, node: str, files: DataFiles) -> str:
     """Copy an RDB snapshot or an AOF directory within the node's directory. Return its location, for a message."""
     prefix = f"kept-{int(files.written_at)}-"
     for path in files.paths:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
+from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.planning.text import short_id
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, claims_from_views, replaced_primaries
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
@@ -15,17 +16,19 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
 async def refuse_former_primaries(
     ctx: ManagedContext, starting: Mapping[str, SlotClaim], running: Mapping[str, NodeView]
 ) -> None:
-    """Raise `Conflict` if no node could tell a starting primary that it was replaced. Its writes would be lost."""
+    """Raise `Conflict` if a starting node could serve slots whose newer keys are on its stopped successor."""
     cluster = ctx.deployment
     if not any(claim.epoch for claim in starting.values()):
         return
     absent = await read_claims(cluster.runtime, cluster.name, cluster.record.with_files.difference(starting, running))
     present = [*starting.values(), *claims_from_views(running).values()]
+    elects_stale_replicas = normalize_settings(ctx.plan.spec.settings).get("cluster-replica-validity-factor") == "0"
     for name, peer in replaced_primaries(starting, absent.values()).items():
-        if not replaced_primaries({name: starting[name]}, present):
-            successor = _node_name(ctx, peer)
+        successor = _node_name(ctx, peer)
+        becomes_replica = bool(replaced_primaries({name: starting[name]}, present))
+        if not becomes_replica or (elects_stale_replicas and successor in absent):
             raise Conflict(
-                f"{name} would start as a primary with stale data: {successor} has replaced it, but is down",
+                f"{name} would be a primary with stale data: {successor} has replaced it, but is down",
                 code="data-loss",
                 hint=f"start {successor} first; or start all servers together: {cluster.command('start')}",
             )

@@ -30,6 +30,8 @@ from valkey_bootstrap.operations.drivers.replication.sentinels import (
     start_sentinels,
 )
 from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.nodes.data_files import inspect_data
+from valkey_bootstrap.operations.nodes.file_recovery import copy_data_files
 from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped, not_healthy_error
@@ -73,12 +75,26 @@ async def fail_over(ctx: ManagedContext, ref: str | int) -> Status:
             loss = "unreplicated writes are lost"
             restart_hint = f"to bring the other servers back, run {ctx.deployment.command('start')}"
             ctx.reporter.warn(f"no primary responds: {successor} takes over, and {loss}; {restart_hint}")
+            if not server_views(views)[successor].synced:
+                await _back_up_lost_primary(ctx, successor)
             await force_failover(ctx, successor, views, on_progress)
         else:
             await switch_over(ctx, successor, await await_ready(ctx, responding, on_progress), on_progress)
         views = await await_ready(ctx, responding, on_progress)
     views = {name: views.get(name, _NO_ANSWER) for name in ctx.deployment.names}
     return make_status(ctx.deployment, ctx.state, await mark_stopped(ctx.deployment, views))
+
+
+async def _back_up_lost_primary(ctx: ManagedContext, stale_successor: str) -> None:
+    """Copy the primary's data files, which a full sync will replace. The successor may lack any number of writes."""
+    cluster = ctx.deployment
+    primary = (await load_primaries(cluster)).current.primary
+    files = (await inspect_data(cluster.runtime, cluster.record, [primary]))[primary]
+    if files.has_data and primary != stale_successor:
+        location = await copy_data_files(cluster, primary, files)
+        ctx.reporter.warn(
+            f"{stale_successor} has not synced since it started: the data of {primary} is kept as {location}"
+        )
 
 
 def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: str | None) -> str:
