@@ -307,7 +307,7 @@ class Cluster(Handle):
     """Whether `reset` loads the sources listed in the cluster's record, as the CLI does. Set by the pytest plugin."""
 
     _has_taken_ports = False
-    """Whether `attach` found another process using the port of a stopped node."""
+    """Whether `attach` found another process using the port of a stopped or external node."""
 
     _disruption_callbacks: ClassVar[list[Callable[[Deployment], None]]] = []
     """Callbacks that run before a fault, stop, restart or failover. The pytest plugin registers one."""
@@ -343,9 +343,9 @@ class Cluster(Handle):
         for notify in self._disruption_callbacks:
             notify(self._deployment)
 
-    def _check_port_conflicts(self) -> None:
+    def _check_port_conflicts(self, client_options: Mapping[str, Any]) -> None:
         """Raise `PortTaken` if a port conflict that `attach` detected persists. Blocks only if there was one."""
-        if not self._has_taken_ports:
+        if not self._has_taken_ports or "address_remap" in client_options:
             return
         from valkey_bootstrap.loop_threads import run
         from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports, taken_ports_error
@@ -362,9 +362,9 @@ class Cluster(Handle):
         primary whenever it connects. See `ReplicationGroup` for its type.
 
         Raises:
-            PortTaken: `attach` found another process using the port of a stopped node, and the port is still in use.
+            PortTaken: `attach` found another process at the address of a node, and it is still there.
         """
-        self._check_port_conflicts()
+        self._check_port_conflicts(options)
         arguments = self._client_arguments(audience) | options
         mode_info = self._deployment.discovery
         if mode_info.has_slots:

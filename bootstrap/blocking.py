@@ -186,7 +186,7 @@ class Cluster(Handle):
         In ``standalone`` and ``sentinel`` mode, the client is a `redis.Redis` that discovers the current primary
         whenever it connects.
         """
-        self._async_cluster._check_port_conflicts()  # noqa: SLF001 - the wrapped handle
+        self._async_cluster._check_port_conflicts(options)  # noqa: SLF001 - the wrapped handle
         arguments = self._client_arguments(audience) | options
         mode_info = self._deployment.discovery
         if mode_info.has_slots:

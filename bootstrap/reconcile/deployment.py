@@ -66,6 +66,7 @@ class Deployment(LegacyCredentialFields):
     """A cluster that operations can work on. Its servers are external, unless it is a `ManagedDeployment`.
 
     `nodes` are ordered by index. `seeds` maps each address that the user passed to the node that responded there.
+    `mismatched` are the announced addresses at which the discovery found a server outside the cluster.
     """
 
     name: str
@@ -73,6 +74,7 @@ class Deployment(LegacyCredentialFields):
     access: Access
     nodes: tuple[Node, ...]
     seeds: Mapping[str, str] = field(default_factory=dict, kw_only=True, compare=False)
+    mismatched: tuple[Address, ...] = field(default=(), kw_only=True, compare=False)
 
     @property
     def credentials(self) -> Credentials:

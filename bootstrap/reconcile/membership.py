@@ -12,7 +12,7 @@ from functools import partial
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.nodes import Connect, NodeClient, NotAMember, Query, Reply, ServerError
-from valkey_bootstrap.reconcile.rules.views import STANDALONE_SERVER, parse_nodes
+from valkey_bootstrap.reconcile.rules.views import STANDALONE_SERVER, PollFailure, Views, parse_nodes
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +61,11 @@ class Membership:
 
         # Case 4: it belongs to another cluster, or to none.
         raise _mismatch_error(address, "a server with an unknown node ID")
+
+
+def mismatched_addresses(views: Views) -> tuple[Address, ...]:
+    """Return the addresses that reached a server outside the cluster. `views` are keyed by address."""
+    return tuple(Address.parse(name) for name, view in views.items() if isinstance(view, PollFailure) and view.mismatch)
 
 
 def _mismatch_error(address: Address, server: str) -> NotAMember:

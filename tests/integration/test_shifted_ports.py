@@ -9,6 +9,7 @@ from tests.support.external_servers import ExternalServers
 from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
+from valkey_bootstrap.errors import PortTaken
 
 FAST_GOSSIP = ("cluster-ping-interval", "100")
 
@@ -55,6 +56,9 @@ def test_another_server_is_only_asked_for_its_id(command, servers, pair, kind, t
     assert command("save", seed.address, tmp_path / "backup").returncode == 4
     assert command("create", "--nodes", 1, "--base-port", "auto", "--from", seed.address).returncode == 4
     assert "but reaches" in command.ok("status", seed.address)
+    assert "a client would connect there" in command("export", seed.address).stderr
+    with pytest.raises(PortTaken, match=f"port {other.port} is held by a server outside the cluster"):
+        blocking.attach(seed.address, state_root=str(command.root)).client()
     doctor = command("doctor", seed.address, "--json")
     errors = [finding["cause"] for finding in json.loads(doctor.stdout)["findings"] if finding["level"] == "error"]
     assert (doctor.returncode, errors) == (7, ["leads-elsewhere"])

@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
-from valkey_bootstrap.reconcile.membership import Membership
+from valkey_bootstrap.reconcile.membership import Membership, mismatched_addresses
 from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
@@ -110,7 +110,7 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     name = next(iter(nodes), str(seeds[0]))
     deployment = external_deployment(name, access, tuple(members))
     seed_nodes = {seed: str(discovered[view.id].address) for seed, view in nodes.items() if view.id in discovered}
-    return replace(deployment, seeds=seed_nodes)
+    return replace(deployment, seeds=seed_nodes, mismatched=mismatched_addresses(member_views))
 
 
 def _restrict_to_members(access: Access, node_ids: Collection[str], seeds: Sequence[Address]) -> Access:

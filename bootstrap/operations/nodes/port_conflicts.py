@@ -13,7 +13,9 @@ from valkey_bootstrap.errors import BootstrapError, PortTaken, RuntimeUnavailabl
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.sentinel_file import peer_address
+from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
+from valkey_bootstrap.reconcile.membership import mismatched_addresses
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
@@ -25,9 +27,12 @@ async def find_taken_ports(plan: Plan, runtime: Runtime, stopped: Collection[str
 
 
 async def find_taken_host_ports(deployment: Deployment, *, bus: bool = False) -> dict[int, str]:
-    """Return the stopped nodes' ports on the host that other processes hold. `bus` includes the cluster bus ports."""
+    """Return the stopped nodes' ports on the host that other processes hold. `bus` includes the cluster bus ports.
+
+    For an external cluster, return the announced ports that still reach other servers.
+    """
     if not isinstance(deployment, ManagedDeployment):
-        return {}
+        return await _find_mismatched_ports(deployment)
     nodes = {}
     for node in deployment.record.nodes:
         if node.name in deployment.record.running:
@@ -40,6 +45,15 @@ async def find_taken_host_ports(deployment: Deployment, *, bus: bool = False) ->
         return await _find_other_holders(deployment.runtime, deployment.name, nodes, include_unknown=False)
     except RuntimeUnavailable:
         return {}  # Commands that need the engine report it.
+
+
+async def _find_mismatched_ports(deployment: Deployment) -> dict[int, str]:
+    if not deployment.mismatched:
+        return {}
+    addresses = {str(address): address for address in deployment.mismatched}
+    async with open_clients(deployment.access.connect, addresses) as clients:
+        views = await clients.poll()
+    return {address.port: f"a server outside the cluster on {address.host}" for address in mismatched_addresses(views)}
 
 
 async def _find_other_holders(
