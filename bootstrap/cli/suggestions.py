@@ -37,7 +37,7 @@ _SERVER_COMMANDS = {"DBSIZE", "DEL", "FLUSHALL", "GET", "KEYS", "MONITOR", "PING
 
 _CLIENT_FLAG_HINTS: Mapping[str, str] = {
     # A flag of valkey-cli -> what to do in `cli`.
-    "-p": "pass the address as --node HOST:PORT, or omit it",
+    "-p": "pass the address as -c HOST:PORT, or omit it",
     "-u": "pass the URL without a flag",
     "-a": "omit it if this tool created the cluster; otherwise use --password-file FILE",
     "--scan": "use `valkey-bootstrap cli KEYS '*'`",

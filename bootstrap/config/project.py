@@ -37,7 +37,7 @@ def find_named_project(warn: Callable[[str], None]) -> Project | None:
     try:
         name = read_project_name(file)
     except UsageError as error:
-        warn(f"the project's cluster is unknown: {error.message}")
+        warn(f"ignoring the project, so this may use another project's cluster: {error.message}")
         return None
     if name is None:
         return None

@@ -228,6 +228,7 @@ def test_the_error_of_any_primary_fails_flushall(shop, primary):
     with forbidding(shop.ports()[primary], "flushall"):
         result = shop("cli", "FLUSHALL")
     assert (result.returncode, result.stdout.split()[0]) == (5, "NOPERM")
+    assert f"failed on valkey{primary}," in result.stderr
 
 
 @pytest.mark.parametrize(

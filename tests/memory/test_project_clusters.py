@@ -73,7 +73,7 @@ def test_a_cluster_that_was_created_in_the_project_belongs_to_it(command):
     command.ok("create", "blog")
     assert to_delete(command) == ["ci"]
     command.ok("create")
-    assert "there are 2 clusters: ci, shop" in command.fails(2, "delete")
+    assert "this project has 2 clusters: ci, shop" in command.fails(2, "delete")
 
 
 def test_a_nested_project_keeps_its_clusters(command, table):
@@ -85,7 +85,10 @@ def test_a_nested_project_keeps_its_clusters(command, table):
 def test_the_command_line_the_environment_and_run_take_precedence(command, monkeypatch, tmp_path):
     command.ok("create")
     assert selected(command, "-c", "blog") == selected(command, "--node", "blog0") == "blog"
-    monkeypatch.setenv(RUN_ENV_VAR, RunCluster("blog", "process", str(tmp_path), "").as_env()[RUN_ENV_VAR])
+    existing = RunCluster("blog", "process", str(tmp_path), "")
+    monkeypatch.setenv(RUN_ENV_VAR, existing.as_env()[RUN_ENV_VAR])
+    assert "(which-cluster)" in command.fails(2, "delete")
+    monkeypatch.setenv(RUN_ENV_VAR, existing._replace(temporary=True).as_env()[RUN_ENV_VAR])
     assert [selected(command)] == [selected(command, "--node", 0)] == to_delete(command) == ["blog"]
     command.ok("create", "ci")
     monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "ci")
@@ -108,4 +111,4 @@ def test_the_name_applies_despite_invalid_fields(command, table, field):
 def test_an_unreadable_name_only_causes_a_warning(command, table, text):
     table.write_text(HEADER + text)
     result = command("stop")
-    assert (result.returncode, "warning: the project's cluster is unknown" in result.stderr) == (0, True)
+    assert (result.returncode, "warning: ignoring the project" in result.stderr) == (0, True)

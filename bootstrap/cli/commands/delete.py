@@ -14,6 +14,7 @@ from valkey_bootstrap.cli.signals import print_error
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, find_similar_name, no_cluster_error
+from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind
 from valkey_bootstrap.planning.text import plural
@@ -49,6 +50,10 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
         queries = [with_project(ClusterQuery(default=default, argv=raw_args()), ctx.output)]
     # Several names are all looked up in the regular runtime and state root, even under `run`.
     runtime, state_root = pop_location(flags, queries[0] if len(queries) == 1 else ClusterQuery())
+    run_info = current_run_cluster()
+    if run_info is not None and not run_info.temporary:
+        # A cluster that `run` did not create is never the default for deletion.
+        queries = [replace(query, default=default) for query in queries]
     deleter = _ClusterDeleter(runtime, state_root, dry_run=dry_run)
     if queries:
         ctx.run(lambda: deleter.delete_matching(queries))

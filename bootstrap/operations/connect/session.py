@@ -20,6 +20,7 @@ from valkey_bootstrap.operations.lookup.call import has_shut_down
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Reply, ServerError, Unreachable
 
@@ -187,7 +188,12 @@ class Session:
             await self._stream(nodes, command)
 
     async def _broadcast(self, nodes: Sequence[Address], command: Sequence[bytes]) -> Reply:
-        return routing.merge_replies(command, [await self._connections.request(node, command) for node in nodes])
+        connections = self._connections
+        replies = {node: await connections.request(node, command) for node in nodes}
+        failed = [connections.name_of(node) for node, reply in replies.items() if isinstance(reply, ServerError)]
+        if 0 < len(failed) < len(nodes):
+            self._output.show_note(f"This failed on {listing(failed)}, but ran on all other primaries")
+        return routing.merge_replies(command, list(replies.values()))
 
     async def _nodes_of_last_write(self, default: Address) -> list[Address]:
         if set(self._history.nodes) <= {default}:

@@ -165,7 +165,7 @@ def choose_cluster(
     misplaced_name = next((arg for arg in query.argv[1:] if arg in names), "")
     if misplaced_name:
         raise misplaced_cluster_error(query.argv, misplaced_name)
-    raise _ambiguous_cluster_error(query.argv, candidates)
+    raise _ambiguous_cluster_error(query, candidates)
 
 
 def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: bool) -> UsageError:
@@ -179,11 +179,12 @@ def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: b
     return UsageError(f'"{name}" is a cluster, not a node', code="no-such-node", hint=hint)
 
 
-def _ambiguous_cluster_error(argv: Sequence[str], names: Sequence[str]) -> UsageError:
+def _ambiguous_cluster_error(query: ClusterQuery, names: Sequence[str]) -> UsageError:
     hint = "specify one by name"
-    if argv:
-        hint = f"specify one: {with_option(argv, '-c', 'NAME')}"
-    return UsageError(f"there are {len(names)} clusters: {listing(names)}", code="which-cluster", hint=hint)
+    if query.argv:
+        hint = f"specify one: {with_option(query.argv, '-c', 'NAME')}"
+    subject = "this project has" if query.project else "there are"
+    return UsageError(f"{subject} {len(names)} clusters: {listing(names)}", code="which-cluster", hint=hint)
 
 
 def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:
@@ -205,7 +206,7 @@ def _no_project_cluster_error(project: Project, known: Sequence[KnownCluster]) -
 
 
 def _no_cluster_hint(query: ClusterQuery, known: Sequence[KnownCluster]) -> str:
-    if query.argv[:1] == ("cli",) and query.name.isupper():
+    if query.argv[:1] == ("cli",) and (query.name.isupper() or query.name.startswith("-")):
         return "omit -c: here it selects the cluster, and `cli` always follows redirections"
     if not known:
         return "create one: `valkey-bootstrap --nodes 6 --replicas 1`"
