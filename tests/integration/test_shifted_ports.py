@@ -28,8 +28,8 @@ def pair(servers, command):
     return nodes
 
 
-def announce(node, port, observer):
-    ask(node.port, "CONFIG", "SET", "cluster-announce-client-port", port)
+def announce(node, port, observer, setting="cluster-announce-client-port"):
+    ask(node.port, "CONFIG", "SET", setting, port)
     until(lambda: f":{port}@{node.port + 10000}" in ask(observer.port, "CLUSTER", "NODES"))
 
 
@@ -74,6 +74,13 @@ def test_a_redirection_to_the_announced_address_of_the_seed_is_checked(command, 
     announce(seed, other.port, peer)
     command.fails(5, "cli", seed.address, "--node", peer.address, "SET", "b", 1)
     assert ask(other.port, "DBSIZE") == 0
+
+
+def test_the_doctor_names_the_port_setting(command, servers, pair):
+    seed, shifted = pair
+    other = servers.start()
+    announce(shifted, other.port, seed, setting="cluster-announce-port")
+    assert "CONFIG SET cluster-announce-port 0" in command("doctor", seed.address, shifted.address).stdout
 
 
 def test_one_node_does_not_answer_for_two(command, pair):

@@ -257,7 +257,9 @@ class _ProbeAnalyzer:
                 probe, finding, alternative=f"make {host} resolve to this node everywhere"
             )
         message = f"its address {probe.address} points to a different server"
-        wrong_port = self._check_announced_port(probe)
+        addresses = self.evidence.nodes.get(probe.node)
+        has_right_host = addresses is not None and addresses.meet.host == host
+        wrong_port = self._check_announced_port(probe) if has_right_host and not self.evidence.cluster else None
         if wrong_port and wrong_port.cause == "announced-port-differs":
             return Finding(probe.node, "leads-elsewhere", message, wrong_port.repair, wrong_port.setting, lines)
         return self._with_announce_repair(
