@@ -345,7 +345,8 @@ class Cluster(Handle):
 
     def _check_port_conflicts(self, client_options: Mapping[str, Any]) -> None:
         """Raise `PortTaken` if a port conflict that `attach` detected persists. Blocks only if there was one."""
-        if not self._has_taken_ports or "address_remap" in client_options:
+        remaps_external_nodes = self._deployment.runtime is None and client_options.get("address_remap")
+        if not self._has_taken_ports or remaps_external_nodes:
             return
         from valkey_bootstrap.loop_threads import run
         from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports, taken_ports_error

@@ -1,9 +1,11 @@
 """External clusters whose announced addresses reach other servers, as behind shifted ports or a tunnel."""
 
 import json
+import socket
 from contextlib import closing
 
 import pytest
+from redis.cluster import ClusterNode
 
 from tests.support.external_servers import ExternalServers
 from tests.support.raw_client import ask
@@ -107,3 +109,37 @@ def test_a_handle_accepts_a_node_that_has_joined_again_with_a_new_id(command, se
     assert [answer.node for answer in handle.call("PING") if answer.error] == [replica.address]
     command.ok(*add)
     assert [answer.reply for answer in handle.call("PING")] == ["PONG"] * 3
+
+
+def test_a_client_may_remap_the_addresses_of_external_nodes(command, servers, pair):
+    seed, shifted = pair
+    other = servers.start(cluster=False)
+    announce(shifted, other.port, seed)
+    real = {("127.0.0.1", other.port): ("127.0.0.1", shifted.port)}
+    handle = blocking.attach(seed.address, state_root=str(command.root))
+    seeds = [ClusterNode("127.0.0.1", seed.port)]
+    with handle.client(address_remap=lambda address: real.get(address, address), startup_nodes=seeds) as client:
+        client.set("a", 1)
+    assert (ask(shifted.port, "DBSIZE"), ask(other.port, "DBSIZE")) == (1, 0)
+
+
+def test_remapping_does_not_skip_the_port_check_of_a_managed_cluster(processes):
+    processes.ok("--nodes", 1)
+    [port] = processes.ports()
+    processes.ok("stop")
+    with socket.create_server(("127.0.0.1", port)), pytest.raises(PortTaken):
+        blocking.attach(processes.name, **processes.where).client(address_remap=lambda address: address)
+
+
+@pytest.mark.parametrize(("cluster", "cause"), [(True, "leads-elsewhere"), (False, "no-cluster-mode")])
+def test_the_doctor_reports_another_server_at_the_address_of_a_dead_node(command, servers, pair, cluster, cause):
+    seed, dead = pair
+    other = servers.start(cluster=cluster)
+    announce(dead, other.port, seed)
+    dead.end()
+    ask(seed.port, "CONFIG", "SET", "cluster-node-timeout", 500)
+    until(lambda: "fail" in ask(seed.port, "CLUSTER", "NODES"))
+    doctor = command("doctor", seed.address, "--json")
+    [finding] = [finding for finding in json.loads(doctor.stdout)["findings"] if finding["cause"] == cause]
+    assert (doctor.returncode, finding["node"]) == (7, other.address)
+    assert "free the port" in finding["repair"]

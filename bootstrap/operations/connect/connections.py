@@ -92,7 +92,7 @@ class Connections:
         try:
             yield self._clients[address].streaming()
         except NotAMember:
-            raise  # it has both
+            raise  # it already has the address and a hint
         except Unreachable as error:
             error.cli_hint = f"see which nodes respond: {self.deployment.command('status')}"
             if error.code == "no-answer":

@@ -92,7 +92,7 @@ async def discover(seeds: Sequence[Address], access: Access, *, every_seed: bool
     discovered: dict[str, _DiscoveredNode] = {}
     _add_members(discovered, nodes, tls=access.credentials.tls)
     member_views = await _poll_other_members(discovered, views, _restrict_to_members(access, discovered, seeds))
-    access = _restrict_to_members(access, discovered, seeds)
+    access = _restrict_to_members(access, discovered, seeds)  # that poll may have discovered more nodes
     if nodes and len(responding_servers(member_views)) < len(member_views):
         first_seed = Address.parse(next(iter(nodes)))
         await _retry_on_host(first_seed.host, discovered, member_views, access)
