@@ -104,6 +104,7 @@ def _cluster_findings(evidence: Evidence) -> list[Finding]:
         *redundancy.check_redundancy(evidence, report, stuck),
         *membership.check_unknown_nodes(evidence, report, faulty),
     ]
+    findings += list(redundancy.check_failure_domains(evidence, report, findings))
     findings = [*findings, *_shared_findings(evidence, findings)]
 
     # 3. Report the health issues that no rule has explained.

@@ -24,9 +24,15 @@ from valkey_bootstrap.planning.build_common import (
     setting_warnings,
 )
 from valkey_bootstrap.planning.build_replication import build_replication_plan
+from valkey_bootstrap.planning.failure_domains import (
+    FailureDomain,
+    ShardDomains,
+    describe_placement,
+    outages_to_warn_about,
+)
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_requirements
 from valkey_bootstrap.planning.members import assign_slots_and_replicas, check_members, new_node, with_epochs
-from valkey_bootstrap.planning.placement import FailureDomain, describe_placement, explicit_placement, place_nodes
+from valkey_bootstrap.planning.placement import explicit_placement, place_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import choose_block
 from valkey_bootstrap.planning.server_config import server_modules, server_settings
@@ -72,7 +78,13 @@ def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices
         creations=plan_resources(spec, choices.network, nodes),
         arithmetic=_describe_node_counts(shards),
         placement=describe_placement(shards),
-        warnings=(*_failover_warning(shards, scale_hint), *setting_warnings(spec, site), *risks, *warnings),
+        warnings=(
+            *_failover_warning(shards, scale_hint),
+            *_outage_warnings(shards),
+            *setting_warnings(spec, site),
+            *risks,
+            *warnings,
+        ),
         notes=notes,
         assumptions=site.assumptions,
         network=choices.network,
@@ -115,7 +127,7 @@ def build_external_plan(
         creations=(),
         arithmetic=_describe_node_counts(shards),
         placement=describe_placement(shards),
-        warnings=_failover_warning(shards, "use {nodes} servers"),
+        warnings=(*_failover_warning(shards, "use {nodes} servers"), *_outage_warnings(shards)),
     )
 
 
@@ -194,7 +206,7 @@ def _configure_node(node: PlannedNode, spec: ClusterSpec, site: Site, choices: R
     return replace(node, settings=server_settings(spec, site.server, node, reachability))
 
 
-def _shard_domains(nodes: Sequence[PlannedNode]) -> list[list[FailureDomain]]:
+def _shard_domains(nodes: Sequence[PlannedNode]) -> ShardDomains:
     """Return the failure domains of each shard's nodes, the primary's first."""
     shards = {node.name: [FailureDomain(node.host, node.zone)] for node in nodes if node.primary is None}
     for node in nodes:
@@ -203,7 +215,7 @@ def _shard_domains(nodes: Sequence[PlannedNode]) -> list[list[FailureDomain]]:
     return list(shards.values())
 
 
-def _describe_node_counts(shards: Sequence[Sequence[FailureDomain]]) -> str:
+def _describe_node_counts(shards: ShardDomains) -> str:
     """Return a summary such as ``5 nodes = 2 primaries + 2 replicas + 1 extra replica``."""
     nodes = sum(map(len, shards))
     primaries = len(shards)
@@ -227,7 +239,11 @@ def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:
     )
 
 
-def _failover_warning(shards: Sequence[Sequence[FailureDomain]], scale_hint: str) -> tuple[str, ...]:
+def _outage_warnings(shards: ShardDomains) -> list[str]:
+    return [f"{outage} ({outage.requirement})" for outage in outages_to_warn_about(shards)]
+
+
+def _failover_warning(shards: ShardDomains, scale_hint: str) -> tuple[str, ...]:
     """Return a warning if there are fewer than 3 primaries: if one fails, no majority is left to elect its replica.
 
     `scale_hint` is a template for the remedy. ``{nodes}`` and ``{flags}`` are filled in from `failover_requirements`.

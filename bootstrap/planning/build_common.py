@@ -16,8 +16,8 @@ from valkey_bootstrap.planning.addressing import (
 )
 from valkey_bootstrap.planning.announce_strategy import require_password
 from valkey_bootstrap.planning.config_risks import find_startup_risks, format_set_flags
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.field_values import memory_bytes
-from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import Container, PlannedNode, PlannedResource
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING, warned_settings
 from valkey_bootstrap.planning.server_config import client_auth, has_shared_socket_path

@@ -13,7 +13,8 @@ from itertools import count as count_up
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning import slots as slot_math
 from valkey_bootstrap.planning.addressing import local_addresses
-from valkey_bootstrap.planning.placement import FailureDomain, Placement
+from valkey_bootstrap.planning.failure_domains import FailureDomain
+from valkey_bootstrap.planning.placement import Placement
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.spec import ClusterSpec, node_name
 from valkey_bootstrap.planning.text import listing

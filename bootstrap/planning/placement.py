@@ -1,4 +1,4 @@
-"""Assigns replicas to primaries, so that each shard loses as few nodes as possible when a host or zone fails.
+"""Assigns replicas to primaries, so that the failure of a host or zone does as little harm as possible.
 
 `place_nodes` does this for a new cluster, and also chooses the primaries. `place_replicas` does it for new replicas of
 an existing cluster. Both start from a simple arrangement, which `_Arrangement` improves. A shard is represented by the
@@ -8,10 +8,21 @@ failure domains of its nodes, the primary's first.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import zip_longest
 from typing import NamedTuple, TypeVar
+
+from valkey_bootstrap.planning.failure_domains import (
+    DomainKind,
+    FailureDomain,
+    ShardDomains,
+    can_survive,
+    find_outages,
+    max_lost_primaries,
+    spanned_kinds,
+)
 
 _T = TypeVar("_T")
 
@@ -37,6 +48,9 @@ class _Solution(NamedTuple):
 _EXHAUSTIVE_LIMIT = 8
 """For up to this number of nodes, every arrangement is tried."""
 
+_SECOND_SEARCH_LIMIT = 200
+"""For up to this number of nodes, all swaps are tried again after those for survival. With more, that is too slow."""
+
 # The rules of docs/internals/placement.md as a single cost. Each pair of nodes that share a zone or a host adds a
 # penalty that depends on their roles. Each rule outweighs all later ones, because 1000 nodes form fewer than
 # _MAX_PAIRS pairs.
@@ -47,14 +61,7 @@ _VACANCY_COST = _MAX_PAIRS**5
 _TWO_PRIMARIES = 1
 _TWO_REPLICAS = _MAX_PAIRS**3
 _PRIMARY_AND_REPLICA = _MAX_PAIRS**3 + _MAX_PAIRS**4
-
-
-@dataclass(frozen=True, slots=True)
-class FailureDomain:
-    """The declared host and zone of a node. The zone "" means unknown, and never counts as shared."""
-
-    host: str
-    zone: str = ""
+_OUTAGE_COSTS: Mapping[DomainKind, int] = {"host": _MAX_PAIRS**8, "zone": _MAX_PAIRS**7}
 
 
 _PLACEHOLDER = FailureDomain("")
@@ -77,8 +84,9 @@ class Placement:
 def place_nodes(domains: Sequence[FailureDomain], replicas: Sequence[int]) -> Placement:
     """Return the best placement found for primaries with these replica counts.
 
-    The result is optimal for up to 8 nodes. The placement of `valkey-cli --cluster create` is preferred if it is
-    equally good (valkey-cli.c, clusterManagerCommandCreate).
+    It survives the loss of any host or zone if that is possible. By the other rules, it is optimal for up to 8 nodes.
+    The placement of `valkey-cli --cluster create` is preferred if it is equally good (valkey-cli.c,
+    clusterManagerCommandCreate).
     """
     if not replicas or min(replicas) < 0 or len(replicas) + sum(replicas) != len(domains):
         raise ValueError(f"{len(domains)} places cannot hold primaries with {list(replicas)} replicas")
@@ -91,7 +99,8 @@ def place_nodes(domains: Sequence[FailureDomain], replicas: Sequence[int]) -> Pl
     best = _greedy_arrangement(rotated_domains, replicas, strict=True)
     if len(set(domains)) > 1:
         best.improve()
-    positions = best.assign(domains, order) if best.cost < baseline.cost else baseline.assign(domains, rotated)
+    best = _ensure_survival(best if best.cost < baseline.cost else baseline)
+    positions = best.assign(domains, rotated if best is baseline else order)
     primaries = {position.shard: node for node, position in positions.items() if position.rank == 0}
     others = [node for node in order if positions[node].rank > 0]
     return Placement(
@@ -161,24 +170,26 @@ def interleave(domains: Sequence[FailureDomain]) -> list[int]:
     return _round_robin(by_host[host] for host in _round_robin(by_zone.values()))
 
 
-def describe_placement(shards: Sequence[Sequence[FailureDomain]]) -> tuple[str, ...]:
-    """Return sentences that describe the impact of losing a host or a zone."""
+def _ensure_survival(arrangement: _Arrangement) -> _Arrangement:
+    """Return an arrangement that survives the loss of any host, and of any zone, where that is possible.
+
+    The input is kept unless another survives more. Coming closer to survival is not worth breaking the other rules.
+    """
+    shards = arrangement.domains_by_shard()
     domains = [domain for shard in shards for domain in shard]
-    pairs = [(shard[0], replica) for shard in shards for replica in shard[1:]]
-    lines: list[str] = []
-    if len({domain.host for domain in domains}) == 1:
-        lines.append("all nodes run on one host: if it fails, the whole cluster fails")
-    elif pairs:
-        lines.append(_describe_sharing([primary.host == replica.host for primary, replica in pairs], "host"))
-    if pairs and any(domain.zone for domain in domains):
-        lines.append(_describe_sharing([primary.zone == replica.zone != "" for primary, replica in pairs], "zone"))
-    return tuple(lines)
+    replicas = [len(shard) - 1 for shard in shards]
+    kinds = [kind for kind in spanned_kinds(shards) if can_survive(domains, replicas, kind)]
 
+    def survived(candidate: _Arrangement) -> list[bool]:
+        return [not find_outages(candidate.domains_by_shard(), kind) for kind in kinds]
 
-def _describe_sharing(pairs: Sequence[bool], domain: str) -> str:
-    if len(pairs) == 1:
-        return f"{sum(pairs)} of 1 replica shares a {domain} with its primary"
-    return f"{sum(pairs)} of {len(pairs)} replicas share a {domain} with their primary"
+    if all(survived(arrangement)):
+        return arrangement
+    improved = _SurvivingArrangement(shards, kinds)
+    improved.remove_outages()
+    if len(domains) <= _SECOND_SEARCH_LIMIT:
+        improved.improve()
+    return max(arrangement, improved, key=survived)
 
 
 def _round_robin(groups: Iterable[Sequence[_T]]) -> list[_T]:
@@ -217,13 +228,12 @@ def _greedy_arrangement(domains: Sequence[FailureDomain], replicas: Sequence[int
 class _Arrangement:
     """The failure domains of nodes by shard, and their total cost. Nodes passed to the constructor never move."""
 
-    def __init__(self, shards: Iterable[Sequence[FailureDomain]]) -> None:
+    def __init__(self, shards: Iterable[Sequence[FailureDomain | None]]) -> None:
         self.shards: _Shards = [list(shard) for shard in shards]
         self.positions: list[_Position] = []
         """The positions whose nodes can be swapped."""
         self.cost = 0
-        self._hosts: Counter[str] = Counter()
-        self._zones: Counter[str] = Counter()
+        self._primaries: dict[DomainKind, Counter[str]] = {"host": Counter(), "zone": Counter()}
 
     def add(self, position: _Position, domain: FailureDomain) -> None:
         """Append a position to a shard, and put a node in it."""
@@ -232,17 +242,26 @@ class _Arrangement:
         self._put(position, domain)
 
     def added_cost(self, position: _Position, domain: FailureDomain) -> int:
-        """Return the cost added by putting a node of this failure domain in an empty or new position."""
+        """Return the cost that a node of this failure domain adds in a position. The node that is there is ignored."""
         cost = 0
+        own_rank = position.rank
         for rank, other in enumerate(self.shards[position.shard]):
-            if other is not None:
-                weight = _TWO_REPLICAS if position.rank > 0 and rank > 0 else _PRIMARY_AND_REPLICA
+            if other is not None and rank != own_rank:
+                weight = _TWO_REPLICAS if own_rank > 0 and rank > 0 else _PRIMARY_AND_REPLICA
                 cost += colocation_cost(domain, other) * weight
-        if position.rank == 0:
-            cost += _TWO_PRIMARIES * _HOST_COST * self._hosts[domain.host]
+        if own_rank == 0:
+            cost += _TWO_PRIMARIES * _HOST_COST * self._other_primaries(position.shard, "host", domain.host)
             if domain.zone:
-                cost += _TWO_PRIMARIES * _ZONE_COST * self._zones[domain.zone]
+                cost += _TWO_PRIMARIES * _ZONE_COST * self._other_primaries(position.shard, "zone", domain.zone)
         return cost
+
+    def _other_primaries(self, shard: int, kind: DomainKind, name: str) -> int:
+        """Return how many primaries of other shards are on a host or in a zone."""
+        count = self._primaries[kind].get(name, 0)
+        own = self.shards[shard][0]
+        if own is not None and own.name(kind) == name:
+            return count - 1
+        return count
 
     def improve(self) -> None:
         """Swap nodes while that lowers the cost. If there are few nodes, also search exhaustively."""
@@ -264,6 +283,9 @@ class _Arrangement:
         for position in self.positions:
             remaining.setdefault(self._domain_at(position), deque()).append(position)
         return {node: remaining[domains[node]].popleft() for node in nodes}
+
+    def domains_by_shard(self) -> ShardDomains:
+        return [[domain for domain in shard if domain is not None] for shard in self.shards]
 
     def _snapshot(self) -> _Solution:
         return _Solution(self.cost, [list(shard) for shard in self.shards])
@@ -287,27 +309,38 @@ class _Arrangement:
 
     def _count_primary(self, position: _Position, domain: FailureDomain, delta: int) -> None:
         if position.rank == 0:
-            self._hosts[domain.host] += delta
-            self._zones[domain.zone] += delta
+            self._primaries["host"][domain.host] += delta
+            self._primaries["zone"][domain.zone] += delta
 
     def _try_swaps(self, position: _Position, candidates: Iterable[FailureDomain]) -> bool:
         """Swap the node in this position with another if that lowers the cost. Return whether it was swapped."""
-        cost_before = self.cost
-        domain = self._take(position)
-        cost = self.added_cost(position, domain)
+        cost = self.added_cost(position, self._domain_at(position))
         better = {candidate for candidate in candidates if cost and self.added_cost(position, candidate) < cost}
-        self._put(position, domain)
         for other in self.positions:
-            if other == position or position.rank == other.rank == 0:
+            if position.rank == other.rank == 0:
                 continue  # Swapping two primaries is equivalent to swapping their replicas.
             # A swap between two shards helps only if one of the nodes fits better. If only the other one does, the swap
             # is found when that node's position is tried.
-            if other.shard == position.shard or self._domain_at(other) in better:
+            may_help = other.shard == position.shard or (better and self._domain_at(other) in better)
+            if may_help and self._saving(position, other) > 0:
                 self._swap(position, other)
-                if self.cost < cost_before:
-                    return True
-                self._swap(position, other)
+                return True
         return False
+
+    def _saving(self, position: _Position, other: _Position) -> int:
+        """Return by how much a swap would lower the cost. It must not be between two primaries."""
+        first = self._domain_at(position)
+        second = self._domain_at(other)
+        if first == second:
+            return 0
+        if position.shard != other.shard:
+            # Neither node's cost depends on the other node, so the swap need not be made. That is twice as fast.
+            before = self.added_cost(position, first) + self.added_cost(other, second)
+            return before - self.added_cost(position, second) - self.added_cost(other, first)
+        self._swap(position, other)
+        after = self.cost
+        self._swap(position, other)
+        return self.cost - after
 
     def _swap(self, position: _Position, other: _Position) -> None:
         first = self._take(position)
@@ -329,3 +362,56 @@ class _Arrangement:
             best = self._search_cheapest(remaining[1:], best)
             self._take(position)
         return best
+
+
+class _SurvivingArrangement(_Arrangement):
+    """An arrangement whose cost ranks survival first, for the kinds of failure domain that it `can_survive`.
+
+    Swaps always reach survival, at any size. For hosts, and likewise for zones:
+
+    1. A shard is entirely on host A. Then another shard has two nodes elsewhere, and can trade a replica for one on A.
+    2. A has too many primaries. Then a host B with room for a primary has a replica, which can swap places with a
+       primary on A. If that would put a whole shard on one host, the same swap is possible within that shard.
+    """
+
+    def __init__(self, shards: ShardDomains, kinds: Sequence[DomainKind]) -> None:
+        super().__init__([None] * len(shard) for shard in shards)
+        self._kinds = kinds
+        self._max_primaries = max_lost_primaries(len(shards))
+        for index, shard in enumerate(shards):
+            for rank, domain in enumerate(shard):
+                self.positions.append(_Position(index, rank))
+                self._put(_Position(index, rank), domain)
+
+    def added_cost(self, position: _Position, domain: FailureDomain) -> int:
+        cost = super().added_cost(position, domain)
+        for kind in self._kinds:
+            name = domain.name(kind)
+            if not name:
+                continue
+            if position.rank == 0 and self._other_primaries(position.shard, kind, name) >= self._max_primaries:
+                cost += _OUTAGE_COSTS[kind]
+            if self._has_rest_of_shard(position, kind, name):
+                cost += _OUTAGE_COSTS[kind]
+        return cost
+
+    def remove_outages(self) -> None:
+        """Give each node that contributes to an outage its best swap, until none of them has one that helps."""
+        cost_before = None
+        while self.cost != cost_before:
+            cost_before = self.cost
+            for position in self.positions:
+                if self.added_cost(position, self._domain_at(position)) >= min(_OUTAGE_COSTS.values()):
+                    self._swap(position, self._best_partner(position))
+
+    def _best_partner(self, position: _Position) -> _Position:
+        """Return the position with which a swap saves the most, or the same position if none saves anything."""
+        others = [other for other in self.positions if position.rank > 0 or other.rank > 0]
+        return max([position, *others], key=partial(self._saving, position))
+
+    def _has_rest_of_shard(self, position: _Position, kind: DomainKind, name: str) -> bool:
+        """Return whether a host or zone has all other nodes of this position's shard."""
+        for rank, other in enumerate(self.shards[position.shard]):
+            if rank != position.rank and (other is None or other.name(kind) != name):
+                return False
+        return True

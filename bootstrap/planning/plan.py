@@ -212,7 +212,7 @@ class Plan:
         nodes: the nodes of the cluster.
         creations: the resources that would be created.
         arithmetic: a human-readable breakdown of the node count into primaries and replicas.
-        placement: messages about how many replicas share a host or a zone with their primary.
+        placement: messages about what the loss of a host or a zone would do. See also `warnings`.
         warnings: messages about what may go wrong.
         notes: messages about choices made during planning.
         assumptions: messages about what was assumed rather than checked.

@@ -13,9 +13,10 @@ from fractions import Fraction
 from typing import Any, Literal
 
 from valkey_bootstrap.errors import Conflict, UsageError
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import SlotMove, moves_to_counts, rebalance, slot_shares
-from valkey_bootstrap.planning.placement import FailureDomain, colocation_cost, place_replicas
+from valkey_bootstrap.planning.placement import colocation_cost, place_replicas
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, common, count, expand, gaps, union
 from valkey_bootstrap.planning.text import listing, plural
 

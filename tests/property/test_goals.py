@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.build import build_plan
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import rebalance
-from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.scaling import (
     PlacedLayout,
     apply_moves,

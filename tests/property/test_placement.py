@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
-from valkey_bootstrap.planning.placement import FailureDomain, Placement, place_nodes, place_replicas
+from valkey_bootstrap.planning.failure_domains import FailureDomain
+from valkey_bootstrap.planning.placement import Placement, place_nodes, place_replicas
 
 Shards = tuple[tuple[FailureDomain, ...], ...]
 Score = tuple[int, ...]

@@ -13,9 +13,9 @@ from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.reshape.requests import RequestContext, Scale, decide_layout
 from valkey_bootstrap.planning.build import build_plan
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import REBALANCE_THRESHOLD
-from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.scaling import (
     PlacedLayout,
     apply_moves,

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.members import new_node
-from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.site import Engine, Host, ServerInfo, Site
 from valkey_bootstrap.planning.slots import SlotRange

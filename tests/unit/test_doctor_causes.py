@@ -18,7 +18,7 @@ from valkey_bootstrap.operations.advice.doctor import plan_repairs
 from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.placement import FailureDomain
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import SlotRange

@@ -8,7 +8,7 @@ import pytest
 
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.build import build_external_plan, build_plan
-from valkey_bootstrap.planning.placement import FailureDomain
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.slots import SlotRange

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from valkey_bootstrap.planning.failure_domains import FailureDomain, describe_placement
 from valkey_bootstrap.planning.placement import (
-    FailureDomain,
     Placement,
     choose_zone,
-    describe_placement,
     explicit_placement,
     interleave,
     place_nodes,

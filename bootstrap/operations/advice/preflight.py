@@ -16,8 +16,8 @@ from valkey_bootstrap.operations.reshape.managed import recorded_plan
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 from valkey_bootstrap.operations.state.policy_table import Intent, PendingState, admit_command
 from valkey_bootstrap.planning.build import build_external_plan
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout
-from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, as_member

@@ -22,7 +22,7 @@ from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.security.auth_check import warn_if_open
 from valkey_bootstrap.planning.addressing import NodeAddresses, external_addresses
 from valkey_bootstrap.planning.build import build_external_plan
-from valkey_bootstrap.planning.placement import FailureDomain
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import split_addresses
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.placement import FailureDomain
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.reconcile.urls import url_to_address
 
 

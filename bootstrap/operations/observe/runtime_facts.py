@@ -8,7 +8,7 @@ from dataclasses import replace
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.errors import RuntimeUnavailable
-from valkey_bootstrap.planning.placement import FailureDomain
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.runtimes.base import ProbeOrigin
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin

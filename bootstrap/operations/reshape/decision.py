@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.observe.status import not_healthy_error
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, RequestContext, Scale, decide_layout
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import SlotMove
-from valkey_bootstrap.planning.placement import FailureDomain
 from valkey_bootstrap.planning.plan import PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.scaling import Change, PlacedLayout, diff_layouts, moves_between
 from valkey_bootstrap.planning.server_versions import Release, can_replicate, format_release

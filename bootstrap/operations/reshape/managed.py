@@ -25,9 +25,11 @@ from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOp
 from valkey_bootstrap.operations.security.tls_files import check_user_certificate
 from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.build import build_plan
+from valkey_bootstrap.planning.build_common import domain_for_index
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.members import check_members, new_node, with_epochs
-from valkey_bootstrap.planning.placement import FailureDomain, choose_zone
+from valkey_bootstrap.planning.placement import choose_zone
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import next_ports
 from valkey_bootstrap.planning.site import Site
@@ -213,9 +215,11 @@ def _plan_change(cluster: ManagedDeployment, site: Site | None, count: int) -> t
     ports = next_ports(site, [node.port for node in nodes], count, port_usage, base=record.base_port)
     new = []
     for index, port in zip(free_indexes, ports, strict=True):
-        host = site.hosts[index % len(site.hosts)]
-        zone = spec.zones[index % len(spec.zones)] if spec.zones else host.zone
-        new.append(new_node(spec.name, index, port, FailureDomain(host.name, zone)))
+        domain = domain_for_index(spec, site, index)
+        if len(site.hosts) == 1:
+            # A machine that was renamed must not count as a second host.
+            domain = replace(domain, host=nodes[0].host)
+        new.append(new_node(spec.name, index, port, domain))
     return _grown_plan(cluster, site, [*nodes, *new]), free_indexes
 
 
@@ -281,15 +285,24 @@ def _with_role(node: PlannedNode, goal: Layout) -> PlannedNode:
 def _assign_zones(
     nodes: Sequence[PlannedNode], new: Collection[str], zones: Sequence[str], goal: Layout
 ) -> tuple[PlannedNode, ...]:
-    """Return all nodes, with each new replica in a different simulated zone from the rest of its shard if possible."""
+    """Return all nodes, with the new ones in the simulated zones where the loss of a zone does the least harm."""
+    if not zones:
+        return tuple(nodes)
     by_name = {node.name: node for node in nodes}
-    if zones:
-        for name in new:
-            node = by_name[name]
-            shard = goal.shard_of(name)
-            if shard is not None and shard.primary != name:
-                others = [
-                    FailureDomain(by_name[other].host, by_name[other].zone) for other in shard.nodes if other != name
-                ]
-                by_name[name] = replace(node, zone=choose_zone((node.zone, *zones), node.host, others))
+    primaries = [shard.primary for shard in goal.shards]
+    # The zone of a replica depends on that of its primary.
+    for name in sorted(new, key=lambda name: name not in primaries):
+        node = by_name[name]
+        shard = goal.shard_of(name)
+        if shard is None:
+            continue
+        candidates = (node.zone, *zones)
+        if name in primaries:
+            occupied = [by_name[other].zone for other in primaries if other != name]
+            replicas = {by_name[other].zone for other in shard.replicas if other not in new}
+            zone = min(candidates, key=lambda zone: (replicas == {zone}, occupied.count(zone)))
+        else:
+            others = [FailureDomain(by_name[other].host, by_name[other].zone) for other in shard.nodes if other != name]
+            zone = choose_zone(candidates, node.host, others)
+        by_name[name] = replace(node, zone=zone)
     return tuple(by_name.values())

@@ -14,9 +14,11 @@ from valkey_bootstrap.doctor.repair_actions import (
     Turn,
     Wait,
 )
+from valkey_bootstrap.planning.failure_domains import FailureDomain, choose_failovers, outages_to_warn_about
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, Shard, failover_requirements
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap, find_cluster_gaps
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 
 def check_topology(evidence: Evidence, report: HealthReport) -> Iterator[Finding]:
@@ -46,6 +48,38 @@ def _report_too_few_primaries(evidence: Evidence, serving: Sequence[Shard]) -> F
         action = RunCommand(advice, "scale", tuple(flags.split()))
     message = "no automatic failover: that needs 3 primaries"
     return Finding("", "few-primaries", message, level="warning", needs=(action,))
+
+
+def check_failure_domains(evidence: Evidence, report: HealthReport, findings: Sequence[Finding]) -> Iterator[Finding]:
+    """Find hosts and zones whose loss would stop a healthy cluster, unless one of the `findings` already says why."""
+    causes = {finding.cause for finding in findings}
+    if report.layout is None or not report.healthy or "few-primaries" in causes:
+        return
+    domains = _domains_by_node(evidence)
+    if not domains.keys() >= set(report.layout.nodes):
+        return
+    serving = [shard for shard in report.layout.shards if shard.slots]
+    shards = [[domains[name] for name in shard.nodes] for shard in serving]
+    # If no zone has too many primaries, no host in it has.
+    failovers = choose_failovers(shards, "zone") or choose_failovers(shards, "host")
+    promoted = [serving[index].nodes[rank] for index, rank in failovers.items()]
+    for outage in outages_to_warn_about(shards):
+        is_explained = "redundancy" in causes or (outage.kind == "host" and "shares-host" in causes)
+        if outage.reason == "no-copy" and is_explained:
+            continue
+        actions: list[RepairAction] = [ManualAction(f"add or move nodes: {outage.requirement}", Turn.GROW)]
+        if outage.reason == "no-majority" and choose_failovers(shards, outage.kind):
+            actions = [RunCommand("spread the primaries", "failover", (name,)) for name in promoted]
+        yield Finding("", "single-point-of-failure", str(outage), level="warning", needs=tuple(actions))
+
+
+def _domains_by_node(evidence: Evidence) -> Mapping[str, FailureDomain]:
+    """Map each node to its failure domain. The zone of an external server is its `availability-zone`."""
+    if evidence.failure_domains:
+        return evidence.failure_domains
+    nodes = responding_servers(evidence.views)
+    hosts = hosts_by_node(evidence)
+    return {name: FailureDomain(host, nodes[name].zone) for name, host in hosts.items() if name in nodes}
 
 
 def check_redundancy(evidence: Evidence, report: HealthReport, stuck: Collection[str]) -> Iterator[Finding]:
