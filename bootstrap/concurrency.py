@@ -40,8 +40,11 @@ async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
         return await _wait_shielded(asyncio.wrap_future(future, loop=loop))
 
 
-def start_in_thread(call: Callable[[], T]) -> Future[T]:
-    """Start a call in a new thread. An executor would reject new calls once the main thread has exited."""
+def start_in_thread(call: Callable[[], T], *, daemon: bool | None = None) -> Future[T]:
+    """Start a call in a new thread. An executor would reject new calls once the main thread has exited.
+
+    The process does not wait for a `daemon` thread when it exits, nor for the threads that this one starts.
+    """
     future: Future[T] = Future()
 
     def run() -> None:
@@ -52,7 +55,7 @@ def start_in_thread(call: Callable[[], T]) -> Future[T]:
 
     future.set_running_or_notify_cancel()
     try:
-        Thread(target=run, name="valkey-bootstrap").start()
+        Thread(target=run, name="valkey-bootstrap", daemon=daemon).start()
     except RuntimeError:
         if not is_interpreter_exiting():
             raise

@@ -9,7 +9,7 @@ thereby reveal that password.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
 REDACTED = "***"
@@ -71,6 +71,11 @@ def mask_secrets(text: str) -> str:
 def is_secret_name(name: str) -> bool:
     """Return whether the value of a setting or a flag is a secret, such as that of ``tls-key-file-pass``."""
     return re.search(f"{_SENSITIVE_SUFFIX}$", name.lower()) is not None
+
+
+def mask_settings(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return server settings with their secrets masked. Records of released versions have them in plain text."""
+    return {key: REDACTED if is_secret_name(key) else mask_url_credentials(value) for key, value in settings.items()}
 
 
 def mask_command(args: Sequence[str]) -> list[str]:

@@ -1,8 +1,9 @@
-"""Prints the plan of a dry run, and with ``-v`` the commands that would create the cluster."""
+"""Prints the plan of a dry run, and with ``-v`` the configuration and the commands that would create the cluster."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from valkey_bootstrap.cli import render, style
@@ -10,11 +11,16 @@ from valkey_bootstrap.cli.context import print_json, print_lines
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.exports.environment import client_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.sentinel_file import primary_address
+from valkey_bootstrap.planning.quoting import quote_arg
+from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_address, sentinel_lines
 from valkey_bootstrap.planning.server_config import server_arguments
 from valkey_bootstrap.planning.slots import covering_key
 from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.commands import Step
+from valkey_bootstrap.redaction import mask_settings
+
+_SENTINEL_STATE = ("myid", "current-epoch", "config-epoch", "known-replica", "known-sentinel")
+"""The directives in which a Sentinel keeps its state. They are not shown as configuration."""
 
 
 class _NodeCommand(NamedTuple):
@@ -22,11 +28,14 @@ class _NodeCommand(NamedTuple):
     command: str
 
 
-def show_plan(plan: Plan, output: OutputOptions) -> None:
+def show_plan(plan: Plan, output: OutputOptions, *, has_acl_file: bool = False) -> None:
     commands = []
     # A plan that creates nothing means that the cluster exists, unless it is formed from external servers.
     if output.verbose and (plan.creations or plan.runtime == "none"):
-        commands = cluster_commands(plan) if plan.spec.discovery.has_slots else _replication_commands(plan)
+        if plan.spec.discovery.has_slots:
+            commands = cluster_commands(plan, has_acl_file=has_acl_file)
+        else:
+            commands = _replication_commands(plan)
     if output.format == "json":
         document = plan.as_dict()
         if commands:
@@ -39,33 +48,62 @@ def show_plan(plan: Plan, output: OutputOptions) -> None:
     elif output.quiet:
         print_lines([hosts_line(plan.nodes)])
     else:
-        lines = [f"{entry['node']}: {entry['command']}" for entry in commands]
+        sections = _configuration_sections(plan) if output.verbose else {}
+        if commands:
+            sections["commands, in order"] = [f"{entry['node']}: {entry['command']}" for entry in commands]
         stdout = style.stdout(output.color)
-        text = render.format_plan(plan, stdout, lines)
+        text = render.format_plan(plan, stdout, sections)
         print_lines(style.lay_out(text, stdout, output.state_root), color=stdout.color)
 
 
-def cluster_commands(plan: Plan) -> list[dict[str, str]]:
+def _configuration_sections(plan: Plan) -> dict[str, list[str]]:
+    """Return the configuration by heading: for servers and for Sentinels, the shared lines and each node's own."""
+    sections = {}
+    for group, nodes in (("servers", plan.servers), ("Sentinels", plan.sentinels)):
+        by_node = {node.name: _configuration_lines(plan, node) for node in nodes}
+        shared = []
+        if len(nodes) > 1:
+            shared = [line for line in by_node[nodes[0].name] if all(line in lines for lines in by_node.values())]
+        sections[f"configuration of all {group}"] = shared
+        for name, lines in by_node.items():
+            sections[f"configuration of {name}"] = [line for line in lines if line not in shared]
+    return {title: lines for title, lines in sections.items() if lines}
+
+
+def _configuration_lines(plan: Plan, node: PlannedNode) -> list[str]:
+    lines: list[Sequence[str]] = list(mask_settings(dict(node.settings)).items())
+    if node.sentinel:
+        directives = sentinel_lines(plan, node, PrimaryRecord(plan.primaries[0].name, epoch=0))
+        lines += [line for line in directives if line[1] not in _SENTINEL_STATE]
+    return [" ".join(map(_quote_if_needed, line)) for line in lines]
+
+
+def _quote_if_needed(arg: str) -> str:
+    return arg if re.fullmatch(r"""[^\s"'\\]+""", arg) else quote_arg(arg)
+
+
+def cluster_commands(plan: Plan, *, has_acl_file: bool = False) -> list[dict[str, str]]:
     """Return the commands that would create the cluster, in order, each as ``{node, command}``.
 
     They start the servers, change settings so that the cluster forms faster, form it, restore the settings, and verify
-    that it works.
+    that it works. Meanwhile, managed servers without an ACL file hide their state from clients (`startup_delay.py`).
     """
     from valkey_bootstrap.operations.drivers.cluster.bootstrap import (
         epoch_and_slot_commands,
         meet_commands,
         replicate_commands,
     )
+    from valkey_bootstrap.reconcile.rules.placeholder_primary import hide_state, show_state
     from valkey_bootstrap.reconcile.tuning import managed_override
 
     is_managed = bool(plan.creations)
+    hiding = plan.nodes if is_managed and not has_acl_file else ()
     overrides = {key: value for key, value in managed_override(plan).temporary.items() if plan.server.has(key)}
-    override_commands = [
-        _NodeCommand(node.name, f"CONFIG SET {key} {value}") for node in plan.nodes for key, value in overrides.items()
-    ]
+    override_commands = _config_set_commands({node.name: overrides for node in plan.nodes})
     commands: list[_NodeCommand] = []
     if is_managed:
         commands += [_start_command(plan, node) for node in plan.nodes]
+        commands += [_step_command(step) for node in hiding for step in hide_state(node.name, plan.spec.user)]
         # Managed servers get their epoch and slots as soon as they respond, before the settings are changed.
         primaries = [node.name for node in plan.primaries]
         commands += map(_step_command, epoch_and_slot_commands(plan.nodes, reset=primaries))
@@ -76,6 +114,7 @@ def cluster_commands(plan: Plan) -> list[dict[str, str]]:
     commands += map(_step_command, meet_commands(plan.nodes))
     node_ids = {node.name: f"<id of {node.name}>" for node in plan.primaries}
     commands += map(_step_command, replicate_commands(plan.nodes, node_ids))
+    commands += [_step_command(step) for node in hiding for step in show_state(node, plan.spec.user)]
     commands += _restore_commands(plan, list(overrides), is_managed=is_managed)
     commands += _readiness_check_commands(plan)
     return [command._asdict() for command in commands]
@@ -85,16 +124,30 @@ def _replication_commands(plan: Plan) -> list[dict[str, str]]:
     """Return the equivalent of `cluster_commands` without cluster mode. The nodes' files name the primary."""
     from valkey_bootstrap.operations.drivers.replication.sentinels import STARTUP_PERIODS, STEADY_PERIODS
     from valkey_bootstrap.reconcile.readiness import write_check_commands
+    from valkey_bootstrap.reconcile.tuning import fast_sync_override
 
     [primary] = plan.primaries
     address = primary_address(plan, primary.name)
     commands = [_start_command(plan, node) for node in plan.servers]
+    override = fast_sync_override(plan)
+    if override:
+        commands += _config_set_commands(dict.fromkeys(override.originals, override.temporary))
     commands += [_NodeCommand(node.name, f"REPLICAOF {address.host} {address.port}") for node in plan.replicas]
+    if override:
+        commands += _config_set_commands(override.originals)
     commands += [_start_command(plan, node) for node in plan.sentinels]
     for periods in (STARTUP_PERIODS, STEADY_PERIODS):
         commands += [_NodeCommand(node.name, " ".join(periods)) for node in plan.sentinels]
     commands += [_NodeCommand(primary.name, " ".join(args)) for args in write_check_commands(primary.served_slots)]
     return [command._asdict() for command in commands]
+
+
+def _config_set_commands(by_node: Mapping[str, Mapping[str, str]]) -> list[_NodeCommand]:
+    return [
+        _NodeCommand(name, f"CONFIG SET {key} {value}")
+        for name, settings in by_node.items()
+        for key, value in settings.items()
+    ]
 
 
 def _start_command(plan: Plan, node: PlannedNode) -> _NodeCommand:

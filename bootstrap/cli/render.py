@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -37,10 +37,12 @@ def as_json(document: Any) -> str:
     return json.dumps(document, indent=2)
 
 
-def format_plan(plan: Plan, style: Style, commands: Sequence[str] = ()) -> Iterable[str]:
-    """Yield a human-readable plan: what would be created, where each node is placed, and what was assumed."""
+def format_plan(plan: Plan, style: Style, sections: Mapping[str, Sequence[str]]) -> Iterable[str]:
+    """Yield a human-readable plan: what would be created, where each node is placed, and what was assumed.
+
+    `sections` maps headings to further lines. Without them, a small plan and its check fit on a screen of 24 lines.
+    """
     yield Prose(_plan_headline(plan))
-    yield ""
     plus = style.paint("+", fg="green")
     yield from (Prose(f" {plus} {line}") for line in _resource_lines(plan))
     heading, *lines = _plan_table(plan)
@@ -50,11 +52,12 @@ def format_plan(plan: Plan, style: Style, commands: Sequence[str] = ()) -> Itera
     yield ""
     yield from map(Prose, _plan_details(plan))
     yield from _warning_lines(plan.warnings, style)
-    if commands:
+    for title, section in sections.items():
         yield ""
-        yield "commands, in order:"
-        yield from (f"  {command}" for command in commands)
-    yield ""
+        yield f"{title}:"
+        yield from (f"  {line}" for line in section)
+    if sections:
+        yield ""
     yield f"Plan: {_plan_summary(plan)}. Nothing was changed."
 
 

@@ -14,7 +14,7 @@ from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.planner import with_repair_plan
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
-from valkey_bootstrap.doctor.rules import error_replies, full_sync, server_health
+from valkey_bootstrap.doctor.rules import error_replies, full_sync, server_health, single_container
 from valkey_bootstrap.doctor.rules.cluster import (
     membership,
     reachability,
@@ -38,9 +38,13 @@ MAX_EVIDENCE_LINES = 3
 
 def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
     """Return all findings, errors first. Problems that the repair of another finding resolves are omitted."""
-    findings = (
-        _replication_findings(evidence) if isinstance(evidence, ReplicationEvidence) else _cluster_findings(evidence)
-    )
+    if isinstance(evidence, ReplicationEvidence):
+        findings = _replication_findings(evidence)
+    elif single_container.is_seen_from_outside(evidence):
+        symptoms = _cluster_findings(single_container.without_peer_probes(evidence))
+        findings = single_container.with_common_cause(symptoms, evidence)
+    else:
+        findings = _cluster_findings(evidence)
     with_repairs = [with_repair_plan(finding, evidence) for finding in _merge_duplicates(findings)]
     return tuple(sorted(with_repairs, key=lambda finding: (finding.level == "warning", finding.turn)))
 

@@ -30,6 +30,7 @@ from valkey_bootstrap.operations.security.protection import open_deployment, wit
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.policy_table import Condition, Intent
 from valkey_bootstrap.planning.build import build_plan
+from valkey_bootstrap.planning.build_common import with_default_announce_host
 from valkey_bootstrap.planning.config_risks import find_startup_risks, format_set_flags
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
@@ -174,6 +175,7 @@ async def _reconfigure(
     settings = {key: value for key, value in spec.settings.items() if key not in _FIXED_SETTINGS}
     settings |= {key: value for key, value in old.settings.items() if key in _FIXED_SETTINGS}
     new = replace(old, announce_host=spec.announce_host, modules=spec.modules, settings=settings)
+    new = with_default_announce_host(new)
     if spec.mode == old.mode:
         new = replace(new, sentinel_settings=spec.sentinel_settings)
     try:

@@ -14,6 +14,7 @@ from valkey_bootstrap.planning.announce_strategy import (
     choose_announcement,
 )
 from valkey_bootstrap.planning.build_common import (
+    bind_warnings,
     check_initial_settings,
     container_reachability,
     domain_for_index,
@@ -22,6 +23,7 @@ from valkey_bootstrap.planning.build_common import (
     process_addresses,
     require_password_for_bind,
     setting_warnings,
+    with_default_announce_host,
 )
 from valkey_bootstrap.planning.build_replication import build_replication_plan
 from valkey_bootstrap.planning.failure_domains import (
@@ -57,6 +59,7 @@ def build_plan(spec: ClusterSpec, site: Site, *, retained: RetainedChoices | Non
 def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices | None) -> Plan:
     if retained is None:
         spec.check()
+        spec = with_default_announce_host(spec)
         risks = check_initial_settings(spec)
         scale_hint = "use {flags}"
     else:
@@ -70,6 +73,7 @@ def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices
     check_members(spec.name, members)
     nodes = with_epochs([_configure_node(node, spec, site, choices) for node in members])
     shards = _shard_domains(nodes)
+    serving = _with_slots(shards, nodes)
     return Plan(
         spec=spec,
         server=site.server,
@@ -77,10 +81,10 @@ def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices
         nodes=nodes,
         creations=plan_resources(spec, choices.network, nodes),
         arithmetic=_describe_node_counts(shards),
-        placement=describe_placement(shards),
+        placement=describe_placement(serving),
         warnings=(
             *_failover_warning(shards, scale_hint),
-            *_outage_warnings(shards),
+            *_outage_warnings(serving),
             *setting_warnings(spec, site),
             *risks,
             *warnings,
@@ -171,6 +175,7 @@ def _make_initial_choices(spec: ClusterSpec, site: Site) -> _ClusterChoices:
         notes = (block.note, *notes)
     if block.warning:
         warnings = (block.warning, *warnings)
+    warnings += bind_warnings(spec)
     warnings += _module_warnings(spec, site.server)
     return _ClusterChoices(RetainedChoices(block.base, announcement, network), notes, warnings)
 
@@ -213,6 +218,12 @@ def _shard_domains(nodes: Sequence[PlannedNode]) -> ShardDomains:
         if node.primary is not None:
             shards[node.primary].append(FailureDomain(node.host, node.zone))
     return list(shards.values())
+
+
+def _with_slots(shards: ShardDomains, nodes: Sequence[PlannedNode]) -> ShardDomains:
+    """Return the shards that have slots. The others have no keys to lose, and no vote in a failover."""
+    primaries = [node for node in nodes if node.primary is None]
+    return [shard for shard, primary in zip(shards, primaries, strict=True) if primary.slots]
 
 
 def _describe_node_counts(shards: ShardDomains) -> str:

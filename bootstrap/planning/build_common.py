@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.addressing import (
     ALL_INTERFACES,
+    LOOPBACK,
     Address,
     Announcement,
     NodeAddresses,
@@ -108,6 +110,28 @@ def require_password_for_bind(spec: ClusterSpec) -> bool:
         return False
     require_password(spec, "all networks" if spec.bind == ALL_INTERFACES else f"the network of {spec.bind}")
     return True
+
+
+def with_default_announce_host(spec: ClusterSpec) -> ClusterSpec:
+    """Let the only node of a cluster announce the address that it is bound to, instead of an empty host."""
+    is_alone = spec.mode == "cluster" and spec.nodes == 1
+    if is_alone and spec.announce_host is None and spec.bind not in (None, LOOPBACK, ALL_INTERFACES):
+        return replace(spec, announce_host=spec.bind)
+    return spec
+
+
+def bind_warnings(spec: ClusterSpec) -> tuple[str, ...]:
+    """Return a warning if local processes accept remote clients, but announce no address that these can use."""
+    is_local = spec.bind is None or Address(spec.bind, 1).loopback
+    if is_local or spec.announce_host is not None or spec.mode == "standalone":
+        return ()
+    host = "NAME" if spec.bind == ALL_INTERFACES else spec.bind
+    if spec.mode == "cluster" and spec.nodes == 1:
+        # Clients such as redis-py replace an empty host by the one that they connected to, which works from anywhere.
+        problem = "the only node announces an empty host, which some clients, such as ioredis, cannot use"
+    else:
+        problem = f"clients on other machines or in other containers are redirected to {LOOPBACK}"
+    return (f"{problem} (for them, use --announce-host {host})",)
 
 
 def process_addresses(node: PlannedNode, spec: ClusterSpec) -> NodeAddresses:

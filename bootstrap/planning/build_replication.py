@@ -13,6 +13,7 @@ from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.announce_strategy import announcement_notes, announcement_warnings, choose_announcement
 from valkey_bootstrap.planning.build_common import (
     INFRA_INDEX,
+    bind_warnings,
     check_initial_settings,
     container_reachability,
     domain_for_index,
@@ -99,6 +100,7 @@ def _make_initial_choices(spec: ClusterSpec, site: Site, messages: _PlanMessages
     network = None
     if site.engine is None:
         require_password_for_bind(spec)
+        messages.warnings += bind_warnings(spec)
     else:
         announcement = choose_announcement(spec, site)
         network = choose_network(spec.name, spec.nodes + spec.sentinel_count, site.engine.taken_subnets)

@@ -37,12 +37,13 @@ class Outage:
     """The hosts or zones of which each would stop the cluster if it failed, all for the same reason.
 
     Args:
+        loses: what the cluster would lose: the majority of its primaries, or a whole shard.
         contents: what each of them has, such as ``2 of the 3 primaries``.
     """
 
     kind: DomainKind
     names: tuple[str, ...]
-    reason: Literal["no-majority", "no-copy"]
+    loses: Literal["majority", "shard"]
     contents: str
 
     def __str__(self) -> str:
@@ -55,7 +56,7 @@ class Outage:
     @property
     def requirement(self) -> str:
         """What the cluster needs in order to survive."""
-        if self.reason == "no-majority":
+        if self.loses == "majority":
             return f"a failover needs a majority of the primaries, so each {self.kind} must have fewer than half"
         return f"each primary needs a replica outside its {self.kind}"
 
@@ -79,10 +80,10 @@ def find_outages(shards: ShardDomains, kind: DomainKind) -> list[Outage]:
     if crowded:
         # If there are two, each has exactly half.
         contents = f"{primaries[crowded[0]]} of the {len(shards)} primaries" if len(shards) > 1 else "the only primary"
-        outages.append(Outage(kind, tuple(sorted(crowded)), "no-majority", contents))
+        outages.append(Outage(kind, tuple(sorted(crowded)), "majority", contents))
     with_whole_shard = {shared_name(shard, kind) for shard in shards} - {""}
     if with_whole_shard:
-        outages.append(Outage(kind, tuple(sorted(with_whole_shard)), "no-copy", "all nodes of a shard"))
+        outages.append(Outage(kind, tuple(sorted(with_whole_shard)), "shard", "all nodes of a shard"))
     return outages
 
 

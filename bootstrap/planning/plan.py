@@ -15,11 +15,13 @@ from typing import Any, Literal
 from valkey_bootstrap._compat_arguments import accepts_legacy_kwargs
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
+from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_SETTINGS
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import ALL_SLOTS, SlotRange
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.subnets import Network
+from valkey_bootstrap.redaction import mask_settings
 
 FORMAT_VERSION = 1
 
@@ -163,6 +165,7 @@ class PlannedNode(Node):
             "zone": self.zone or None,
             "addresses": self.addresses.as_dict(),
             "published": [str(address) for address in published],
+            "settings": mask_settings(dict(self.settings)),
         }
 
 
@@ -303,6 +306,7 @@ class Plan:
             "login": {"user": self.spec.user} if self.spec.user else None,
             "tls": self.spec.tls,
             "modules": list(self.modules),
+            "sentinel_settings": mask_settings(effective_sentinel_settings(self)),
             "arithmetic": self.arithmetic,
             "placement": list(self.placement),
             "nodes": [node.as_dict() for node in self.nodes],
@@ -311,6 +315,13 @@ class Plan:
             "notes": list(self.notes),
             "assumptions": list(self.assumptions),
         }
+
+
+def effective_sentinel_settings(plan: Plan) -> dict[str, str]:
+    """Return the values of ``--sentinel-set`` together with this tool's defaults, or nothing without Sentinels."""
+    if not plan.sentinels:
+        return {}
+    return {**DEFAULT_SENTINEL_SETTINGS, "parallel-syncs": str(len(plan.servers)), **plan.spec.sentinel_settings}
 
 
 @dataclass(frozen=True, slots=True)

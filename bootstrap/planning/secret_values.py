@@ -50,9 +50,11 @@ class SecretValues:
         modules = [
             module if module in recorded.get("modules", ()) else self._conceal_module(module) for module in spec.modules
         ]
-        if settings == spec.settings and modules == list(spec.modules):
+        kept = recorded.get("sentinel_settings", {}).items()
+        sentinel_settings = self.conceal_settings(spec.sentinel_settings, kept=kept)
+        if (settings, modules, sentinel_settings) == (spec.settings, list(spec.modules), spec.sentinel_settings):
             return spec
-        return replace(spec, settings=settings, modules=tuple(modules))
+        return replace(spec, settings=settings, modules=tuple(modules), sentinel_settings=sentinel_settings)
 
     def conceal_settings(self, settings: Mapping[str, str], kept: Collection[tuple[str, str]] = ()) -> dict[str, str]:
         return {key: value if (key, value) in kept else self._conceal(key, value) for key, value in settings.items()}
@@ -92,7 +94,7 @@ class SecretValues:
             raise UsageError(
                 f"the value of {match[0]} in the cluster's settings is not stored on this machine for this user",
                 code="password-missing",
-                hint="run `valkey-bootstrap create` with the cluster's original --set and --module flags",
+                hint="run `valkey-bootstrap create` with the cluster's original --set, --sentinel-set and --module",
             )
         return self.values[number - 1]
 

@@ -13,12 +13,11 @@ from typing import NamedTuple
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.modes import (
-    DEFAULT_SENTINEL_SETTINGS,
     GLOBAL_SENTINEL_SETTINGS,
     PER_PRIMARY_SETTINGS,
     majority,
 )
-from valkey_bootstrap.planning.plan import Node, Plan, PlannedNode
+from valkey_bootstrap.planning.plan import Node, Plan, PlannedNode, effective_sentinel_settings
 from valkey_bootstrap.planning.server_config import ConfigLine
 from valkey_bootstrap.planning.spec import ClusterSpec
 
@@ -62,7 +61,7 @@ def sentinel_lines(plan: Plan, node: PlannedNode, record: PrimaryRecord) -> list
         ("monitor", name, *_address_args(primary_address(plan, record.primary)), str(effective_quorum(plan.spec))),
         ("config-epoch", name, str(record.epoch)),
     ]
-    settings = {**DEFAULT_SENTINEL_SETTINGS, "parallel-syncs": str(len(plan.servers)), **plan.spec.sentinel_settings}
+    settings = effective_sentinel_settings(plan)
     lines += [(key, name, value) for key, value in settings.items() if key in PER_PRIMARY_SETTINGS]
     lines += [(key, value) for key, value in settings.items() if key in GLOBAL_SENTINEL_SETTINGS]
     for server in plan.servers:

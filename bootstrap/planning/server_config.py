@@ -117,6 +117,9 @@ def server_settings(
     if reachability is None:
         settings = process_settings(spec, node)
         client_address = node.addresses.announced
+        if spec.nodes == 1 and settings["bind"] == LOOPBACK:
+            # A node learns its address from other nodes. Without any, it would announce an empty host.
+            settings["cluster-announce-ip"] = LOOPBACK
     else:
         settings = CONTAINER_SETTINGS | dict(reachability.settings)
         client_address = reachability.client_address

@@ -19,22 +19,23 @@ if TYPE_CHECKING:
     from valkey_bootstrap.runtimes.base import Record, Runtime
 
 
-def runtime_for(spec: ClusterSpec, kind: str, *, owner: int | None = None) -> Runtime:
+def runtime_for(spec: ClusterSpec, kind: str, *, owner: int | None = None, probe: bool = True) -> Runtime:
     """Return the runtime of the given kind.
 
     Args:
         owner: the PID of the process that owns new clusters (see `daemons.owner_info`), or None for no owner.
+        probe: whether a survey may run the server to detect its version and features. Otherwise they are assumed.
     """
     if kind == "docker":
         from valkey_bootstrap.runtimes.engine.deferred import DeferredEngine
 
-        return DeferredEngine(spec, owner)
+        return DeferredEngine(spec, owner, probe=probe)
     assert kind == "process", kind
     if not platforms.has_local_processes():
         raise platforms.no_local_processes_error()
     from valkey_bootstrap.runtimes.process import ProcessRuntime
 
-    return ProcessRuntime(spec.state_root, server=spec.server, owner=owner)
+    return ProcessRuntime(spec.state_root, server=spec.server, owner=owner, probe=probe)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +48,7 @@ class RuntimeChoice:
     """Whether the reason must be shown to the user, because the choice may be wrong."""
 
 
-async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> RuntimeChoice:
+async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: bool = True) -> RuntimeChoice:
     """Return the runtime that a specification names, or choose one for ``auto``.
 
     With ``auto``, an existing cluster keeps its runtime. A new one uses local processes if `spec` has a process-only
@@ -61,26 +62,26 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None) -> Runt
     from valkey_bootstrap.planning.spec import container_only_flag
 
     if spec.runtime != "auto":
-        return RuntimeChoice(runtime_for(spec, spec.runtime, owner=owner))
+        return RuntimeChoice(runtime_for(spec, spec.runtime, owner=owner, probe=probe))
     if platforms.has_local_processes():
-        processes = runtime_for(spec, "process", owner=owner)
+        processes = runtime_for(spec, "process", owner=owner, probe=probe)
         if await processes.inventory(spec.name):
             reason = f'servers run as local processes, like the existing servers of "{spec.name}"'
             return RuntimeChoice(processes, reason)
     flag = next((name for name in ("server", "bind") if getattr(spec, name) is not None), "")
     if flag and not (await list_clusters("auto", state_root=spec.state_root, name=spec.name)).clusters:
-        processes = runtime_for(spec, "process", owner=owner)
+        processes = runtime_for(spec, "process", owner=owner, probe=probe)
         return RuntimeChoice(processes, f"servers run as local processes because --{flag} was passed")
     needs_containers = container_only_flag(spec) or not platforms.has_local_processes()
     try:
         from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
-        engine = EngineRuntime(spec.state_root, image=spec.image, pull=spec.pull, owner=owner)
+        engine = EngineRuntime(spec.state_root, image=spec.image, pull=spec.pull, owner=owner, probe=probe)
         return RuntimeChoice(engine, f"servers run in containers: found {await engine.describe()}")
     except RuntimeUnavailable as error:
         if needs_containers or error.code != "no-engine":
             raise
-        processes = runtime_for(spec, "process", owner=owner)
+        processes = runtime_for(spec, "process", owner=owner, probe=probe)
         reason = f"servers run as local processes: {error.message}"
         if owner is None and shutil.which("docker"):
             undo = f"`valkey-bootstrap delete {spec.name}`"

@@ -101,16 +101,23 @@ class ProcessRuntime:
     Args:
         server: the path of the server binary, or None to search for one.
         owner: the PID of the process that owns new clusters. They become orphans when it exits.
+        probe: see `runtimes.runtime_for`.
     """
 
     kind = "process"
 
     def __init__(
-        self, root: str | os.PathLike[str] | None = None, *, server: str | None = None, owner: int | None = None
+        self,
+        root: str | os.PathLike[str] | None = None,
+        *,
+        server: str | None = None,
+        owner: int | None = None,
+        probe: bool = True,
     ) -> None:
         self.root = resolve_state_root(root)
         self._requested_server = server
         self._owner = owner
+        self._probe = probe
         self._replaces_server = False
         self._server: ServerInfo | None = None
 
@@ -143,12 +150,12 @@ class ProcessRuntime:
 
     def _find_server(self, record: Record | None) -> ServerInfo:
         if record is None or self._replaces_server:
-            return find_server(self._requested_server)
+            return find_server(self._requested_server, probe=self._probe)
         if shutil.which(record.server_path):
-            return find_server(record.server_path)
+            return find_server(record.server_path, probe=self._probe)
         # This tool may be running in a newer image with the server at a different path. Commands compare the binaries.
         try:
-            return find_server(self._requested_server)
+            return find_server(self._requested_server, probe=self._probe)
         except RuntimeUnavailable as error:
             error.message = (
                 f'the server binary for "{record.name}" is missing: {record.server} was at {record.server_path}'

@@ -469,8 +469,9 @@ def guarded(command: Command, *args: str | int) -> subprocess.CompletedProcess[s
     return subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False, env=env)
 
 
-def test_a_dry_run_touches_nothing(command: Command) -> None:
-    done = guarded(command, "--nodes", 5, "--replicas", 1, "--dry-run", "-v")
+@pytest.mark.parametrize("output", ["--output=json", "--output=env", "--quiet"])
+def test_a_dry_run_for_scripts_touches_nothing(command: Command, output: str) -> None:
+    done = guarded(command, "--nodes", 5, "--replicas", 1, "--dry-run", output)
     assert (done.returncode, done.stderr) == (0, "")
     assert not command.root.exists()
     form = guarded(command, "form", "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", "--dry-run")

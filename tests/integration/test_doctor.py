@@ -353,7 +353,8 @@ def test_a_replica_on_the_machine_of_its_primary(command: Command, servers: Exte
     where = [f"{host}:{server.port}" for host, server in zip(hosts, servers.started, strict=True)]
     command.ok("form", *where, "--replicas", 1)
     case = DoctorCase(command, *where, ports=[server.port for server in servers.started])
-    assert case.found() == {}
+    two_hosts = (None, "single-point-of-failure")
+    assert set(case.found()) == {two_hosts}
     known = sorted(nodes_known_to(case.ports[0]).values(), key=lambda line: line.port)
     host_of = dict(zip(case.ports, hosts, strict=True))
     replica = next(line for line in known if line.primary != "-")
@@ -361,9 +362,17 @@ def test_a_replica_on_the_machine_of_its_primary(command: Command, servers: Exte
     ask(replica.port, "CLUSTER", "REPLICATE", beside.id)
     former = next(line for line in known if line.id == replica.primary)
     guilty, left = (f"{host_of[port]}:{port}" for port in (replica.port, former.port))
-    until(lambda: set(case.found()) == {(guilty, "shares-host"), (left, "redundancy")})
+    until(lambda: set(case.found()) == {(guilty, "shares-host"), (left, "redundancy"), two_hosts})
     assert case.errors() == set()
     case.document("shares-host", "a replica is on its primary's machine")
+
+
+def test_a_zone_with_most_primaries(command: Command, servers: ExternalServers) -> None:
+    started = [servers.start("availability-zone", zone) for zone in "abcabc"]
+    command.ok("form", *(server.address for server in started))
+    case = DoctorCase(command, started[0].address, ports=[server.port for server in started])
+    command.ok("failover", started[3].address)
+    case.document("single-point-of-failure", "a failover put most primaries in one zone", wait=True)
 
 
 def test_a_refused_command_is_reported(ours: DoctorCase) -> None:

@@ -15,11 +15,13 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import redis
 
 import valkey_bootstrap.blocking
 from tests.support.clients.libraries import LIBRARIES, round_trip_command, run_client
 from tests.support.commands.failures import LONG_TIMEOUT
 from tests.support.commands.real import Command
+from tests.support.commands.rigs import KEYS, has_keys, write_keys
 from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.external_servers import Announce, ExternalServer, ExternalServers
 from tests.support.network.free_ports import free_block
@@ -478,3 +480,19 @@ def test_an_announced_port_that_points_elsewhere_is_refused(command: Command, st
     assert "(announced-port-differs)" in stderr
     assert stderr.count("where it is not reachable") == 2
     assert len(nodes_known_to(good.port)) == 1
+
+
+@pytest.mark.sampled("large")
+@pytest.mark.parametrize("lost", ["large", "medium", "small"])
+def test_uneven_hosts_survive_the_loss_of_each(command: Command, start: Start, lost: str) -> None:
+    hosts = ["large"] * 5 + ["medium"] * 3 + ["small"]
+    servers = {start(*QUICK, "cluster-node-timeout", str(FAILOVER_TIMEOUT)): host for host in hosts}
+    command.ok("form", *(f"{server.address}@{host}" for server, host in servers.items()), "--replicas", 2)
+    survivors = [server for server, host in servers.items() if host != lost]
+    client = partial(redis.RedisCluster, host="127.0.0.1", port=survivors[0].port)
+    write_keys(client())
+    until(lambda: sum(ask(server.port, "DBSIZE") for server in servers) == 3 * KEYS)
+    for server in servers.keys() - survivors:
+        server.end()
+    command.ok("wait", survivors[0].address, "--serving")
+    assert has_keys(client())

@@ -330,3 +330,53 @@ def test_a_compose_file_with_a_container_for_each_node(image: str, tmp_path: Pat
             assert run_client(round_trip_command("ioredis", ("127.0.0.1", port), "key", KEYS)) == f"{KEYS}\n"
         else:
             write_from_container(f"{project}_default", "valkey0", port)
+
+
+@contextmanager
+def healthy_container(*args: str) -> Iterator[str]:
+    name = f"vb-test-{secrets.token_hex(4)}"
+    with running(name, *args):
+        until(lambda: ServedCluster(name, 0).health == "healthy")
+        yield name
+
+
+def only_repair(stdout: str, cause: str) -> str:
+    """Return the repair of a diagnosis in which all findings have this cause."""
+    diagnosis = json.loads(stdout)
+    assert {finding["cause"] for finding in diagnosis["findings"]} == {cause}
+    (step,) = diagnosis["steps"]
+    return step["text"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "port", "cause"), [("cluster", 6379, "announced-loopback"), ("sentinel", 26379, "announced-unreachable")]
+)
+def test_the_doctor_in_another_container_asks_for_the_announced_host(image, mode, port, cause):
+    def doctor(*flags):
+        with healthy_container("--hostname", "cache", *flags, image, "--mode", mode) as name:
+            argv = ["docker", "run", "--rm", "--link", f"{name}:cache", "--entrypoint", "valkey-bootstrap", image]
+            argv += ["doctor", f"cache:{port}", "--output", "json"]
+            return subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False).stdout
+
+    variable = "VALKEY_BOOTSTRAP_ANNOUNCE_HOST=cache"
+    assert variable in only_repair(doctor(), cause)
+    assert json.loads(doctor("--env", variable))["findings"] == []
+
+
+def test_the_doctor_asks_for_all_ports_to_be_published(image, command):
+    port = free_block(NODES)
+    with healthy_container("--publish", f"127.0.0.1:{port}:{port}", image, "--base-port", str(port)):
+        repair = only_repair(command("doctor", f"127.0.0.1:{port}", "-o", "json").stdout, "data-port-not-published")
+    assert f"`-p 127.0.0.1:{port}-{port + 5}:{port}-{port + 5}`" in repair
+
+
+@pytest.mark.parametrize("shift", [1, NODES])
+def test_the_doctor_repairs_shifted_ports(image, containers, shift):
+    inside = free_block(2 * NODES)
+    outside = inside + shift
+    doctor = ("doctor", f"127.0.0.1:{outside}")
+    mapping = f"127.0.0.1:{outside}-{outside + 5}:{inside}-{inside + 5}"
+    with healthy_container("--publish", mapping, image, "--base-port", str(inside)):
+        repair = only_repair(containers(*doctor, "-o", "json").stdout, "announced-port-differs")
+        docker_cli(*re.findall("`docker (.*?)`", repair)[0].split())
+        assert containers.json(*doctor)["findings"] == []

@@ -409,3 +409,22 @@ def test_no_server_reports_ok_before_clients_can_write(command: Command, version
     assert process.returncode == 0
     assert writes
     assert targets <= set(range(base, base + 6))
+
+
+@pytest.mark.sampled("valkey-9.1", "redis-7.0-127.0.0.2")
+@pytest.mark.parametrize(("bind", "host"), [(None, "127.0.0.1"), ("127.0.0.2", "127.0.0.2"), ("0.0.0.0", "")])
+@pytest.mark.parametrize("version", VERSIONS)
+def test_the_host_that_a_single_node_announces(tmp_path, version, bind, host):
+    def announced():
+        return {primary[0] for _, _, primary in ask(rig.ports()[0], "CLUSTER", "SLOTS")}
+
+    flags = ("--nodes", 1, "--bind", bind, "--insecure") if bind else ("--nodes", 1)
+    with open_rig("process", tmp_path / "state", version) as rig:
+        assert ("empty host" in rig.stderr(*flags)) == (not host)
+        assert announced() == {host}
+        rig.ok("stop")
+        rig.ok(*flags)
+        assert announced() == {host}
+        rig.ok("scale", "--nodes", 2)
+        assert announced() == {host or "127.0.0.1"}
+        rig.ok("doctor")

@@ -104,3 +104,13 @@ def test_a_killed_command_can_be_repeated(rig):
     rig.ok("set", "--sentinel-auth")
     rig.ok("start")  # the kill may have come while the Sentinel was down
     assert not sentinel_is_open(rig)
+
+
+def test_a_secret_setting_reaches_the_sentinels_but_not_the_record(processes):
+    rig = processes.in_mode("sentinel")
+    create = ("--nodes", 1, "--sentinels", 1, "--sentinel-set", "syslog-ident=ldap://app:needle@host")
+    rig.ok(*create)
+    rig.ok("stop")
+    rig.ok(*create)
+    assert "needle" not in (rig.directory / "cluster.json").read_text()
+    assert "app:needle@host" in (rig.directory / f"{rig.name}-sentinel0/sentinel.conf").read_text()

@@ -24,6 +24,7 @@ def in_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[Serv
     monkeypatch.setenv("DOCKER_HOST", "unix:///nonexistent")
     monkeypatch.setenv("NO_COLOR", "1")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))  # the settings of external servers
+    monkeypatch.setattr("valkey_bootstrap.cli.dry_run_check.CHECK_SECONDS", 60)  # the machine may be busy
     monkeypatch.setattr(sys, "argv", ["valkey-bootstrap"])
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # logs that are kept before a rollback
 

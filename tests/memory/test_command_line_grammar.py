@@ -29,7 +29,7 @@ LINES = [
     ("logs 3 -c shop --tail 1", "* shop3 is ready to accept connections"),
     ("scale shop --nodes 9", 'Cluster "shop" is healthy: 9 of 9 nodes answered'),
     ("call -c shop --primaries DBSIZE", "shop0  primary  0\nshop1  primary  0\nshop3  primary  0\nshop6  primary  0\n"),
-    ("doctor 10.0.0.1:7001 --quick", 'Cluster "10.0.0.1:7001" is healthy: 3 nodes'),
+    ("doctor 10.0.0.1:7001 --quick", "! losing one of the hosts 10.0.0.1, 10.0.0.2, 10.0.0.3 would stop"),
     ("rm shop", ""),
     ("ls -q", "valkey\n"),
 ]

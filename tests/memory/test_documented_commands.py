@@ -51,7 +51,8 @@ def test_documented_commands(shell: InMemoryCli, before: str, examples: str) -> 
     for example in re.split(r"^\$ ", examples, flags=re.MULTILINE):
         line, _, shown = example.replace("\\\n", "").partition("\n")
         done = shell(*shlex.split(line)[1:])
-        printed = done.stderr + done.stdout
+        # The check of a dry run comes after the plan. Other messages come before the result.
+        printed = done.stdout + done.stderr if done.stderr.startswith("checked:") else done.stderr + done.stdout
         # Times may differ, and `...` stands for any text.
         pattern = re.escape(TIME.sub("TIME", shown)).replace(re.escape("..."), ".*")
         assert re.fullmatch(pattern, TIME.sub("TIME", printed), re.DOTALL), f"$ {line}\n{printed}"

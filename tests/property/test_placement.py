@@ -109,7 +109,10 @@ def sizes(draw: st.DrawFn, most: int) -> list[int]:
 @given(sizes(8), st.data())
 def test_the_placement_is_optimal(nodes: list[int], data: st.DataObject) -> None:
     domains, replicas = data.draw(failure_domains(sum(nodes))), [number - 1 for number in nodes]
-    assert score(shards_of(domains, replicas, place_nodes(domains, replicas))) == best_score(domains, replicas)
+    with pytest.MonkeyPatch.context() as patch:
+        # Survival outranks these rules; see test_survival.py.
+        patch.setattr("valkey_bootstrap.planning.placement._ensure_survival", lambda arrangement: arrangement)
+        assert score(shards_of(domains, replicas, place_nodes(domains, replicas))) == best_score(domains, replicas)
 
 
 @pytest.mark.parametrize(("names", "replicas"), [("ay ay bx cy cy cy cy", [3, 2]), ("ax bx bx bx dz dz dz fz", [3, 3])])

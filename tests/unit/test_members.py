@@ -74,7 +74,8 @@ def test_the_texts_of_a_plan_describe_its_present_nodes() -> None:
         "2 of 3 replicas share a zone with their primary",
     )
     scale = "`valkey-bootstrap scale valkey --nodes 6 --replicas 1`"
-    assert plan.warnings == (f"no automatic failover: that needs 3 primaries (use {scale})",)
+    assert plan.warnings[0] == f"no automatic failover: that needs 3 primaries (use {scale})"
+    assert plan.warnings[1].startswith("losing one of the hosts a, b would stop the cluster")
     assert [resource.name for resource in plan.creations] == ["valkey", *(node.name for node in plan.nodes)]
     assert (plan.spec.nodes, plan.spec.replicas) == (5, 1)
 
@@ -91,7 +92,7 @@ def test_a_new_primary_may_have_no_slots_yet_and_adjacent_ranges_are_merged() ->
     plan = planned((halves, FIVE[3], member(9, 6510, "a")))
     assert [node.slots for node in plan.nodes] == [(FIRST,), (SECOND,), ()]
     assert [node.role for node in plan.nodes] == ["primary"] * 3
-    assert not plan.warnings
+    assert "no automatic failover" not in " ".join(plan.warnings)
 
 
 def test_containers_have_the_addresses_of_their_indexes_and_keep_their_ports() -> None:

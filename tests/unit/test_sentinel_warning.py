@@ -13,7 +13,7 @@ OPEN = ClusterSpec(name="queue", mode="sentinel", runtime="process", bind="192.0
 
 @pytest.mark.parametrize("fields", [{}, {"tls": True}, {"insecure": True}, {"user": "app"}])
 def test_the_plan_warns(fields):
-    (warning,) = plan(replace(OPEN, **fields)).warnings
+    (warning,) = plan(replace(OPEN, announce_host="box", **fields)).warnings
     assert warning == (
         "the Sentinels have no password: anyone who can reach 192.0.2.1 can reconfigure or stop them; "
         "pass --sentinel-auth at creation, or later run `valkey-bootstrap set queue --sentinel-auth`"
@@ -31,7 +31,7 @@ def test_the_plan_warns(fields):
     ],
 )
 def test_the_plan_does_not_warn(fields):
-    assert plan(replace(OPEN, **fields)).warnings == ()
+    assert "Sentinels" not in " ".join(plan(replace(OPEN, **fields)).warnings)
 
 
 @pytest.mark.parametrize(

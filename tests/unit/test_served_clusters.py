@@ -81,7 +81,7 @@ def test_open_ports_need_a_password(bind: str, network: str) -> None:
         plan(bind=bind)
     assert caught.value.code == "password-demanded"
     assert "other machines can also reach the bus ports" in plan(bind=bind, user="default").warnings[0]
-    assert not plan(bind=bind, user="default", tls=True).warnings
+    assert not plan(bind=bind, announce_host="box", user="default", tls=True).warnings
     plan(bind="127.0.0.2")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -26,15 +25,18 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.planning.plan import Plan
-    from valkey_bootstrap.planning.spec import ClusterSpec
+    from valkey_bootstrap.operations.lifecycle.create_preview import CreateRequest
 
 
 @click.command(short_help="Create a cluster.")
 @click.argument("words", nargs=-1, metavar="[NAME]")
 @options.spec_options(*options.CLUSTER_FLAGS)
 @options.timeout_option()
-@click.option("--dry-run", is_flag=True, help="Only print what would be created. -v adds the commands.")
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Only print the plan, and check its assumptions. -v adds the configuration and the commands.",
+)
 @click.option(
     "--survey", is_flag=True,
     help="With --dry-run: inspect this machine instead of assuming that Docker and all ports are available.",
@@ -56,13 +58,12 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     if survey and not dry_run:
         raise UsageError("--survey needs --dry-run", hint="add --dry-run")
     if dry_run:
+        from valkey_bootstrap.operations.lifecycle.create_preview import CreateRequest
         from valkey_bootstrap.operations.security.protection import with_default_user
 
-        spec = with_default_user(spec, login)
         if sources["from_"]:
             ctx.output.print_message("note: a dry run does not read the --from sources")
-        plan = ctx.run(lambda: _surveyed_plan(spec, explicit_fields)) if survey else _assumed_plan(spec)
-        show_plan(plan, ctx.output)
+        _dry_run(ctx, CreateRequest(with_default_user(spec, login), explicit_fields, login), survey=survey)
         return
     from valkey_bootstrap import api
 
@@ -174,25 +175,12 @@ def pop_name(flags: dict[str, Any]) -> str | None:
     return names[0] if names else None
 
 
-def _assumed_plan(spec: ClusterSpec) -> Plan:
-    from valkey_bootstrap.planning.build import build_plan
-    from valkey_bootstrap.planning.secret_values import SecretValues
-    from valkey_bootstrap.planning.site import Site
+def _dry_run(ctx: CliContext, request: CreateRequest, *, survey: bool) -> None:
+    from valkey_bootstrap import api
+    from valkey_bootstrap.cli.dry_run_check import report_assumptions
+    from valkey_bootstrap.operations.lifecycle.create_preview import survey_creation
 
-    return build_plan(SecretValues().conceal_spec(spec), Site.assumed(spec))
-
-
-async def _surveyed_plan(spec: ClusterSpec, explicit_fields: frozenset[str]) -> Plan:
-    from valkey_bootstrap.api import make_access
-    from valkey_bootstrap.operations.lifecycle.create import plan_creation
-    from valkey_bootstrap.reconcile.deployment import find_record
-    from valkey_bootstrap.runtimes import choose_runtime
-
-    choice = await choose_runtime(spec)
-    record = await find_record(spec.name, choice.runtime)
-    plan = await plan_creation(spec, make_access(), choice.runtime, record, explicit_fields)
-    if choice.reason:
-        plan = replace(plan, notes=(choice.reason, *plan.notes))
-    if record is not None:
-        plan = replace(plan, creations=())
-    return plan
+    plan = ctx.run(partial(survey_creation, request, api.make_access())) if survey else api.plan(request.spec)
+    show_plan(plan, ctx.output, has_acl_file=request.login.acl is not None)
+    if not survey and ctx.output.format == "text" and ctx.output.shows_messages:
+        report_assumptions(plan, request, ctx.output)

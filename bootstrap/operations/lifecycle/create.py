@@ -17,7 +17,7 @@ import anyio.lowlevel
 from valkey_bootstrap.concurrency import in_thread, run_shielded
 from valkey_bootstrap.errors import Conflict, PortTaken, Taken
 from valkey_bootstrap.events import LEGACY_READY_FIELDS, Observer, Reporter
-from valkey_bootstrap.operations.context import DEFAULT_TIMEOUT, Deadline, ManagedContext, OperationContext
+from valkey_bootstrap.operations.context import Deadline, ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_nodes
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, report_plan
 from valkey_bootstrap.operations.lifecycle.delete import delete_locked, delete_temporary
@@ -149,20 +149,6 @@ async def create_locked(
     creator.deadline.restart()
     async with naming_orphans(spec.name, runtime, spec.state_root):
         return await creator.run_on_free_ports(ctx)
-
-
-async def plan_creation(
-    spec: ClusterSpec, access: Access, runtime: Runtime, record: Record | None, explicit_fields: frozenset[str]
-) -> Plan:
-    """Return the plan that `create` would follow on this machine, or raise the error that it would raise."""
-    if record is not None:
-        cluster = await open_deployment(record, runtime, access)
-        ctx = OperationContext(cluster, Reporter(spec.name), Deadline.after(DEFAULT_TIMEOUT), dry_run=True)
-        await ctx.admit(Intent("create"))
-    values = SecretValues.from_files((await runtime.stored_secrets(spec.name)).files)
-    concealed = values.conceal_spec(spec, record.spec if record else None)
-    async with naming_orphans(spec.name, runtime, spec.state_root):
-        return await plan_for_site(concealed, runtime, record, explicit_fields=explicit_fields)
 
 
 @dataclass(frozen=True, slots=True)

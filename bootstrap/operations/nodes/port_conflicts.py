@@ -26,6 +26,18 @@ async def find_taken_ports(plan: Plan, runtime: Runtime, stopped: Collection[str
     return await _find_other_holders(runtime, plan.name, nodes, include_unknown=True)
 
 
+async def require_free_ports(plan: Plan, runtime: Runtime, stopped: Collection[str]) -> None:
+    """Raise `PortTaken` if these nodes could not start, because other processes hold their ports."""
+    nodes: dict[int, str] = {}
+    for node in plan.nodes:
+        if node.name in stopped:
+            ports = [address.port for address in node.container.published] if node.container else list(node.ports)
+            nodes |= dict.fromkeys(ports, node.name)
+    taken = await _find_other_holders(runtime, plan.name, nodes, include_unknown=False)
+    if taken:
+        raise port_taken_error(taken)
+
+
 async def find_taken_host_ports(deployment: Deployment, *, bus: bool = False) -> dict[int, str]:
     """Return the stopped nodes' ports on the host that other processes hold. `bus` includes the cluster bus ports.
 

@@ -98,9 +98,10 @@ def server_files(
 
 def sentinel_files(node: PlannedNode, plan: Plan, primary: PrimaryRecord, secrets: Secrets) -> Mapping[str, bytes]:
     """Return a Sentinel's configuration file and the files that it refers to, by file name."""
-    revealed = SecretValues.from_files(secrets.files).reveal_node(node)
-    lines = (*sentinel_lines(plan, node, primary), *_sentinel_auth_lines(plan.spec, secrets.files))
-    return {SENTINEL_FILE: render_config(revealed, lines), **certificate_files(node.name, secrets)}
+    values = SecretValues.from_files(secrets.files)
+    lines = [tuple(map(values.reveal, line)) for line in sentinel_lines(plan, node, primary)]
+    lines += _sentinel_auth_lines(plan.spec, secrets.files)
+    return {SENTINEL_FILE: render_config(values.reveal_node(node), lines), **certificate_files(node.name, secrets)}
 
 
 def _sentinel_auth_lines(spec: ClusterSpec, files: Mapping[str, bytes]) -> Iterator[ConfigLine]:
@@ -210,16 +211,10 @@ def build_secrets(
 
     `exists` is whether the cluster's servers have run before. If so, its password and ACL file cannot differ.
     """
-    if spec.user is None and (login.password is not None or login.generate):
-        # A new cluster would have a user: see `with_default_user`.
-        raise Conflict(
-            f'the cluster "{spec.name}" exists without a password',
-            code="login-differs",
-            hint=f"set one: `valkey-bootstrap set {spec.name} --password-file FILE`; or omit the password",
-        )
+    require_matching_login(spec, login)
     values = SecretValues.from_files(stored.files)
     # Detect a missing secret value now, before any server is stopped.
-    values.reveal(" ".join([*spec.settings.values(), *spec.modules]))
+    values.reveal(" ".join([*spec.settings.values(), *spec.modules, *spec.sentinel_settings.values()]))
     files = values.files
     if spec.user is not None:
         files |= _password_files(spec, login, stored, exists=exists)
@@ -230,6 +225,17 @@ def build_secrets(
     if spec.tls:
         files |= build_tls_files(spec, certificates, stored, exists=exists)
     return replace(stored, files=files)
+
+
+def require_matching_login(spec: ClusterSpec, login: Login) -> None:
+    """Raise `Conflict` if a password is requested for an existing cluster that has none."""
+    if spec.user is None and (login.password is not None or login.generate):
+        # A new cluster would have a user: see `with_default_user`.
+        raise Conflict(
+            f'the cluster "{spec.name}" exists without a password',
+            code="login-differs",
+            hint=f"set one: `valkey-bootstrap set {spec.name} --password-file FILE`; or omit the password",
+        )
 
 
 def login_from_access(user: str | None, access: Access) -> Login:

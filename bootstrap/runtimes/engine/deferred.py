@@ -34,15 +34,17 @@ class DeferredEngine:
 
     kind = "docker"
 
-    def __init__(self, spec: ClusterSpec, owner: int | None) -> None:
+    def __init__(self, spec: ClusterSpec, owner: int | None, *, probe: bool = True) -> None:
         self._spec = spec
         self._owner = owner
+        self._probe = probe
 
     @cached_property
     def _loaded(self) -> EngineRuntime:
         from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
-        return EngineRuntime(self._spec.state_root, image=self._spec.image, pull=self._spec.pull, owner=self._owner)
+        spec = self._spec
+        return EngineRuntime(spec.state_root, image=spec.image, pull=spec.pull, owner=self._owner, probe=self._probe)
 
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         if "_loaded" not in vars(self) and await in_thread(_is_cluster_absent, name):

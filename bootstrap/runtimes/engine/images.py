@@ -58,10 +58,11 @@ _FLAVORS: tuple[Literal["valkey"], Literal["redis"]] = ("valkey", "redis")
 
 
 class Images:
-    """The engine's images. All methods block."""
+    """The engine's images. All methods block. Without `probe`, an image's contents are inferred from its tag."""
 
-    def __init__(self, api: Callable[[], APIClient]) -> None:
+    def __init__(self, api: Callable[[], APIClient], *, probe: bool = True) -> None:
         self._get_api = api
+        self._probe = probe
 
     @property
     def _api(self) -> APIClient:
@@ -113,10 +114,12 @@ class Images:
         """
         inspected = self._inspect(build) if build else None
         inspected = inspected or self._inspect(image)
+        assumed = server_from_tag(image) or ServerInfo("valkey", ASSUMED_SERVER, image)
         if inspected is None:
-            assumed = server_from_tag(image) or ServerInfo("valkey", ASSUMED_SERVER, image)
             assumption = f"the server in {image} is {assumed} (the image has not been pulled yet)"
             return assumed, (assumption, *module_assumptions(image))
+        if not self._probe:
+            return replace(assumed, build=inspected["Id"]), ()
         server = self._identify_server(image, inspected)
         return replace(
             server, optional_settings=probe_optional_settings(server, partial(self._accepts_settings, server))
@@ -199,6 +202,8 @@ class Images:
 
         Containers of a cluster do not use the entry point, so their configuration has to name these modules.
         """
+        if not self._probe:
+            return ()
         image = server.path
         inspected = self._inspect(image)
         entrypoint = "docker-entrypoint.sh" if server.brings_modules else BUNDLE_ENTRYPOINT

@@ -91,6 +91,7 @@ class EngineRuntime:
     Args:
         image: the image for new clusters, or None for `DEFAULT_IMAGE`.
         owner: the PID of the process that owns new clusters, if any. They become orphans when it exits.
+        probe: see `runtimes.runtime_for`.
     """
 
     kind = RUNTIME_KIND
@@ -102,6 +103,7 @@ class EngineRuntime:
         image: str | None = None,
         pull: Pull = "missing",
         owner: int | None = None,
+        probe: bool = True,
     ) -> None:
         self._root = resolve_state_root(root)
         self._requested_image = image
@@ -115,7 +117,7 @@ class EngineRuntime:
         self._location: EngineLocation | None = None
         self._id = ""
         self._pids: dict[tuple[str, str], int] = {}
-        self._images = Images(lambda: self._api)
+        self._images = Images(lambda: self._api, probe=probe)
 
     @property
     def _api(self) -> APIClient:

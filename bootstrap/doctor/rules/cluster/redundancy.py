@@ -65,10 +65,10 @@ def check_failure_domains(evidence: Evidence, report: HealthReport, findings: Se
     promoted = [serving[index].nodes[rank] for index, rank in failovers.items()]
     for outage in outages_to_warn_about(shards):
         is_explained = "redundancy" in causes or (outage.kind == "host" and "shares-host" in causes)
-        if outage.reason == "no-copy" and is_explained:
+        if outage.loses == "shard" and is_explained:
             continue
         actions: list[RepairAction] = [ManualAction(f"add or move nodes: {outage.requirement}", Turn.GROW)]
-        if outage.reason == "no-majority" and choose_failovers(shards, outage.kind):
+        if outage.loses == "majority" and choose_failovers(shards, outage.kind):
             actions = [RunCommand("spread the primaries", "failover", (name,)) for name in promoted]
         yield Finding("", "single-point-of-failure", str(outage), level="warning", needs=tuple(actions))
 

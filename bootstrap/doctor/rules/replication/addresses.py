@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from valkey_bootstrap.doctor.evidence import Finding, Level, NodeDetails, PortProbe
-from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
+from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, monitored_instances
+from valkey_bootstrap.doctor.rules.single_container import PUBLISH_ADVICE, announce_host_advice
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
@@ -73,7 +74,17 @@ def _unreachable_level(evidence: ReplicationEvidence, name: str) -> Level:
 def _address_advice(evidence: ReplicationEvidence) -> str:
     if evidence.cluster:
         return "run the clients in the deployment's network, or make the node reachable at that address from here"
-    return _SINGLE_HOST_ADVICE.format(name=evidence.primary_name)
+    advice = _SINGLE_HOST_ADVICE.format(name=evidence.primary_name)
+    sentinels = evidence.responding_sentinels
+    advertised = [instance.address for view in sentinels.values() for instance in monitored_instances(view).values()]
+    if not all(address.loopback for address in advertised):
+        return advice
+    # The nodes share one container or machine.
+    reached_at = [evidence.nodes[name].control for name in sentinels]
+    for address in reached_at:
+        if not address.loopback:
+            return f"{announce_host_advice(address.host)}; for other servers, {advice}"
+    return PUBLISH_ADVICE
 
 
 def _is_different_server(evidence: ReplicationEvidence, name: str) -> bool:

@@ -1,0 +1,55 @@
+"""Checks the assumptions of `create --dry-run` on this machine, and prints the result on stderr."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+
+import anyio
+
+from valkey_bootstrap.api import make_access
+from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.concurrency import start_in_thread
+from valkey_bootstrap.errors import RuntimeUnavailable
+from valkey_bootstrap.operations.lifecycle.create_preview import CheckResult, CreateRequest, check_assumptions
+from valkey_bootstrap.planning.plan import Plan
+
+CHECK_SECONDS = 2.0
+
+
+def report_assumptions(plan: Plan, request: CreateRequest, output: OutputOptions) -> None:
+    if plan.network is not None:
+        # Importing the Docker SDK can take seconds on a busy machine, which says nothing about the engine.
+        with suppress(RuntimeUnavailable):
+            import_module("valkey_bootstrap.runtimes.engine.runtime")
+    # A request to the engine cannot be cancelled. The check changes nothing, so its thread can be abandoned.
+    check = start_in_thread(partial(anyio.run, check_assumptions, plan, request, make_access()), daemon=True)
+    try:
+        lines = list(_result_lines(plan, check.result(CHECK_SECONDS)))
+    except TimeoutError:
+        subject = "Docker or this machine" if plan.network else "this machine"
+        lines = [f"not checked: {subject} took over {CHECK_SECONDS:g} s; --survey waits longer"]
+    except OSError as error:
+        lines = [f"not checked: {error}"]
+    for line in lines:
+        output.print_message(line)
+
+
+def _result_lines(plan: Plan, result: CheckResult) -> Iterator[str]:
+    yield from (f"checked: {difference}" for difference in result.differences)
+    if result.pull:
+        yield f"checked: `create` would first pull {result.pull}"
+    if result.error is not None:
+        yield f"checked: `create` would fail: {result.error.message} ({result.error.code})"
+        if result.error.cli_hint:
+            yield f"hint: {result.error.cli_hint}"
+    elif result.differences:
+        yield "hint: add --survey to see the plan for this machine"
+    elif result.pull:
+        yield "checked: Docker runs, and the ports and the name are free"
+    elif plan.network:
+        yield "checked: Docker runs and has the image, and the ports and the name are free"
+    else:
+        yield "checked: the server binary exists, and the ports and the name are free"

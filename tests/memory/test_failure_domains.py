@@ -1,0 +1,85 @@
+"""Plans and the doctor say what the loss of a host or zone would do, and existing clusters keep their layout."""
+
+import re
+import shlex
+
+import pytest
+
+from valkey_bootstrap.planning import placement
+from valkey_bootstrap.planning.addressing import Address
+
+
+def servers(*domains):
+    return [f"127.0.0.1:{7001 + index}@{domain}" for index, domain in enumerate(domains)]
+
+
+def roles(status):
+    return {node["name"]: (node["primary"], node["slots"], node["zone"]) for node in status["nodes"]}
+
+
+@pytest.mark.parametrize(
+    ("domains", "survived", "warning"),
+    [
+        ("a a b b c c", "host", ""),
+        ("a/x a/x b/y b/y c/z c/z", "host or zone", ""),
+        ("a/x a/x b/x b/x c/x c/x", "host", ""),
+        ("a a a a a a", "", ""),
+        ("a a a b b b", "", "losing host a would stop the cluster: it has 2 of the 3 primaries"),
+        ("a/x b/x c/x d/y e/y f/y", "host", "losing zone x would stop the cluster: it has 2 of the 3 primaries"),
+        ("a b c", "", "losing one of the hosts a, b, c would stop the cluster: each has all nodes of a shard"),
+    ],
+)
+def test_what_the_plan_says(command, domains, survived, warning):
+    plan = command.json("form", *servers(*domains.split()), "--dry-run")
+    assert "".join(re.findall("survives the loss of any one (.*)", "\n".join(plan["placement"]))) == survived
+    assert "".join(text.partition(" (")[0] for text in plan["warnings"]) == warning
+
+
+def test_the_doctor_notices_that_a_failover_gathered_the_primaries(command):
+    command.ok("--nodes", 6, "--zones", "a,b,c")
+    assert command.json("doctor", "--quick")["findings"] == []
+    command.ok("failover", "valkey3")
+    (finding,) = command.json("doctor", "--quick")["findings"]
+    assert (finding["cause"], finding["level"]) == ("single-point-of-failure", "warning")
+    assert finding["text"] == "losing zone a would stop the cluster: it has 2 of the 3 primaries"
+    (repair,) = re.findall("`valkey-bootstrap (.*?)`", finding["repair"])
+    command.ok(*shlex.split(repair))
+    assert command.json("doctor", "--quick")["findings"] == []
+
+
+def test_the_doctor_suggests_no_failover_that_would_not_help(command):
+    command.ok("--nodes", 6, "--zones", "a,b")
+    (finding,) = command.json("doctor", "--quick")["findings"]
+    assert finding["repair"].startswith("add or move nodes")
+
+
+@pytest.mark.parametrize(("before", "after"), [(2, 6), (4, 6), (5, 6), (6, 10)])
+def test_new_primaries_are_spread_over_the_zones(command, before, after):
+    command.ok("--nodes", before, "--replicas", 1, "--zones", "a,b,c")
+    command.ok("scale", "--nodes", after)
+    assert command.json("doctor", "--quick")["findings"] == []
+
+
+def test_form_keeps_a_layout_of_a_released_version(command, monkeypatch):
+    listed = servers(*"aaaaabbbc")
+    for server in listed:
+        command.servers.add(server, Address.parse(server.partition("@")[0]))
+    form = ("form", *listed, "--replicas", 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(placement, "_ensure_survival", lambda arrangement: arrangement)
+        before = roles(command.json(*form))
+    assert roles(command.json(*form, "--dry-run")) != before
+    again = command.json(*form)
+    assert (roles(again), again["changed"]) == (before, False)
+
+
+def test_a_managed_cluster_keeps_a_layout_of_a_released_version(command, monkeypatch):
+    create = ("--nodes", 24, "--replicas", 4, "--zones", "a,b,c,d")
+    with monkeypatch.context() as patch:
+        patch.setattr(placement, "_ensure_survival", lambda arrangement: arrangement)
+        before = roles(command.json(*create))
+    assert roles(command.json(*create, "--dry-run")) != before
+    command.ok("stop")
+    for args in (("start",), ("reset", "valkey"), create):
+        command.ok(*args)
+        assert roles(command.json("status")) == before
