@@ -334,7 +334,7 @@ class _Arrangement:
         if first == second:
             return 0
         if position.shard != other.shard:
-            # Neither node's cost depends on the other node, so the swap need not be made. That is twice as fast.
+            # Neither node's cost depends on the other node, so the swap need not be made and undone.
             before = self.added_cost(position, first) + self.added_cost(other, second)
             return before - self.added_cost(position, second) - self.added_cost(other, first)
         self._swap(position, other)
@@ -402,12 +402,13 @@ class _SurvivingArrangement(_Arrangement):
             cost_before = self.cost
             for position in self.positions:
                 if self.added_cost(position, self._domain_at(position)) >= min(_OUTAGE_COSTS.values()):
-                    self._swap(position, self._best_partner(position))
+                    self._make_best_swap(position)
 
-    def _best_partner(self, position: _Position) -> _Position:
-        """Return the position with which a swap saves the most, or the same position if none saves anything."""
+    def _make_best_swap(self, position: _Position) -> None:
         others = [other for other in self.positions if position.rank > 0 or other.rank > 0]
-        return max([position, *others], key=partial(self._saving, position))
+        best = max(others, key=partial(self._saving, position))
+        if self._saving(position, best) > 0:
+            self._swap(position, best)
 
     def _has_rest_of_shard(self, position: _Position, kind: DomainKind, name: str) -> bool:
         """Return whether a host or zone has all other nodes of this position's shard."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, cast
 
+from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 
@@ -25,6 +26,9 @@ class _LaterMethods:
         return {}
 
     async def join_network(self, _record: Record) -> None:
+        pass
+
+    async def check_names(self, _plan: Plan) -> None:
         pass
 
     async def require_route(self, _record: Record) -> None:

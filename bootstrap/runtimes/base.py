@@ -246,6 +246,9 @@ class Runtime(Protocol):
     async def join_network(self, record: Record) -> None:
         """Attach the dev container of this process to the cluster's network, if it reaches the nodes only that way."""
 
+    async def check_names(self, plan: Plan) -> None:
+        """Raise the `Conflict` that `prepare` would raise if something else has the name of a planned resource."""
+
     async def require_route(self, record: Record) -> None:
         """Raise `RuntimeUnavailable` if the cluster belongs to a dev container and this is the host, or vice versa."""
 

@@ -305,6 +305,12 @@ class ProcessRuntime:
         if action in ("stop", "kill"):
             await wait_for_exit(node, has_exited, send_signal, timeout=timeout)
 
+    @_threaded
+    def check_names(self, plan: Plan) -> None:
+        cluster_dir = self._cluster_dir(plan.name)
+        if self._read_record(cluster_dir) is None:
+            _require_no_directory(cluster_dir)
+
     async def require_route(self, record: Record) -> None:
         """Do nothing, because the nodes are on this machine."""
 
@@ -443,12 +449,7 @@ class ProcessRuntime:
     def _create_cluster_dir(self, cluster_dir: Path, plan: Plan) -> None:
         for leftover in self.root.glob(f".new-{plan.name}.*"):
             shutil.rmtree(leftover)
-        if cluster_dir.exists():
-            raise Conflict(
-                f"the directory {cluster_dir} exists, but valkey-bootstrap did not create it",
-                code="folder-taken",
-                hint="choose another --name or --state-root",
-            )
+        _require_no_directory(cluster_dir)
         temp_dir = self._create_temp_dir(plan.name)
         try:
             created_at = datetime.now(UTC).isoformat()
@@ -517,6 +518,15 @@ def _check_not_running_elsewhere(node_dir: Path) -> None:
         code="runs-elsewhere",
         hint=f"stop it there first: `valkey-bootstrap stop {node_dir.parent.name}`",
     )
+
+
+def _require_no_directory(cluster_dir: Path) -> None:
+    if cluster_dir.exists():
+        raise Conflict(
+            f"the directory {cluster_dir} exists, but valkey-bootstrap did not create it",
+            code="folder-taken",
+            hint="choose another --name or --state-root",
+        )
 
 
 def _check_ports_free(

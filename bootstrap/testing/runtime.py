@@ -179,6 +179,9 @@ class FakeRuntime:
             self._clusters[plan.name] = _StoredCluster(record, {})
         return SymbolValues({"folder": f"/fake/{plan.name}"})
 
+    async def check_names(self, plan: Plan) -> None:
+        """Do nothing, because nothing else can have these names."""
+
     async def require_route(self, record: Record) -> None:
         """Do nothing, because the nodes are on this machine."""
 

@@ -61,6 +61,21 @@ def test_a_requested_port_is_taken(processes):
     assert hint.startswith("hint: choose another --base-port")
 
 
+def test_another_directory_has_the_name(processes):
+    (processes.command.root / processes.name).mkdir(parents=True)
+    assert checked(processes)[0].endswith("(folder-taken)")
+
+
+@pytest.mark.docker
+def test_another_volume_has_a_planned_name(containers):
+    volume = f"{containers.node(0)}-data"
+    docker_cli("volume", "create", volume)
+    try:
+        assert checked(containers)[0].endswith("(volume-taken)")
+    finally:
+        docker_cli("volume", "rm", volume)
+
+
 def test_without_docker(processes):
     lines = checked(processes.without("SERVER"), "--runtime", "auto", DOCKER_HOST="unix:///nonexistent")
     assert lines == ["checked: Docker is not available, so `create` would use local processes", SURVEY]

@@ -60,11 +60,16 @@ def test_new_primaries_are_spread_over_the_zones(command, before, after):
     assert command.json("doctor", "--quick")["findings"] == []
 
 
-def test_form_keeps_a_layout_of_a_released_version(command, monkeypatch):
+def uneven_form(command):
+    """Start 5 + 3 + 1 servers, and return the command that forms their cluster."""
     listed = servers(*"aaaaabbbc")
     for server in listed:
         command.servers.add(server, Address.parse(server.partition("@")[0]))
-    form = ("form", *listed, "--replicas", 2)
+    return ("form", *listed, "--replicas", 2)
+
+
+def test_form_keeps_a_layout_of_a_released_version(command, monkeypatch):
+    form = uneven_form(command)
     with monkeypatch.context() as patch:
         patch.setattr(placement, "_ensure_survival", lambda arrangement: arrangement)
         before = roles(command.json(*form))
@@ -83,3 +88,19 @@ def test_a_managed_cluster_keeps_a_layout_of_a_released_version(command, monkeyp
     for args in (("start",), ("reset", "valkey"), create):
         command.ok(*args)
         assert roles(command.json("status")) == before
+
+
+@pytest.mark.parametrize("commands", range(35, 100, 12))
+def test_an_unfinished_form_of_a_released_version_is_completed_or_left_alone(command, monkeypatch, commands):
+    monkeypatch.setattr("valkey_bootstrap.platforms.is_file_held", lambda *_: False)  # in memory, locks outlive a kill
+    form = uneven_form(command)
+    with monkeypatch.context() as patch:
+        patch.setattr(placement, "_ensure_survival", lambda arrangement: arrangement)
+        assert command.killed_after(commands, *form)
+    before = command.changed()
+    done = command(*form)
+    if done.returncode:
+        assert "(not-empty)" in done.stderr
+        assert command.changed() == before
+    else:
+        assert sum(node["role"] == "replica" for node in command.json("status", "127.0.0.1:7001")["nodes"]) == 6

@@ -87,3 +87,11 @@ def test_hosts_in_zones_are_rearranged_only_to_survive_more(monkeypatch, search_
         assert (shards == by_other_rules) == all(survives(by_other_rules, kind) for kind in kinds)
         changed += shards != by_other_rules
     assert changed >= 10
+
+
+def test_hosts_come_first_if_they_span_zones():
+    rng = random.Random(0)
+    for _ in range(300):
+        domains = [FailureDomain(rng.choice("aaabbc"), rng.choice(["x", "x", "x", "y", "z", ""])) for _ in range(10)]
+        replicas = rng.choice([(3, 2, 2), (1, 1, 1, 1, 1)])
+        assert survives(placed(domains, replicas), "host") == can_survive(domains, replicas, "host")

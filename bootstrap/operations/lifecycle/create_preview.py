@@ -80,7 +80,7 @@ async def check_assumptions(assumed: Plan, request: CreateRequest, access: Acces
 
 
 async def _plan_creation(request: CreateRequest, access: Access, runtime: Runtime, record: Record | None) -> Plan:
-    """Run the checks of `create`, in the same order, and return its plan."""
+    """Run the checks of `create` that change nothing, and return its plan."""
     spec = request.spec
     reporter = Reporter(spec.name)
     if record is not None:
@@ -93,6 +93,7 @@ async def _plan_creation(request: CreateRequest, access: Access, runtime: Runtim
     concealed = values.conceal_spec(spec, record.spec if record else None)
     async with naming_orphans(spec.name, runtime, spec.state_root):
         plan = await plan_for_site(concealed, runtime, record, explicit_fields=request.explicit_fields)
+        await runtime.check_names(plan)
         if record is not None:
             require_matching_login(plan.spec, request.login)
             await require_free_ports(plan, runtime, _stopped_nodes(plan, record))

@@ -34,7 +34,7 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
     """Create the network of a cluster, whose labels hold the record."""
     assert plan.network is not None, "containers are planned with a network"
     existing = find_network(api, plan.name)
-    _check_names_free(api, plan)
+    check_names_free(api, plan)
     symbols = _resolve_symbols(images, plan)
     if existing is None:
         created_at = datetime.now(UTC).isoformat()
@@ -52,7 +52,7 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
 def replace_record(api: APIClient, images: Images, plan: Plan) -> None:
     """Record the nodes and the specification of a plan."""
     existing = _require_record(api, plan.name)
-    _check_names_free(api, plan)
+    check_names_free(api, plan)
     _check_ports_free(api, unrecorded_nodes(plan, existing))
     resolved = fill_symbols(plan, _resolve_symbols(images, plan))
     _write_record(api, plan.name, dump_amended_record(resolved, existing))
@@ -118,7 +118,7 @@ def _resolve_symbols(images: Images, plan: Plan) -> SymbolValues:
     return SymbolValues({"host_gateway": images.host_gateway(plan.server)})
 
 
-def _check_names_free(api: APIClient, plan: Plan) -> None:
+def check_names_free(api: APIClient, plan: Plan) -> None:
     """Raise `Conflict` if a resource with a planned name exists and does not belong to the cluster."""
     assert plan.network is not None
     containers = {node.name for node in plan.nodes}

@@ -60,7 +60,12 @@ from valkey_bootstrap.runtimes.engine.logs import read_log_after, read_node_log
 from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin, can_enter_netns
 from valkey_bootstrap.runtimes.engine.network_faults import cannot_partition_error, set_blocked, set_connected
 from valkey_bootstrap.runtimes.engine.networks import attach_dev_container, require_route
-from valkey_bootstrap.runtimes.engine.preparation import prepare_network, replace_record, replace_state
+from valkey_bootstrap.runtimes.engine.preparation import (
+    check_names_free,
+    prepare_network,
+    replace_record,
+    replace_state,
+)
 from valkey_bootstrap.runtimes.engine.removal import OwnedResource, ResourceKind, list_owned_resources, remove_resource
 from valkey_bootstrap.runtimes.engine.sdk_errors import API_SECONDS, engine_errors
 from valkey_bootstrap.runtimes.engine.sidecar import SidecarOrigin
@@ -211,6 +216,9 @@ class EngineRuntime:
             # An earlier cluster of the same name may have left secrets behind.
             await in_thread(remove_secret_files, await self._secrets_dir(plan.name))
         return await self._call(prepare_network, self._images, plan, self._owner)
+
+    async def check_names(self, plan: Plan) -> None:
+        await self._call(check_names_free, plan)
 
     async def require_route(self, record: Record) -> None:
         require_route(record, await self._locate())
