@@ -78,6 +78,10 @@ def _client_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Iterato
     responding = responding_servers(views)
     names = {view.id: name for name, view in responding.items()}
     listed = dict.fromkeys(entry for view in responding.values() for entry in view.listed.items())
+    for name, view in responding.items():
+        if view.alone and name in nodes and view.id in view.listed and not view.listed[view.id].host:
+            # Clients replace the empty host by the one that they connected to, but use the announced port.
+            listed[view.id, Address(nodes[name].control.host, view.listed[view.id].port)] = None
     for node_id, address in listed:
         if node_id not in names or address.host in ("", UNKNOWN_HOST):
             continue

@@ -125,13 +125,14 @@ def bind_warnings(spec: ClusterSpec) -> tuple[str, ...]:
     is_local = spec.bind is None or Address(spec.bind, 1).loopback
     if is_local or spec.announce_host is not None or spec.mode == "standalone":
         return ()
-    host = "NAME" if spec.bind == ALL_INTERFACES else spec.bind
+    # The image binds all interfaces, and is configured with environment variables.
+    host = "NAME or VALKEY_BOOTSTRAP_ANNOUNCE_HOST" if spec.bind == ALL_INTERFACES else spec.bind
     if spec.mode == "cluster" and spec.nodes == 1:
         # Clients such as redis-py replace an empty host by the one that they connected to, which works from anywhere.
         problem = "the only node announces an empty host, which some clients, such as ioredis, cannot use"
     else:
         problem = f"clients on other machines or in other containers are redirected to {LOOPBACK}"
-    return (f"{problem} (for them, use --announce-host {host})",)
+    return (f"{problem} (for them, create it with --announce-host {host})",)
 
 
 def process_addresses(node: PlannedNode, spec: ClusterSpec) -> NodeAddresses:

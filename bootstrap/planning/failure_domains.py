@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from math import ceil
 from typing import Literal
 
+from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES
 from valkey_bootstrap.planning.text import listing
 
 DomainKind = Literal["host", "zone"]
@@ -39,12 +41,14 @@ class Outage:
     Args:
         loses: what the cluster would lose: the majority of its primaries, or a whole shard.
         contents: what each of them has, such as ``2 of the 3 primaries``.
+        requirement: what the cluster needs in order to survive.
     """
 
     kind: DomainKind
     names: tuple[str, ...]
     loses: Literal["majority", "shard"]
     contents: str
+    requirement: str
 
     def __str__(self) -> str:
         if len(self.names) == 1:
@@ -52,13 +56,6 @@ class Outage:
         return (
             f"losing one of the {self.kind}s {listing(self.names, 3)} would stop the cluster: each has {self.contents}"
         )
-
-    @property
-    def requirement(self) -> str:
-        """What the cluster needs in order to survive."""
-        if self.loses == "majority":
-            return f"a failover needs a majority of the primaries, so each {self.kind} must have fewer than half"
-        return f"each primary needs a replica outside its {self.kind}"
 
 
 def max_lost_primaries(primaries: int) -> int:
@@ -80,11 +77,20 @@ def find_outages(shards: ShardDomains, kind: DomainKind) -> list[Outage]:
     if crowded:
         # If there are two, each has exactly half.
         contents = f"{primaries[crowded[0]]} of the {len(shards)} primaries" if len(shards) > 1 else "the only primary"
-        outages.append(Outage(kind, tuple(sorted(crowded)), "majority", contents))
+        outages.append(
+            Outage(kind, tuple(sorted(crowded)), "majority", contents, _majority_requirement(len(shards), kind))
+        )
     with_whole_shard = {shared_name(shard, kind) for shard in shards} - {""}
     if with_whole_shard:
-        outages.append(Outage(kind, tuple(sorted(with_whole_shard)), "shard", "all nodes of a shard"))
+        requirement = f"each primary needs a replica outside its {kind}"
+        outages.append(Outage(kind, tuple(sorted(with_whole_shard)), "shard", "all nodes of a shard", requirement))
     return outages
+
+
+def _majority_requirement(primaries: int, kind: DomainKind) -> str:
+    primaries = max(primaries, FAILOVER_PRIMARIES)
+    needed = ceil(primaries / max_lost_primaries(primaries))
+    return f"a failover needs a majority, so spread {primaries} primaries evenly over at least {needed} {kind}s"
 
 
 def can_survive(domains: Sequence[FailureDomain], replicas: Sequence[int], kind: DomainKind) -> bool:
@@ -99,21 +105,30 @@ def can_survive(domains: Sequence[FailureDomain], replicas: Sequence[int], kind:
 
 
 def choose_failovers(shards: ShardDomains, kind: DomainKind) -> dict[int, int]:
-    """Return the replicas to promote so that no host, or zone, has too many primaries; nothing if none are found.
+    """Return the replicas to promote so that no host, or zone, has too many primaries; nothing if that cannot help.
 
     The result maps the index of a shard to that of the replica within it.
     """
     limit = max_lost_primaries(len(shards))
-    primaries = Counter(shard[0].name(kind) for shard in shards)
-    failovers = {}
-    for index, shard in enumerate(shards):
-        names = [domain.name(kind) for domain in shard]
-        target = min(names, key=primaries.__getitem__)
-        if names[0] and primaries[names[0]] > limit > primaries[target]:
-            failovers[index] = names.index(target)
-            primaries[names[0]] -= 1
-            primaries[target] += 1
-    return failovers if all(count <= limit for name, count in primaries.items() if name) else {}
+    names = [[domain.name(kind) for domain in shard] for shard in shards]
+    primary_at = [shard[0] for shard in names]
+
+    def move_primary(source: str, visited: frozenset[str]) -> bool:
+        """Move one primary away. If all targets are full, one of theirs has to move on first."""
+        targets = {name: index for index, shard in enumerate(names) if primary_at[index] == source for name in shard}
+        for target in sorted(targets, key=primary_at.count):
+            if target in visited:
+                continue
+            if not target or primary_at.count(target) < limit or move_primary(target, visited | {target}):
+                primary_at[targets[target]] = target
+                return True
+        return False
+
+    for name in sorted(set(primary_at) - {""}):
+        while primary_at.count(name) > limit:
+            if not move_primary(name, frozenset({name})):
+                return {}
+    return {index: shard.index(primary_at[index]) for index, shard in enumerate(names) if primary_at[index] != shard[0]}
 
 
 def spanned_kinds(shards: ShardDomains) -> list[DomainKind]:

@@ -41,7 +41,7 @@ def test_from_a_free_name_to_a_stopped_cluster(rig):
     assert line.endswith("and the ports and the name are free")
     rig.ok("--nodes", 1)
     (port,) = rig.ports()
-    assert checked(rig) == [f'checked: "{rig.name}" exists and is running, so `create` would only verify it', SURVEY]
+    assert checked(rig) == [f'checked: "{rig.name}" exists and is running, so `create` would reuse it', SURVEY]
     assert checked(rig, "--nodes", 2)[0].endswith("(spec-differs)")
     rig.ok("stop")
     stopped = f'"{rig.name}" exists but is stopped, so `create` would start it'
@@ -74,6 +74,12 @@ def test_another_volume_has_a_planned_name(containers):
         assert checked(containers)[0].endswith("(volume-taken)")
     finally:
         docker_cli("volume", "rm", volume)
+
+
+def test_an_existing_cluster_has_another_password(processes):
+    processes.ok("--nodes", 1, "--generate-password")
+    assert checked(processes)[0].endswith("would reuse it")
+    assert checked(processes, VALKEY_BOOTSTRAP_PASSWORD="another")[0].endswith("(login-differs)")
 
 
 def test_without_docker(processes):

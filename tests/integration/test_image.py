@@ -341,11 +341,10 @@ def healthy_container(*args: str) -> Iterator[str]:
 
 
 def only_repair(stdout: str, cause: str) -> str:
-    """Return the repair of a diagnosis in which all findings have this cause."""
+    """Return the repair of a diagnosis in which all errors have this cause."""
     diagnosis = json.loads(stdout)
-    assert {finding["cause"] for finding in diagnosis["findings"]} == {cause}
-    (step,) = diagnosis["steps"]
-    return step["text"]
+    assert {finding["cause"] for finding in diagnosis["findings"]} - {"few-primaries"} == {cause}
+    return diagnosis["steps"][0]["text"]
 
 
 @pytest.mark.parametrize(
@@ -360,7 +359,8 @@ def test_the_doctor_in_another_container_asks_for_the_announced_host(image, mode
 
     variable = "VALKEY_BOOTSTRAP_ANNOUNCE_HOST=cache"
     assert variable in only_repair(doctor(), cause)
-    assert json.loads(doctor("--env", variable))["findings"] == []
+    repaired = json.loads(doctor("--env", variable))
+    assert (repaired["findings"], repaired["remap"]) == ([], {})
 
 
 def test_the_doctor_asks_for_all_ports_to_be_published(image, command):
@@ -370,13 +370,16 @@ def test_the_doctor_asks_for_all_ports_to_be_published(image, command):
     assert f"`-p 127.0.0.1:{port}-{port + 5}:{port}-{port + 5}`" in repair
 
 
-@pytest.mark.parametrize("shift", [1, NODES])
-def test_the_doctor_repairs_shifted_ports(image, containers, shift):
+@pytest.mark.parametrize(("nodes", "shift"), [(NODES, 1), (NODES, NODES), (1, NODES)])
+def test_the_doctor_repairs_shifted_ports(image, containers, nodes, shift):
     inside = free_block(2 * NODES)
     outside = inside + shift
     doctor = ("doctor", f"127.0.0.1:{outside}")
     mapping = f"127.0.0.1:{outside}-{outside + 5}:{inside}-{inside + 5}"
-    with healthy_container("--publish", mapping, image, "--base-port", str(inside)):
-        repair = only_repair(containers(*doctor, "-o", "json").stdout, "announced-port-differs")
+    with healthy_container("--publish", mapping, image, "--base-port", str(inside), "--nodes", str(nodes)):
+        stdout = containers(*doctor, "-o", "json").stdout
+        remap = {f"127.0.0.1:{inside + index}": f"127.0.0.1:{outside + index}" for index in range(nodes)}
+        assert json.loads(stdout)["remap"] == remap
+        repair = only_repair(stdout, "announced-port-differs")
         docker_cli(*re.findall("`docker (.*?)`", repair)[0].split())
-        assert containers.json(*doctor)["findings"] == []
+        assert containers.json(*doctor)["remap"] == {}

@@ -2,12 +2,18 @@
 
 import random
 from functools import cache
-from itertools import combinations_with_replacement, permutations
+from itertools import combinations_with_replacement, permutations, product
 
 import pytest
 
 from valkey_bootstrap.planning import placement
-from valkey_bootstrap.planning.failure_domains import DOMAIN_KINDS, FailureDomain, can_survive, find_outages
+from valkey_bootstrap.planning.failure_domains import (
+    DOMAIN_KINDS,
+    FailureDomain,
+    can_survive,
+    choose_failovers,
+    find_outages,
+)
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 
 
@@ -95,3 +101,15 @@ def test_hosts_come_first_if_they_span_zones():
         domains = [FailureDomain(rng.choice("aaabbc"), rng.choice(["x", "x", "x", "y", "z", ""])) for _ in range(10)]
         replicas = rng.choice([(3, 2, 2), (1, 1, 1, 1, 1)])
         assert survives(placed(domains, replicas), "host") == can_survive(domains, replicas, "host")
+
+
+def test_failovers_are_found_whenever_they_can_spread_the_primaries():
+    def is_spread(primaries):
+        return all(primaries.count(host) < len(primaries) / 2 for host in primaries)
+
+    rng = random.Random(0)
+    for _ in range(500):
+        shards = [[FailureDomain(rng.choice("aaabbcd")) for _ in range(2)] for _ in range(rng.randint(3, 7))]
+        failovers = choose_failovers(shards, "host")
+        after = [shard[failovers.get(index, 0)] for index, shard in enumerate(shards)]
+        assert is_spread(after) == any(map(is_spread, product(*shards)))

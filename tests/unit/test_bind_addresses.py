@@ -8,8 +8,8 @@ from valkey_bootstrap import plan
 @pytest.mark.parametrize(
     ("fields", "warning"),
     [
-        ({"bind": "0.0.0.0"}, "redirected to 127.0.0.1 (for them, use --announce-host NAME)"),
-        ({"bind": "192.0.2.1"}, "redirected to 127.0.0.1 (for them, use --announce-host 192.0.2.1)"),
+        ({"bind": "0.0.0.0"}, "redirected to 127.0.0.1 (for them, create it with --announce-host NAME or"),
+        ({"bind": "192.0.2.1"}, "redirected to 127.0.0.1 (for them, create it with --announce-host 192.0.2.1)"),
         ({"bind": "0.0.0.0", "mode": "sentinel"}, "redirected to 127.0.0.1"),
         ({"bind": "0.0.0.0", "nodes": 1}, "announces an empty host"),
     ],

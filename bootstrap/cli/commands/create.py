@@ -63,7 +63,8 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
 
         if sources["from_"]:
             ctx.output.print_message("note: a dry run does not read the --from sources")
-        _dry_run(ctx, CreateRequest(with_default_user(spec, login), explicit_fields, login), survey=survey)
+        request = CreateRequest(with_default_user(spec, login), explicit_fields, login, certificates)
+        _dry_run(ctx, request, survey=survey)
         return
     from valkey_bootstrap import api
 

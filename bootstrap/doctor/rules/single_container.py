@@ -39,7 +39,8 @@ def is_seen_from_outside(evidence: Evidence) -> bool:
     if evidence.cluster or not settings <= {"", "0"}:
         return False
     peers = [peer for view in nodes.values() for peer in view.peers.values() if peer.id != view.id and not peer.faults]
-    if not peers or not all(peer.connected and peer.address.host == LOOPBACK for peer in peers):
+    is_single_node = len(evidence.views) == 1 and any(view.alone and view.slots for view in nodes.values())
+    if not (peers or is_single_node) or not all(peer.connected and peer.address.host == LOOPBACK for peer in peers):
         return False
     in_containers = {name for name, server in evidence.servers.items() if server.container}
     not_local = {probe.node for probe in evidence.probes if probe.address.loopback and probe.outcome == "refused"}
@@ -68,8 +69,25 @@ def with_common_cause(findings: Sequence[Finding], evidence: Evidence) -> list[F
     return [*explained, *(finding for finding in findings if finding.cause not in _SYMPTOMS)]
 
 
+def published_addresses(evidence: Evidence) -> dict[Address, Address]:
+    """Map the announced addresses to the container's published ports, where these have other numbers."""
+    server = next(iter(evidence.servers.values()), None)
+    if server is None:
+        return {}
+    mapped = {}
+    for address in sorted(_client_addresses(evidence), key=lambda address: address.port):
+        bindings = server.published.get(address.port)
+        if bindings and bindings[0].port != address.port:
+            mapped[address] = bindings[0]
+    return mapped
+
+
 def _client_addresses(evidence: Evidence) -> set[Address]:
-    return {address for view in responding_servers(evidence.views).values() for address in view.listed.values()}
+    return {
+        Address(address.host or evidence.nodes[name].control.host, address.port)
+        for name, view in responding_servers(evidence.views).items()
+        for address in view.listed.values()
+    }
 
 
 def _find_cause(evidence: Evidence) -> Finding:

@@ -12,6 +12,7 @@ from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.planner import STEP_SEPARATOR
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, Turn
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
+from valkey_bootstrap.doctor.rules import single_container
 from valkey_bootstrap.doctor.steps import RepairStep
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
@@ -230,6 +231,9 @@ def build_address_remap(nodes: Sequence[Node], evidence: Evidence) -> dict[Addre
 
     Announced addresses without such an alternative are omitted.
     """
+    is_single_container = single_container.is_seen_from_outside(evidence)
+    if is_single_container:
+        evidence = single_container.without_peer_probes(evidence)
     reached = {(probe.node, probe.address) for probe in evidence.probes if not probe.source and probe.outcome == "open"}
     responding = responding_servers(evidence.views)
     control_addresses = {node.name: node.addresses.control for node in nodes if node.name in responding}
@@ -244,6 +248,10 @@ def build_address_remap(nodes: Sequence[Node], evidence: Evidence) -> dict[Addre
         for candidate in map(_to_local_address, candidates):
             if candidate != probe.address and (probe.node, candidate) in reached:
                 alternatives.setdefault(probe.address, candidate)
+    if is_single_container and alternatives:
+        # The nodes whose mapped ports the user did not pass were not reached, but the engine knows these ports.
+        for announced, published in single_container.published_addresses(evidence).items():
+            alternatives.setdefault(announced, _to_local_address(published))
     return alternatives
 
 

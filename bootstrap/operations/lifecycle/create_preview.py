@@ -10,7 +10,8 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import DEFAULT_TIMEOUT, Deadline, OperationContext
 from valkey_bootstrap.operations.nodes.port_conflicts import naming_orphans, require_free_ports
 from valkey_bootstrap.operations.plan_inputs import plan_for_site
-from valkey_bootstrap.operations.security.protection import Login, open_deployment, require_matching_login
+from valkey_bootstrap.operations.security.protection import Login, build_secrets, open_deployment
+from valkey_bootstrap.operations.security.tls_files import Certificates
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.ports import MOVED_PORTS_NOTE
@@ -29,6 +30,7 @@ class CreateRequest:
     spec: ClusterSpec
     explicit_fields: frozenset[str]
     login: Login
+    certificates: Certificates | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +97,8 @@ async def _plan_creation(request: CreateRequest, access: Access, runtime: Runtim
         plan = await plan_for_site(concealed, runtime, record, explicit_fields=request.explicit_fields)
         await runtime.check_names(plan)
         if record is not None:
-            require_matching_login(plan.spec, request.login)
+            known = replace(secrets, files={**secrets.files, **values.files})
+            build_secrets(plan.spec, request.login, request.certificates, known, exists=not record.blank)
             await require_free_ports(plan, runtime, _stopped_nodes(plan, record))
     return plan
 
@@ -128,7 +131,7 @@ def _stopped_nodes(plan: Plan, record: Record) -> list[str]:
 def _describe_existing(plan: Plan, record: Record) -> str:
     stopped = _stopped_nodes(plan, record)
     if not stopped:
-        return f'"{plan.name}" exists and is running, so `create` would only verify it'
+        return f'"{plan.name}" exists and is running, so `create` would reuse it'
     if record.running:
         return f'"{plan.name}" exists, and `create` would start its {plural(len(stopped), "stopped node")}'
     return f'"{plan.name}" exists but is stopped, so `create` would start it'

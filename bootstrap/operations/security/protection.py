@@ -211,7 +211,13 @@ def build_secrets(
 
     `exists` is whether the cluster's servers have run before. If so, its password and ACL file cannot differ.
     """
-    require_matching_login(spec, login)
+    if spec.user is None and (login.password is not None or login.generate):
+        # A new cluster would have a user: see `with_default_user`.
+        raise Conflict(
+            f'the cluster "{spec.name}" exists without a password',
+            code="login-differs",
+            hint=f"set one: `valkey-bootstrap set {spec.name} --password-file FILE`; or omit the password",
+        )
     values = SecretValues.from_files(stored.files)
     # Detect a missing secret value now, before any server is stopped.
     values.reveal(" ".join([*spec.settings.values(), *spec.modules, *spec.sentinel_settings.values()]))
@@ -225,17 +231,6 @@ def build_secrets(
     if spec.tls:
         files |= build_tls_files(spec, certificates, stored, exists=exists)
     return replace(stored, files=files)
-
-
-def require_matching_login(spec: ClusterSpec, login: Login) -> None:
-    """Raise `Conflict` if a password is requested for an existing cluster that has none."""
-    if spec.user is None and (login.password is not None or login.generate):
-        # A new cluster would have a user: see `with_default_user`.
-        raise Conflict(
-            f'the cluster "{spec.name}" exists without a password',
-            code="login-differs",
-            hint=f"set one: `valkey-bootstrap set {spec.name} --password-file FILE`; or omit the password",
-        )
 
 
 def login_from_access(user: str | None, access: Access) -> Login:
