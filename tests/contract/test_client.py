@@ -199,7 +199,7 @@ async def test_settings_are_read_and_set(world: ContractWorld) -> None:
 
 
 async def test_a_blank_node_looks_the_same(world: ContractWorld) -> None:
-    plan = await world.started(nodes=1)
+    plan = await world.started(nodes=2)  # a single node would be configured to announce its address
     view = await view_of(world, plan, 0)
     where = plan.nodes[0].addresses
     # Until it meets another node, a node knows only the address that it is configured to announce.
@@ -249,7 +249,7 @@ async def test_an_epoch_is_set_once_and_before_the_node_meets_others(world: Cont
 
 
 async def test_slots_are_added_all_or_none(world: ContractWorld) -> None:
-    plan = await world.started(nodes=1)
+    plan = await world.started(nodes=2)
     assert await world.asks(
         plan,
         0,

@@ -339,7 +339,7 @@ def test_external_containers_are_formed_at_their_own_addresses_and_entered(
     assert f"form {' '.join(right)} --replicas 0`" in stderr
     command.ok("form", *right, "--replicas", 0)
     document = command.json("doctor", right[0])
-    assert document["findings"] == []
+    assert [finding["cause"] for finding in document["findings"]] == ["single-point-of-failure"], "no replicas"
     origins = {probe["from"] for probe in document["dials"]}
     assert origins == {"this machine", *(f"inside {each.name}" for each in theirs.created)}
 
