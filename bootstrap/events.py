@@ -26,12 +26,12 @@ from __future__ import annotations
 
 import inspect
 import logging
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.redaction import redact
 
@@ -132,22 +132,25 @@ class Reporter:
     If the observer raises an exception, the operation fails with that exception. The observer then receives no further
     events, so that it cannot break the cleanup as well.
 
+    A `nested` reporter does not log the text of warnings, since the enclosing operation repeats or discards them.
+
     Raises:
         UsageError: the observer is an ``async def`` function. It would never run, since nothing awaits it.
     """
 
-    def __init__(self, cluster: str, observer: Observer | None = None) -> None:
+    def __init__(self, cluster: str, observer: Observer | None = None, *, nested: bool = False) -> None:
         if inspect.iscoroutinefunction(observer):
             raise UsageError("the observer is asynchronous", hint="define it with `def` instead of `async def`")
         self.cluster = cluster
         self.timeline = Timeline()
         self._observer = observer
-        self._started_at = time.monotonic()
+        self._nested = nested
+        self._started_at = clock.monotonic()
 
     @property
     def elapsed(self) -> float:
         """Seconds since the operation began."""
-        return time.monotonic() - self._started_at
+        return clock.monotonic() - self._started_at
 
     def emit(self, name: str, **fields: Any) -> None:
         """Report one event."""
@@ -155,7 +158,10 @@ class Reporter:
         event = Event(name, redact(self.cluster), round(self.elapsed, 4), redacted)
         self.timeline(event)
         if _log.isEnabledFor(logging.DEBUG):
-            _log_event(event)
+            _log_event(event, event.name)
+        # Without a handler, `logging` would print the warning to stderr.
+        if name == "warning.raised" and not self._nested and _log.hasHandlers():
+            _log_event(event, event.fields["message"])
         if self._observer is None:
             return
         try:
@@ -185,7 +191,7 @@ class Reporter:
             if event.name == "warning.raised":
                 self.warn_once(event.fields["message"])
 
-        return Reporter(self.cluster, forward_warning)
+        return Reporter(self.cluster, forward_warning, nested=True)
 
     @contextmanager
     def phase(self, name: str, title: str, done: str, *, total: int = 0) -> Iterator[PhaseReporter]:
@@ -195,10 +201,12 @@ class Reporter:
         the end is not reported.
         """
         self.emit("phase.started", phase=name, title=title, total=total)
-        started_at = time.monotonic()
+        started_at = clock.monotonic()
         phase = PhaseReporter(self, name, total, done)
         yield phase
-        self.emit("phase.finished", phase=name, title=phase.done_title, seconds=round(time.monotonic() - started_at, 4))
+        self.emit(
+            "phase.finished", phase=name, title=phase.done_title, seconds=round(clock.monotonic() - started_at, 4)
+        )
 
 
 @dataclass(slots=True)
@@ -214,19 +222,18 @@ class PhaseReporter:
 
     def progress(self, done: int, reason: str = "") -> None:
         """Report how many items are done and what is pending. Unchanged progress is repeated every 5 seconds."""
-        if (done, reason) != self._last or time.monotonic() - self._last_at >= HEARTBEAT_SECONDS:
+        if (done, reason) != self._last or clock.monotonic() - self._last_at >= HEARTBEAT_SECONDS:
             self._last = (done, reason)
             self.reporter.emit("phase.progressed", phase=self.name, done=done, total=self.total, reason=reason)
-            self._last_at = time.monotonic()
+            self._last_at = clock.monotonic()
 
 
-def _log_event(event: Event) -> None:
-    # Imported lazily: importing structlog takes about 0.1 s, and most applications never enable this logger.
-    import structlog
-
-    logger = structlog.wrap_logger(
-        _log, processors=[structlog.stdlib.render_to_log_kwargs], wrapper_class=structlog.stdlib.BoundLogger
-    )
+def _log_event(event: Event, message: str) -> None:
     level = logging.WARNING if event.name == "warning.raised" else logging.DEBUG
     # `extra` may not shadow a LogRecord's own attributes ("name", "message"), so the fields are passed as one value.
-    logger.log(level, event.name, cluster=event.cluster, at=event.at, event_fields=dict(event.fields))
+    _log.log(level, message, extra={"cluster": event.cluster, "at": event.at, "event_fields": dict(event.fields)})
+
+
+def is_warning_text(record: logging.LogRecord) -> bool:
+    """Return whether a log record has the text of a warning as its message, instead of an event name."""
+    return record.levelno == logging.WARNING and record.msg != "warning.raised"

@@ -10,6 +10,7 @@ import atexit
 import os
 import socket
 import sys
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
@@ -18,23 +19,68 @@ from functools import partial
 from inspect import isawaitable
 from threading import Thread
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 import anyio
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import is_interpreter_exiting, start_in_thread
+from valkey_bootstrap.errors import UsageError
 
 T = TypeVar("T")
 _ExceptionInfo = tuple[type[BaseException] | None, BaseException | None, TracebackType | None]
+
+OTHER_LOOP_SECONDS = 60.0
+"""Under gevent, how long a call waits for those of other greenlets."""
 
 _open_contexts: set[ThreadedContext[Any]] = set()
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
-    """Resolves names without the default executor, which rejects new work once the main thread has exited."""
+    """An event loop that ignores a frozen clock, works at interpreter exit, and can be suspended."""
+
+    _suspended_until: Future[Any] | None = None
+
+    def time(self) -> float:
+        return clock.monotonic()
 
     async def getaddrinfo(self, host: bytes | str | None, port: bytes | str | int | None, **options: int) -> Any:
+        """Resolve a name without the default executor, which rejects new work once the main thread has exited."""
         return await asyncio.wrap_future(start_in_thread(partial(socket.getaddrinfo, host, port, **options)))
+
+    def suspend_until(self, future: Future[Any]) -> None:
+        """Stop running until the future is done, so that other loops can run; see `_wait_for_other_loops`."""
+        self._suspended_until = future
+        self.stop()
+
+    def run_forever(self) -> None:
+        super().run_forever()
+        if self._suspended_until is not None:
+            self._suspended_until.result()
+            self._suspended_until = None
+            _wait_for_other_loops()
+            super().run_forever()
+
+
+def _wait_for_other_loops() -> None:
+    """Wait until this thread can run a loop. Under gevent, all threads share a native one, and so take turns."""
+    deadline = clock.monotonic() + OTHER_LOOP_SECONDS
+    while _is_loop_running():
+        if clock.monotonic() > deadline:
+            raise UsageError(
+                f"another event loop has been running in this thread for {OTHER_LOOP_SECONDS:g} s",
+                code="no-asyncio",
+                hint="under gevent, make one blocking call at a time, and none from a coroutine or an observer",
+            )
+        time.sleep(0.01)
+
+
+def _is_loop_running() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _run_loop(call: Callable[[], Awaitable[T]]) -> T:
@@ -102,6 +148,7 @@ class ThreadedContext(Generic[T]):
     def _run(self) -> None:
         suppressed = None
         try:
+            _wait_for_other_loops()
             suppressed = _run_loop(self._run_context)
         except BaseException as error:  # noqa: BLE001 - propagated to the caller
             if self._entered.done():
@@ -123,6 +170,7 @@ class ThreadedContext(Generic[T]):
             value = await self._manager.__aenter__()
             exit_request.remove_done_callback(cancel)
             self._entered.set_result(value)
+            cast("_EventLoop", asyncio.get_running_loop()).suspend_until(self._exit_request)
             return await self._manager.__aexit__(*await exit_request)
         # If the exit handler cancelled the entry, a daemon thread is still waiting in `__enter__`. Make it exit
         # quietly.

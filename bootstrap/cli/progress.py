@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import logging
-import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TextIO
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.style import Style, adapt_commands, stderr
-from valkey_bootstrap.events import HEARTBEAT_SECONDS, Event
+from valkey_bootstrap.events import HEARTBEAT_SECONDS, Event, is_warning_text
 from valkey_bootstrap.planning.modes import ModeInfo
 
 if TYPE_CHECKING:
@@ -143,14 +143,14 @@ class PlainProgress(Progress):
             self._write(notice)
 
     def _show_start(self) -> None:
-        self._last_line_at = time.monotonic()
+        self._last_line_at = clock.monotonic()
 
     def _show_running(self, text: str) -> None:
-        if time.monotonic() - self._last_line_at >= HEARTBEAT_SECONDS:
+        if clock.monotonic() - self._last_line_at >= HEARTBEAT_SECONDS:
             self._write(f" {self._style.bullet} {text}")
 
     def _write(self, text: str) -> None:
-        self._last_line_at = time.monotonic()
+        self._last_line_at = clock.monotonic()
         self._style.write_wrapped(text)
 
 
@@ -234,6 +234,7 @@ def log_events(stream: TextIO) -> None:
     import structlog
 
     handler = logging.StreamHandler(stream)
+    handler.addFilter(lambda record: not is_warning_text(record))
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[structlog.stdlib.add_log_level, structlog.stdlib.ExtraAdder()],

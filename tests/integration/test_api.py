@@ -295,7 +295,9 @@ def test_the_application_configures_what_is_logged(root: str) -> None:
     assert verbose.stdout == ""
     own = [line for line in verbose.stderr.splitlines() if " valkey_bootstrap " in line]
     assert "DEBUG valkey_bootstrap cluster.ready" in own
-    assert len([line for line in own if line.startswith("WARNING")]) == 1
+    event, text = [line for line in own if line.startswith("WARNING")]
+    assert event.endswith(" warning.raised")
+    assert "no automatic failover" in text
     quiet = run_python(LOUD.format(level="ERROR"), root)
     assert (quiet.returncode, quiet.stdout, quiet.stderr) == (0, "", "")
 

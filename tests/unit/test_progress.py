@@ -18,7 +18,7 @@ def test_a_wait_for_the_same_reason_is_reported_repeatedly(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     now = 0.0
-    monkeypatch.setattr("time.monotonic", lambda: now)
+    monkeypatch.setattr("valkey_bootstrap.clock.monotonic", lambda: now)
     reporter = Reporter("shop", make_progress(OutputOptions(progress="plain", color="never")))
     with reporter.phase("agree", "Waiting", "Every node reports ok") as phase:
         while now < 22:
