@@ -28,6 +28,7 @@ from scripts._bench.image import run_image
 from scripts._bench.imports import run_imports
 from scripts._bench.loading import run_loading
 from scripts._bench.page import run_page
+from scripts._bench.per_test import run_per_test
 from scripts._bench.resets import run_resets
 from scripts._bench.reshard import MigrationCase, run_commands, run_reshard
 from scripts._bench.results import Results, case_title, format_failures, format_table, read_results
@@ -223,6 +224,17 @@ def cancel(moments: int, seed: int, first: int, nodes: int, kinds: tuple[Kind, .
 def fixture(runs: int, server: str | None) -> None:
     """Measure how long a test waits for the pytest plugin's cluster of local processes."""
     for line in run_fixture(runs, find_server(server).path, log_progress):
+        click.echo(line)
+
+
+@bench.command(name="per-test")
+@kind_option
+@runs_option
+@server_option
+@image_option
+def per_test(kinds: tuple[Kind, ...], runs: int, **where: str | None) -> None:
+    """Measure the time per test with the client fixtures, compared with a fixture that only sends FLUSHALL."""
+    for line in run_per_test([spec for _, spec in _available_specs(kinds, **where)], runs, log_progress):
         click.echo(line)
 
 

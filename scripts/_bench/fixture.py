@@ -6,9 +6,10 @@ import json
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import TIMEOUT, clean_environment
@@ -79,18 +80,16 @@ class FixtureTimings:
         return self.ready - self.last_start
 
 
-def measure_fixture(server: str) -> FixtureTimings:
-    """Run a suite with one test, on local processes.
+def run_suite(conftest: str, suite: str, flags: Sequence[str]) -> Any:
+    """Run pytest with only this project's plugin, and return the content of the ``found.json`` that the suite writes.
 
     Raises:
         BenchmarkError: the test failed.
     """
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as name:
         directory = Path(name)
-        (directory / "conftest.py").write_text(CONFTEST)
-        (directory / "test_it.py").write_text(SUITE)
-        # Use `--flag=value`: pytest would treat a separate argument as a test path.
-        flags = ("--valkey-runtime=process", f"--valkey-server={server}")
+        (directory / "conftest.py").write_text(conftest)
+        (directory / "test_it.py").write_text(suite)
         argv = [
             sys.executable,
             "-m",
@@ -109,7 +108,13 @@ def measure_fixture(server: str) -> FixtureTimings:
         )
         if result.returncode:
             raise BenchmarkError(f"the suite failed: {result.stdout.strip()[-500:]}", "run it by itself")
-        timestamps = json.loads((directory / "found.json").read_text())
+        return json.loads((directory / "found.json").read_text())
+
+
+def measure_fixture(server: str) -> FixtureTimings:
+    """Run a suite with one test, on local processes."""
+    # Use `--flag=value`: pytest would treat a separate argument as a test path.
+    timestamps = run_suite(CONFTEST, SUITE, ("--valkey-runtime=process", f"--valkey-server={server}"))
     started = timestamps.pop("began")
     return FixtureTimings(**{name: at - started for name, at in timestamps.items()})
 

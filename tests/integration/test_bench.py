@@ -67,6 +67,8 @@ def test_measures_the_fixture_and_resets() -> None:
     header, row = bench("fixture", "--runs", "1").splitlines()
     assert header.split()[-1] == "written"
     assert float(row.split()[-2]) > 0
+    _, *rows = bench("per-test", "--runs", "1", "--runtime", "process").splitlines()
+    assert [row.split()[1] for row in rows] == ["cluster", "standalone"]
     header, row = bench("reset", "--runs", "1", "--runtime", "process").splitlines()
     assert header.split()[0] == "runtime"
     assert row.split()[0] == "process"
