@@ -120,7 +120,7 @@ __all__ = [  # noqa: RUF022 - in reading order
 ]  # fmt: skip
 
 
-def __getattr__(name: str) -> object:
+def _load_name(name: str) -> object:
     # Names are loaded lazily to keep importing the package fast.
     import importlib
 
@@ -138,6 +138,11 @@ def __getattr__(name: str) -> object:
     value: object = getattr(importlib.import_module(module), name)
     globals()[name] = value
     return value
+
+
+if not TYPE_CHECKING:
+    # If type checkers saw this function, they would accept any misspelled name.
+    __getattr__ = _load_name
 
 
 def __dir__() -> list[str]:

@@ -33,6 +33,7 @@ from valkey_bootstrap.planning.spec import (
     RuntimeKind,
     SpecArguments,
     SpecFields,
+    StateRoot,
 )
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, override_spec
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, require_managed, resolve_node
@@ -126,7 +127,8 @@ class Handle:
         """The URL for clients on this machine, with credentials and TLS settings, as redis-py's `from_url` takes it.
 
         Without cluster mode it names the current primary, so read it again after a failover. Reading it blocks while
-        the servers are queried if such a primary has replicas, or if this handle has stopped or broken a node.
+        the servers are queried if such a primary has replicas, or if this handle has stopped or broken a node. Once
+        the primary has responded, the other nodes get a grace period of about 0.1 seconds.
         """
         return format_url(self._seed_node().addresses.host, self._deployment.credentials)
 
@@ -1283,7 +1285,7 @@ async def attach(
     *where: str,
     login: Credentials | str | None = None,
     runtime: RuntimeKind = "auto",
-    state_root: str | None = None,
+    state_root: StateRoot = None,
 ) -> Cluster:
     """Return a handle to an existing cluster.
 
@@ -1317,7 +1319,7 @@ async def attach(
     return handle
 
 
-async def clusters(*, runtime: RuntimeKind = "auto", state_root: str | None = None) -> Sequence[Record]:
+async def clusters(*, runtime: RuntimeKind = "auto", state_root: StateRoot = None) -> Sequence[Record]:
     """Return the records of all managed clusters, running or stopped, sorted by name. Unreadable ones are skipped.
 
     Args:
@@ -1329,7 +1331,7 @@ async def clusters(*, runtime: RuntimeKind = "auto", state_root: str | None = No
     return [with_listed_nodes(entry.record) for entry in listed if not entry.record.error]
 
 
-async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: str | None = None) -> bool:
+async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: StateRoot = None) -> bool:
     """Delete a managed cluster, even if its creation was interrupted, and return whether it existed.
 
     Raises:

@@ -37,6 +37,7 @@ from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import (
     ClusterSpec,
     RuntimeKind,  # noqa: F401
+    StateRoot,  # noqa: F401
 )
 from valkey_bootstrap.reconcile.nodes import Credentials  # noqa: F401
 

@@ -12,20 +12,24 @@ import pickle
 import re
 import secrets
 import shutil
+import sys
 import tempfile
 import warnings
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
+from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, Unpack, cast, overload
 
 import pytest
 
 if TYPE_CHECKING:
+    from types import ModuleType
+
     from redis import Redis
     from redis.cluster import RedisCluster
 
@@ -87,6 +91,34 @@ class ClusterFactory(Protocol):
         mode: Mode = ...,
         **arguments: Unpack[_FactoryArguments],
     ) -> Cluster: ...
+
+
+# Imports.
+
+
+class _PackageFinder:
+    """Finds this package's modules as Python does by default."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        return PathFinder.find_spec(fullname, path, target) if fullname.startswith("valkey_bootstrap.") else None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Bypass pytest's import hook, which would recompile this whole package to rewrite its assertions.
+
+    ``PYTEST_DONT_REWRITE`` is no alternative: pytest still compiles such modules, and ignores their installed bytecode.
+    """
+    finder = _PackageFinder()
+    sys.meta_path.insert(0, finder)
+
+    def remove_finder() -> None:
+        with suppress(ValueError):  # a test may have replaced the list
+            sys.meta_path.remove(finder)
+
+    early_config.add_cleanup(remove_finder)
 
 
 # Options.
@@ -286,7 +318,7 @@ class Pool:
         if self.run.worker:
             self.run.directory.mkdir(mode=0o700, exist_ok=True)
             record = {"name": spec.name, "runtime": spec.runtime, "state_root": spec.state_root}
-            self._record_file(spec.name).write_text(json.dumps(record))
+            self._record_file(spec.name).write_text(json.dumps(record, default=os.fspath))
 
     def _record_file(self, name: str) -> Path:
         return self.run.directory / f"{name}.json"

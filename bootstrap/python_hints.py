@@ -5,42 +5,35 @@ from __future__ import annotations
 import re
 
 _PHRASES = {
-    # Flags whose argument depends on the context. They are replaced first, in this order.
+    # Flags that only translate together with their neighbors. They are replaced first.
     "--password-file or VALKEY_BOOTSTRAP_PASSWORD": "--password-file",
-    "--password-file, and its user with --user": "login=Credentials(password, user)",
     "--user and --password-file": "login=Credentials(password, user)",
-    "` with --user": "` with login=Credentials(password, user)",
+    "--from-password-file and --from-user": "from_login= (in `load`: login=)",
     "--tls-ca FILE --tls-cert FILE --tls-key FILE": "certificates=Certificates(ca, certificate, key)",
-    "--tls-cert FILE --tls-key FILE": "certificate= and key=",
-    "with --tls-ca FILE": "with login=Credentials(tls=True, ca_file=FILE)",
     "uses TLS, add --tls": "uses TLS, add login=Credentials(tls=True)",
-    "add --tls-key-password-file FILE": "add key_password=",
-    "write it on the first line of a file, and pass --tls-key-password-file FILE": "pass Certificates(passphrase=...)",
-    "--from-password-file and --from-user": "Credentials(password, user) as from_login= (in load: login=)",
-    "--from-tls-ca": "Credentials(tls=True, ca_file=FILE) as from_login= (in load: login=)",
-    "--set or --config": "--set",
-    "its --from": "its from_=",
-    "--shard HOST:PORT,HOST:PORT": 'shards=[["HOST:PORT", "HOST:PORT"]]',
-    "`--module $PWD/module.so`": '`modules=["/path/to/module.so"]`',
-    "`--slots 0-99`": "`slots=range(100)`",
+    "--slots 0-99": "slots=range(100)",
 }
 
 _IRREGULAR = {
+    # Each replaces the flag and its placeholder.
     "acl-file": "Login(acl=...)",
+    "from-tls-ca": "from_login=Credentials(tls=True, ca_file=FILE) (in `load`: login=)",
+    "from-tls-cert": "Credentials(certificate=FILE)",
+    "from-tls-key": "key=FILE",
     "generate-password": "login=Login(generate=True)",
     "no-publish": "publish=False",
     "no-wait": "wait=False",
-    "promote": "promote=True",
     "password-file": "login=",
-    "tls-ca": "ca=",
-    "tls-cert": "certificate=",
-    "tls-key": "key=",
-    "to": "the positional argument",
+    "shard": 'shards=[["HOST:PORT", "HOST:PORT"]]',
+    "tls-ca": "login=Credentials(tls=True, ca_file=FILE)",
+    "tls-cert": "Credentials(certificate=FILE)",
+    "tls-key": "key=FILE",
+    "tls-key-password-file": "Certificates(passphrase=...), or for a client's key Credentials(key_password=...)",
 }
 
 _SWITCHES = {
     "allow-eviction", "dry-run", "ephemeral", "fewer-replicas", "insecure", "keep-going", "lose-data", "primary",
-    "replace", "retain", "same-moment", "sentinel-auth", "tls",
+    "promote", "replace", "retain", "same-moment", "sentinel-auth", "tls",
 }  # fmt: skip
 
 _SAME_NAME = {
@@ -57,7 +50,7 @@ _WITH_VALUE = {flag: flag.replace("-", "_") for flag in _SAME_NAME} | {
 }
 
 _CHOICE = "auto|docker|process|cluster|standalone|sentinel|gateway|never|both|host|network"
-_VALUE = rf"[\w.-]+=[^\s,;`]*|(?:[\w-]*[\d./][\w./:-]*|[A-Z]+|{_CHOICE})\b"
+_VALUE = rf"[\w.-]+=[^\s,;`]*|(?:[\w-]*[\d./][\w./:-]*|HOST:PORT,HOST:PORT|[A-Z]+|{_CHOICE})\b"
 """What counts as the value of a flag, and not as the next word of the sentence."""
 _FLAG = rf"(?<![\w/-])--(?P<flag>[a-z][a-z-]*)(?: (?P<value>{_VALUE}))?"
 
@@ -84,7 +77,7 @@ def _argument(match: re.Match[str]) -> str:
     if flag in _SWITCHES:
         return f"{flag.replace('-', '_')}=True{rest}"
     if flag in _IRREGULAR:
-        return _IRREGULAR[flag] + rest
+        return _IRREGULAR[flag]
     return match[0]
 
 

@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.server_config import client_auth
 from valkey_bootstrap.planning.settings import format_set_command
 from valkey_bootstrap.planning.site import Site
-from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec, SpecFields
+from valkey_bootstrap.planning.spec import ClusterSpec, SpecFields
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_differences, spec_from_record
@@ -65,7 +65,7 @@ def require_matching_spec(spec: ClusterSpec, record: Record, explicit_fields: fr
     differing = spec_differences(spec, record, explicit_fields)
     if not differing:
         return
-    details = "; ".join(_describe_difference(SPEC_FLAGS[name], old, new) for name, (old, new) in differing.items())
+    details = "; ".join(_describe_difference(name, old, new) for name, (old, new) in differing.items())
     hint = f"start it unchanged: `valkey-bootstrap start {record.name}`; or create another one with --name"
     command = _change_command(spec, record, differing)
     if command:
@@ -93,23 +93,13 @@ def _change_command(spec: ClusterSpec, record: Record, differing: Mapping[str, t
     return ""
 
 
-def _describe_difference(flag: str, old: object, new: object) -> str:
-    """Return how an existing cluster differs in one option, for example ``with --nodes 6, not 5``."""
+def _describe_difference(field: str, old: object, new: object) -> str:
+    """Return how an existing cluster differs in one option, for example "`nodes` is 6, not 5"."""
     if isinstance(old, bool):
-        flag_was_passed = old
-        if flag == SPEC_FLAGS["publish"]:
-            # This flag switches its field off.
-            flag_was_passed = not old
-        if flag_was_passed:
-            return f"with {flag}"
-        return f"without {flag}"
-    current = _format_value(old)
+        return f"`{field}` is {'on' if old else 'off'}"
+    current = f"`{field}` is {_format_value(old) or 'unset'}"
     wanted = _format_value(new)
-    if not current:
-        return f"without {flag} {wanted}"
-    if not wanted:
-        return f"with {flag} {current}"
-    return f"with {flag} {current}, not {wanted}"
+    return f"{current}, not {wanted}" if wanted else current
 
 
 def _format_value(value: object) -> str:

@@ -47,9 +47,9 @@ def choose_announcement(spec: ClusterSpec, site: Site) -> Announcement:
         excluded = " and ".join(sorted(_AUDIENCES[audience] for audience in unserved))
         reason = f"{announcement.why}, so"
         if spec.announce != "auto":
-            reason = f"with --announce {spec.announce},"
+            reason = f"with the {spec.announce} strategy,"
         raise UsageError(
-            f"--audience {spec.audience} is not possible: {reason} {excluded} cannot connect",
+            f"the audience `{spec.audience}` is not possible: {reason} {excluded} cannot connect",
             code="audience-impossible",
             hint=_audience_hint(spec, engine),
         )
@@ -120,13 +120,15 @@ def _dev_container_announcement(spec: ClusterSpec) -> Announcement:
         flag = f"--announce {spec.announce}"
     else:
         return Announcement("fixed-address", reason, attached=True)
-    raise RuntimeUnavailable(f"{flag} is not possible: {reason}", code="inside-desktop", hint=f"omit {flag}")
+    raise RuntimeUnavailable(
+        f"nodes can only announce their container addresses: {reason}", code="inside-desktop", hint=f"omit {flag}"
+    )
 
 
 def _exposed_announcement(address: str, site: Site, engine: Engine) -> Announcement:
     if engine.place in ("nested", "remote", "dind"):
         raise UsageError(
-            f"--expose is not possible: {_LOCATIONS[engine.place]}",
+            f"the ports cannot be exposed: {_LOCATIONS[engine.place]}",
             code="publish-impossible",
             hint="omit --expose",
         )
@@ -143,7 +145,7 @@ def _exposed_announcement(address: str, site: Site, engine: Engine) -> Announcem
 def _requested_announcement(strategy: Strategy, spec: ClusterSpec, engine: Engine) -> Announcement:
     reason = _unsupported_reason(strategy, spec, engine)
     if reason:
-        raise UsageError(f"--announce {strategy} {reason}", code="announce-impossible", hint="omit --announce")
+        raise UsageError(f"the {strategy} strategy {reason}", code="announce-impossible", hint="omit --announce")
     assert strategy != "host-name", "host-name requires a name"
     routed = strategy != "fixed-address" or engine.place == "local"
     return Announcement(strategy, "chosen with --announce", routed=routed)
@@ -163,9 +165,7 @@ def _auto_announcement(spec: ClusterSpec, site: Site, engine: Engine) -> Announc
     # The other engines are reached through published ports only.
     reason = _LOCATIONS[engine.place]
     if not spec.publish:
-        raise UsageError(
-            f"--no-publish is not possible: {reason}", code="announce-impossible", hint="omit --no-publish"
-        )
+        raise UsageError(f"the ports must be published: {reason}", code="announce-impossible", hint="omit --no-publish")
     if engine.place == "dind":
         return _host_name_announcement(engine.machine, site, engine, reason)
     if spec.audience == "network":
@@ -220,7 +220,7 @@ def _unsupported_reason(strategy: Strategy, spec: ClusterSpec, engine: Engine) -
     if not possible:
         return f"is not possible: {_LOCATIONS[engine.place]}"
     if (strategy == "client-address" or network_only) and not spec.publish:
-        return "needs published ports, which --no-publish disables"
+        return "needs published ports, which are disabled"
     return ""
 
 
@@ -233,7 +233,7 @@ def _host_name_announcement(name: str, site: Site, engine: Engine, reason: str) 
     _require_engine_host(name, resolved, engine)
     if looks_like_ipv4(name) and engine.place not in ("remote", "dind"):
         raise UsageError(
-            f"--announce-host needs a hostname, but {name} is an IP address",
+            f"the announced host must be a name, but {name} is an IP address",
             code="announce-host-address",
             hint=f"add `{name} myhost.local` to /etc/hosts, and use --announce-host myhost.local",
         )
@@ -325,7 +325,7 @@ def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine:
         table = f"{spec.nodes} nodes need {needed} entries in the kernel's neighbor table"
         remedy = "raise net.ipv4.neigh.default.gc_thresh3"
         if spec.expose is None:
-            remedy = f"use --announce gateway, or {remedy}"
+            remedy = f"set `announce` to gateway, or {remedy}"
         warnings.append(f"connections will fail: {table}, which has room for {engine.neighbours} ({remedy})")
     if _is_exposed(announcement, engine):
         warnings.append(_open_ports_warning(announcement, spec, engine))
@@ -334,7 +334,7 @@ def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine:
         if engine.product == "podman":
             remedy = "block them with a firewall, or use rootless Podman"
         elif announcement.strategy == "fixed-address":
-            remedy += ", or use --no-publish"
+            remedy += ", or do not publish them"
         warnings.append(f"other machines on your network may reach the cluster's ports: {remedy}")
     return tuple(warnings)
 
@@ -344,7 +344,7 @@ def _open_ports_warning(announcement: Announcement, spec: ClusterSpec, engine: E
     if spec.user is None:
         warning += " without a password"
     elif not spec.tls:
-        warning += " without encryption (use --tls)"
+        warning += " without encryption (enable TLS)"
     if not announcement.name or engine.place in ("nested", "remote"):
         return warning
     return f"{warning}; to keep them on this machine, map {announcement.name} to {LOOPBACK} in /etc/hosts"

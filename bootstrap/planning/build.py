@@ -61,12 +61,10 @@ def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices
         spec.check()
         spec = with_default_announce_host(spec)
         risks = check_initial_settings(spec)
-        scale_hint = "use {flags}"
     else:
         # Only a new cluster needs a contiguous port block for all nodes: an existing one keeps its ports.
         replace(spec, base_port=None).check()
         risks = ()
-        scale_hint = f"use `valkey-bootstrap scale {spec.name} {{flags}}`"
     spec = replace(spec, replicas=spec.replicas_each)
     choices, notes, warnings = _make_choices(spec, site, retained)
     members = _plan_nodes(spec, site, choices)
@@ -83,7 +81,7 @@ def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices
         arithmetic=_describe_node_counts(shards),
         placement=describe_placement(serving),
         warnings=(
-            *_failover_warning(shards, scale_hint),
+            *_failover_warning(shards, existing=spec.name if retained else ""),
             *_outage_warnings(serving),
             *setting_warnings(spec, site),
             *risks,
@@ -131,7 +129,7 @@ def build_external_plan(
         creations=(),
         arithmetic=_describe_node_counts(shards),
         placement=describe_placement(shards),
-        warnings=(*_failover_warning(shards, "use {nodes} servers"), *_outage_warnings(shards)),
+        warnings=(*_failover_warning(shards), *_outage_warnings(shards)),
     )
 
 
@@ -166,7 +164,7 @@ def _make_initial_choices(spec: ClusterSpec, site: Site) -> _ClusterChoices:
         notes = announcement_notes(announcement, spec, site.engine)
         warnings = announcement_warnings(announcement, spec, site.engine)
     elif require_password_for_bind(spec) and spec.user and not spec.tls:
-        remedy = "use --tls, or block them; in a container, do not publish them"
+        remedy = "enable TLS, or block them; in a container, do not publish them"
         warning = "other machines can also reach the bus ports, which connect the nodes and have no password"
         warnings = (f"{warning} ({remedy})",)
 
@@ -244,7 +242,7 @@ def _describe_node_counts(shards: ShardDomains) -> str:
 def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:
     """Return a warning if valkey-search would search only the queried node instead of the whole cluster."""
     return tuple(
-        f"search commands (FT.*) see only the keys of one node; to search all, add `--module '{path} {_COORDINATOR}'`"
+        f"search commands (FT.*) see only the keys of one node; to search all, add the module `{path} {_COORDINATOR}`"
         for path, *arguments in server_modules(spec, server)
         if path.endswith("/libsearch.so") and _COORDINATOR not in arguments
     )
@@ -254,17 +252,16 @@ def _outage_warnings(shards: ShardDomains) -> list[str]:
     return [f"{outage} ({outage.requirement})" for outage in outages_to_warn_about(shards)]
 
 
-def _failover_warning(shards: ShardDomains, scale_hint: str) -> tuple[str, ...]:
-    """Return a warning if there are fewer than 3 primaries: if one fails, no majority is left to elect its replica.
-
-    `scale_hint` is a template for the remedy. ``{nodes}`` and ``{flags}`` are filled in from `failover_requirements`.
-    """
+def _failover_warning(shards: ShardDomains, *, existing: str = "") -> tuple[str, ...]:
+    """Return a warning if there are too few primaries for automatic failover. `existing` names a cluster to scale."""
     if len(shards) >= FAILOVER_PRIMARIES:
         return ()
     replicas = [len(shard) - 1 for shard in shards]
-    nodes, flags = failover_requirements(replicas)
+    nodes, replicas_each = failover_requirements(replicas)
     needed = "3 primaries"
     if not all(replicas):
         needed += " with replicas"
-    remedy = scale_hint.format(nodes=nodes, flags=flags)
+    remedy = f"use {nodes} nodes, {plural(replicas_each, 'replica')} per primary"
+    if existing:
+        remedy = f"use `valkey-bootstrap scale {existing} --nodes {nodes} --replicas {replicas_each}`"
     return (f"no automatic failover: that needs {needed} ({remedy})",)

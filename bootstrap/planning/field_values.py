@@ -111,7 +111,7 @@ def module_problems(modules: object) -> Iterator[Problem]:
         return
     for module in modules:
         if not _has_absolute_path(module):
-            hint = "use an absolute path, such as `--module $PWD/module.so`"
+            hint = "use an absolute path, such as /opt/modules/module.so"
             yield Problem("modules", f"{module!r} does not start with an absolute module path", hint)
 
 
@@ -154,7 +154,7 @@ def setting_problems(name: str, settings: object, reserved: Mapping[str, str]) -
         if not matches_pattern(_SETTING, key):
             yield Problem(name, f"{key!r} is not a valid setting name", "use KEY=VALUE, as in valkey.conf")
         elif key in reserved:
-            yield Problem(name, f"{key} is reserved: {reserved[key]}", f"omit {key}")
+            yield Problem(name, f"{key} is reserved", f"omit {key}: {reserved[key]}")
         elif not isinstance(value, str):
             yield Problem(
                 name, f"the value of {key} is a {type(value).__name__}", "use a string, a number or a boolean"

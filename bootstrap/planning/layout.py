@@ -56,12 +56,12 @@ def make_layout(shards: Iterable[Shard]) -> Layout:
     return Layout(tuple(ordered))
 
 
-def failover_requirements(replicas: Sequence[int]) -> tuple[int, str]:
-    """Return the node count and flags needed for automatic failover, given the replica count of each primary.
+def failover_requirements(replicas: Sequence[int]) -> tuple[int, int]:
+    """Return the nodes and the replicas per primary that automatic failover needs, given each primary's replicas.
 
     Failover needs 3 primaries with replicas. Otherwise no majority is left to elect a replica when a primary fails.
     """
     current_nodes = len(replicas) + sum(replicas)
     replicas_each = max(min(replicas), 1)
     nodes = max(current_nodes, FAILOVER_PRIMARIES * (replicas_each + 1))
-    return nodes, f"--nodes {nodes} --replicas {replicas_each}"
+    return nodes, replicas_each

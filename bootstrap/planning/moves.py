@@ -110,7 +110,7 @@ def reshard(layout: Layout, sources: Sequence[str], targets: Sequence[str], slot
     _check_names(owned, sources, targets)
     available = sum(count(owned[name]) for name in sources)
     if not 0 < slot_count <= available:
-        hint = f"use a --count from 1 to {available}"
+        hint = f"use a count from 1 to {available}"
         if not available:
             hint = "specify primaries that own slots with --from"
         raise UsageError(
@@ -148,13 +148,15 @@ def move_slots(layout: Layout, slots: Iterable[int], target: str) -> tuple[SlotM
 def _check_names(owned: Mapping[str, object], sources: Sequence[str], targets: Sequence[str]) -> None:
     _check_primaries((*sources, *targets), owned)
     if not targets:
-        raise UsageError("no target primary was specified", code="no-target", hint="specify one with --to")
+        raise UsageError(
+            "no target primary was specified", code="no-target", hint="specify the primary that receives the slots"
+        )
     both = [name for name in sources if name in targets]
     if both:
         raise UsageError(
             f"{listing(both)} cannot be both source and target",
             code="same-node",
-            hint="specify different primaries with --from and --to",
+            hint="choose a target that is not among the sources",
         )
 
 

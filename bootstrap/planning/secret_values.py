@@ -94,7 +94,7 @@ class SecretValues:
             raise UsageError(
                 f"the value of {match[0]} in the cluster's settings is not stored on this machine for this user",
                 code="password-missing",
-                hint="run `valkey-bootstrap create` with the cluster's original --set, --sentinel-set and --module",
+                hint="run `create` with the cluster's original --set, --sentinel-set and --module",
             )
         return self.values[number - 1]
 

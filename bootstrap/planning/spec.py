@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy, deepcopy
 from dataclasses import dataclass, field, fields, replace
+from os import PathLike
 from typing import Any, Literal, NamedTuple, Self, TypedDict, cast, get_args
 
 from valkey_bootstrap.errors import Problem, SpecError
@@ -68,6 +69,7 @@ DEFAULT_USER = "default"
 _MIN_NODES_FOR_REPLICAS = 6
 """With at least this many nodes, each primary has a replica by default."""
 
+StateRoot = str | PathLike[str] | None
 RuntimeKind = Literal["auto", "docker", "process"]
 Pull = Literal["missing", "always", "never"]
 Announce = Literal["auto", "fixed-address", "gateway", "host-name", "client-address"]
@@ -121,7 +123,7 @@ class CommonSpecFields(TypedDict, total=False):
     tls: bool
     modules: Sequence[str]
     settings: Mapping[str, SettingValue]
-    state_root: str | None
+    state_root: StateRoot
     sentinels: int | None
     quorum: int | None
     sentinel_port: int | Literal["auto"] | None
@@ -231,7 +233,7 @@ class ClusterSpec:
     modules: Sequence[str] = ()
     # The values are passed as `SettingValue`, and read as `str`.
     settings: Mapping[str, Any] = field(default_factory=dict)
-    state_root: str | None = None
+    state_root: StateRoot = None
     mode: Mode = "cluster"
     sentinels: int | None = None
     quorum: int | None = None
@@ -331,7 +333,7 @@ SPEC_FLAGS: Mapping[str, str] = {
     spec_field.name: _IRREGULAR_FLAGS.get(spec_field.name, f"--{spec_field.name.replace('_', '-')}")
     for spec_field in fields(ClusterSpec)
 }
-"""Maps each `ClusterSpec` field to its flag. Messages refer to the flag instead of the field."""
+"""Maps each `ClusterSpec` field to its flag. Hints refer to the flag instead of the field."""
 
 
 def node_name(cluster: str, index: int) -> str:
@@ -423,30 +425,33 @@ def _container_problems(spec: ClusterSpec) -> Iterator[Problem]:
 
 def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
     """Yield a problem for each conflict between container-only and process-only fields."""
-    flag = container_only_flag(spec)
-    if flag:
+    option = container_only_field(spec)
+    if option:
+        flag = SPEC_FLAGS[option]
         if spec.runtime == "process":
             alternatives = {"--announce-host": "add --bind ADDRESS", "--expose": "use --bind ADDRESS"}
             hint = f"{alternatives.get(flag, f'omit {flag}')}, or use --runtime docker"
-            yield Problem("runtime", f"process cannot be combined with {flag}", hint)
+            yield Problem("runtime", f"local processes do not support the `{option}` option", hint)
         for name in ("server", "bind"):
             if getattr(spec, name) is not None:
-                yield Problem(name, f"cannot be combined with {flag}", f"omit --{name} or {flag}")
+                yield Problem(
+                    name, f"cannot be combined with `{option}`, which needs containers", f"omit --{name} or {flag}"
+                )
     if spec.server is not None and spec.runtime == "docker":
         yield Problem("server", "containers run an image, not a server binary", "use --image")
     if spec.bind is not None:
         yield from _bind_problems(spec.bind, spec.runtime)
 
 
-def container_only_flag(spec: ClusterSpec) -> str:
-    """Return the flag of a field that is set and applies to containers only; "" if none is set."""
+def container_only_field(spec: ClusterSpec) -> str:
+    """Return the name of a field that is set and applies to containers only; "" if none is set."""
     default = ClusterSpec.__dataclass_fields__
     for name in CONTAINER_FIELDS:
         # Local processes announce a host name, too, if clients on other machines can connect.
         if name == "announce_host" and spec.bind is not None:
             continue
         if getattr(spec, name) != default[name].default:
-            return SPEC_FLAGS[name]
+            return name
     return ""
 
 
@@ -469,9 +474,9 @@ def _announce_host_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("announce_host", f"containers cannot reach this machine as {name}", hint)
     if spec.announce not in ("auto", "host-name"):
         hint = "omit --announce or --announce-host"
-        yield Problem("announce_host", f"cannot be combined with --announce {spec.announce}", hint)
+        yield Problem("announce_host", f"cannot be combined with the {spec.announce} strategy", hint)
     if not spec.publish:
-        yield Problem("publish", "--announce-host needs published ports", "omit --no-publish")
+        yield Problem("publish", "an announced hostname needs published ports", "omit --no-publish")
 
 
 def _expose_problems(spec: ClusterSpec) -> Iterator[Problem]:
@@ -482,9 +487,11 @@ def _expose_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("expose", f"{spec.expose!r} is not an address on a local network", hint)
     elif spec.announce not in ("auto", "client-address") or spec.announce_host is not None:
         other = "--announce" if spec.announce_host is None else "--announce-host"
-        yield Problem("expose", f"cannot be combined with {other}", f"omit --expose or {other}")
+        yield Problem(
+            "expose", "cannot be combined with another way to announce the nodes", f"omit --expose or {other}"
+        )
     elif not spec.publish:
-        yield Problem("expose", "cannot be combined with --no-publish", "omit --expose or --no-publish")
+        yield Problem("expose", "needs published ports", "omit --expose or --no-publish")
 
 
 def _bind_problems(address: object, runtime: RuntimeKind) -> Iterator[Problem]:
@@ -526,7 +533,7 @@ def _topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem(
             "nodes",
             f"{plural(spec.nodes, 'node')} with {plural(replicas, 'replica')} per primary make "
-            f"{plural(primaries, 'primary', 'primaries')}, but --min-primaries is {spec.min_primaries}",
+            f"{plural(primaries, 'primary', 'primaries')}, but the minimum is {spec.min_primaries}",
             f"use {needed} nodes or more",
         )
     yield from _extra_replica_problems(spec)
@@ -567,7 +574,7 @@ def _replication_topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
     if spec.extra_replica_of:
         yield Problem("extra_replica_of", "applies only to clusters", "use --replicas")
     if spec.min_primaries > 1:
-        yield Problem("min_primaries", f"--mode {spec.mode} has one primary", "omit --min-primaries")
+        yield Problem("min_primaries", f"{spec.mode} mode has one primary", "omit --min-primaries")
 
 
 def _replication_port_problems(spec: ClusterSpec) -> Iterator[Problem]:

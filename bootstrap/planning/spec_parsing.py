@@ -52,10 +52,10 @@ def expand_primaries(raw: Mapping[str, object]) -> dict[str, Any]:
         raise SpecError([Problem("primaries", f"{primaries!r} is not a valid primary count", f"use 1 to {MAX_NODES}")])
     if values.get("mode") in get_args(ReplicationMode):
         if primaries > 1:
-            raise SpecError([Problem("primaries", f"--mode {values['mode']} has one primary", "omit it")])
+            raise SpecError([Problem("primaries", f"{values['mode']} mode has one primary", "omit it")])
         return values
     if "nodes" in values:
-        raise SpecError([Problem("primaries", "cannot be combined with --nodes", "omit one of them")])
+        raise SpecError([Problem("primaries", "cannot be combined with a node count", "omit it or --nodes")])
     if values.get("replicas") is None:
         # As with --nodes, there are replicas by default only if they can take over automatically.
         values["replicas"] = 1 if primaries >= _PRIMARIES_FOR_FAILOVER else 0

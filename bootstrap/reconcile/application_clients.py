@@ -18,6 +18,7 @@ import redis.sentinel
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.modes import ModeInfo
+from valkey_bootstrap.reconcile.client import with_driver_info
 from valkey_bootstrap.reconcile.nodes import DISCOVERY_KWARGS
 
 _HostAndPort = tuple[str, int]
@@ -89,10 +90,13 @@ def blocking_primary_client(
     name: str, mode_info: ModeInfo, seeds: Sequence[Address], options: Mapping[str, Any]
 ) -> Any:
     """Return a `redis.Redis` for the primary. `options` are those of `connection_kwargs`, and those of the user."""
+    options = with_driver_info(options)
     if mode_info.mode == "standalone" and len(seeds) == 1:
         return redis.Redis(**options)
     finder: Any = _SentinelFinder if mode_info.mode == "sentinel" else _RoleFinder
-    return finder(**_finder_options(seeds, options)).master_for(mode_info.primary_name or name)
+    arguments = _finder_options(seeds, options)
+    arguments["sentinel_kwargs"] = with_driver_info(arguments["sentinel_kwargs"])
+    return finder(**arguments).master_for(mode_info.primary_name or name)
 
 
 def primary_client(name: str, mode_info: ModeInfo, seeds: Sequence[Address], options: Mapping[str, Any]) -> Any:

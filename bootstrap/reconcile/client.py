@@ -13,7 +13,7 @@ import asyncio
 import inspect
 import re
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import islice
@@ -26,6 +26,7 @@ from valkey_bootstrap import platforms
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.text import mid_sentence
 from valkey_bootstrap.reconcile.nodes import (
+    NEEDS_CLIENT_CERTIFICATE,
     Connect,
     Credentials,
     NodeClient,
@@ -379,9 +380,7 @@ class NodeConnection(NodeClient, StreamingClient):
         cert_missing = self._credentials.tls and not self._credentials.certificate
         if cert_required or (cert_missing and isinstance(error, ConnectionResetError)):
             # The server sends a TLS alert and closes the connection. The client may see either event first.
-            message = (
-                f"{self.address} closed the connection: it may require a client certificate (--tls-cert, --tls-key)"
-            )
+            message = f"{self.address} closed the connection: {NEEDS_CLIENT_CERTIFICATE}"
             return Unreachable(message)
         if isinstance(error, ssl.SSLError) and _CLIENT_CERTIFICATE_ALERT.search(str(error.reason)):
             return Unreachable(f"{self.address} rejects the client certificate `{self._credentials.certificate}`")
@@ -457,4 +456,14 @@ def blocking_cluster_client(addresses: Iterable[Address], **options: Any) -> Blo
     from redis.cluster import ClusterNode, RedisCluster
 
     nodes = [ClusterNode(seed.host, seed.port) for seed in addresses]  # type: ignore[no-untyped-call]
-    return RedisCluster(**({"startup_nodes": nodes} | options))
+    return RedisCluster(**with_driver_info({"startup_nodes": nodes} | options))
+
+
+def with_driver_info(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Add redis-py's version to a blocking client's options. Otherwise it is read from disk, for each connection."""
+    import redis
+
+    driver_info = getattr(redis, "DriverInfo", None)
+    if driver_info is None or options.keys() & {"lib_name", "lib_version"}:
+        return dict(options)
+    return {"driver_info": driver_info(lib_version=redis.__version__), **options}

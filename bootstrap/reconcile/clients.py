@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from math import inf
 
 import anyio
 
@@ -36,6 +37,8 @@ The kernel retransmits a lost SYN after 1 s and after 3 s, so two lost packets a
 timeout of 2 s.
 """
 
+GRACE_SECONDS = 0.1
+"""The minimum grace period of `Clients.poll_with_grace`."""
 
 CLOSE_SECONDS = 2.0
 """Timeout for closing connections, which also happens after a cancellation."""
@@ -104,7 +107,25 @@ class Clients:
             views.update(await self._poll(timed_out))
         return views
 
-    async def _poll(self, names: Iterable[str]) -> dict[str, View]:
+    async def poll_with_grace(self, is_enough: Callable[[Views], bool]) -> Views:
+        """Poll all nodes, but once the views so far are enough, omit those that do not follow within a grace period.
+
+        The period is `GRACE_SECONDS` or, on a slow network or a busy machine, as long as the poll has taken so far.
+        """
+        views: dict[str, View] = {}
+        started_at = anyio.current_time()
+        with anyio.CancelScope() as scope:
+
+            def add_view(name: str, view: View) -> None:
+                views[name] = view
+                now = anyio.current_time()
+                grace = max(GRACE_SECONDS, now - started_at)
+                scope.deadline = now + grace if is_enough(views) else inf
+
+            await self._poll(self.names, add_view)
+        return {name: views[name] for name in self.names if name in views}
+
+    async def _poll(self, names: Iterable[str], on_view: Callable[[str, View], None] | None = None) -> dict[str, View]:
         limiter = anyio.CapacityLimiter(MAX_CONCURRENT_POLLS)
         durations: list[float] = []
 
@@ -113,6 +134,8 @@ class Clients:
                 started_at = anyio.current_time()
                 view = await self._poller(name, self._clients[name])
                 durations.append(anyio.current_time() - started_at)
+                if on_view is not None:
+                    on_view(name, view)
                 return view
 
         views, _ = await run_per_node(names, poll)

@@ -60,6 +60,10 @@ def escape_reply(reply: Reply) -> Reply:
     return reply
 
 
+NEEDS_CLIENT_CERTIFICATE = "it may require a client certificate"
+CLIENT_CERTIFICATE_HINT = "pass one with --tls-cert and --tls-key"
+
+
 class Unreachable(NodeFailed):
     """A node could not be queried: the connection failed or was lost, authentication failed, or a reply timed out.
 
@@ -217,8 +221,8 @@ class Credentials:
                 raise UsageError(
                     f"the client certificate `{self.certificate}` cannot be used: {error.strerror or error}",
                     code="bad-certificates",
-                    hint="pass a matching pair of PEM files: --tls-cert FILE --tls-key FILE; if the key has a"
-                    " passphrase, add --tls-key-password-file FILE",
+                    hint="pass a matching pair of PEM files as certificate and key; if the key has a passphrase,"
+                    " pass it with --tls-key-password-file FILE",
                 ) from error
         return context
 

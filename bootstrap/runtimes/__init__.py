@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from valkey_bootstrap.errors import RuntimeUnavailable
-    from valkey_bootstrap.planning.spec import ClusterSpec
+    from valkey_bootstrap.planning.spec import ClusterSpec, StateRoot
     from valkey_bootstrap.runtimes.base import Record, Runtime
 
 
@@ -59,7 +59,7 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         RuntimeUnavailable: the engine is unusable, or there is none and the options or the platform need containers.
     """
     from valkey_bootstrap.errors import RuntimeUnavailable
-    from valkey_bootstrap.planning.spec import container_only_flag
+    from valkey_bootstrap.planning.spec import container_only_field
 
     if spec.runtime != "auto":
         return RuntimeChoice(runtime_for(spec, spec.runtime, owner=owner, probe=probe))
@@ -68,11 +68,11 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         if await processes.inventory(spec.name):
             reason = f'servers run as local processes, like the existing servers of "{spec.name}"'
             return RuntimeChoice(processes, reason)
-    flag = next((name for name in ("server", "bind") if getattr(spec, name) is not None), "")
-    if flag and not (await list_clusters("auto", state_root=spec.state_root, name=spec.name)).clusters:
+    option = next((name for name in ("server", "bind") if getattr(spec, name) is not None), "")
+    if option and not (await list_clusters("auto", state_root=spec.state_root, name=spec.name)).clusters:
         processes = runtime_for(spec, "process", owner=owner, probe=probe)
-        return RuntimeChoice(processes, f"servers run as local processes because --{flag} was passed")
-    needs_containers = container_only_flag(spec) or not platforms.has_local_processes()
+        return RuntimeChoice(processes, f"servers run as local processes because `{option}` is set")
+    needs_containers = container_only_field(spec) or not platforms.has_local_processes()
     try:
         from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
@@ -115,7 +115,7 @@ class Inventory:
     stopped_engine: bool = False
 
 
-async def list_clusters(kind: str = "auto", *, state_root: str | None = None, name: str | None = None) -> Inventory:
+async def list_clusters(kind: str = "auto", *, state_root: StateRoot = None, name: str | None = None) -> Inventory:
     """List the clusters that this tool created, in all runtimes or in one.
 
     Args:

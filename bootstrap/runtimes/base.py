@@ -75,6 +75,7 @@ class Record:
             record and they are unknown.
         allow_eviction: see `ClusterSpec`. It is stored outside `spec`, where older versions would reject it.
         working_directory: where the cluster was created, which determines its project. "" if that is unknown.
+        paused: the names of the `running` nodes whose process is suspended, or whose container is paused.
     """
 
     name: str
@@ -100,6 +101,7 @@ class Record:
     sources: tuple[str, ...] | None = field(default=None, repr=False)
     allow_eviction: bool = field(default=False, repr=False)
     working_directory: str = field(default="", repr=False)
+    paused: frozenset[str] = field(default=frozenset(), repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "running", NodeNames(self.running))

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from valkey_bootstrap import platforms
+from valkey_bootstrap import clock, platforms
 from valkey_bootstrap.data.rdb_format import HEADER_BYTES, parse_rdb_version
 
 if TYPE_CHECKING:
@@ -32,8 +32,8 @@ PROBE_RDB_FILE = "appendonlydir/appendonly.aof.1.base.rdb"
 
 def wait_for_rdb_version(read_header: Callable[[], bytes], has_exited: Callable[[], bool]) -> int:
     """Wait until a server has written `PROBE_RDB_FILE`, and return its RDB version, or 0 if it writes no file."""
-    deadline = time.monotonic() + PROBE_SECONDS
-    while time.monotonic() < deadline:
+    deadline = clock.monotonic() + PROBE_SECONDS
+    while clock.monotonic() < deadline:
         exited = has_exited()
         version = parse_rdb_version(read_header())
         if version or exited:
@@ -44,11 +44,10 @@ def wait_for_rdb_version(read_header: Callable[[], bytes], has_exited: Callable[
 
 def accepts_settings(binary: str, environment: Mapping[str, str], settings: Mapping[str, str]) -> bool:
     """Return whether a local binary accepts these settings."""
-    import subprocess
-
     with _run_probe(binary, environment, {**NO_LISTEN_SETTINGS, **settings}) as (process, directory):
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(PROBE_SECONDS)
+        deadline = clock.monotonic() + PROBE_SECONDS
+        while process.poll() is None and clock.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
         return NO_LISTEN_MESSAGE in (directory / "log").read_text(errors="replace")
 
 

@@ -13,12 +13,12 @@ import signal
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from valkey_bootstrap import platforms
+from valkey_bootstrap import clock, platforms
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.runtimes.base import ControlAction
 from valkey_bootstrap.runtimes.binaries import server_environment
@@ -115,9 +115,9 @@ def is_in_use(directory: Path) -> bool:
     It may run on another machine that shares the directory, in another container, or as another user.
     """
     with suppress(FileNotFoundError), (directory / LOG_FILE).open("r+b") as log:
-        deadline = time.monotonic() + LOG_RELEASE_SECONDS
+        deadline = clock.monotonic() + LOG_RELEASE_SECONDS
         while _is_locked(log.fileno()):
-            if time.monotonic() >= deadline:
+            if clock.monotonic() >= deadline:
                 return True
             time.sleep(0.01)
     return False
@@ -130,10 +130,7 @@ def process_start_time(pid: int) -> str | None:
     """
     if _BOOT_ID.exists():
         with suppress(OSError):
-            # Fields 3 and 22 of proc_pid_stat(5). Field 2, the executable's name, may contain spaces.
-            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-            state = fields[0]
-            ticks = int(fields[19])
+            state, ticks = _read_state_and_start(pid)
             if state not in _EXITED_STATES:
                 return f"{_BOOT_ID.read_text().strip()} {ticks}"
         return None
@@ -144,6 +141,12 @@ def process_start_time(pid: int) -> str | None:
         if process.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
             return str(process.create_time())
     return None
+
+
+def _read_state_and_start(pid: int) -> tuple[bytes, int]:
+    """Return fields 3 and 22 of proc_pid_stat(5). Field 2, the executable's name, may contain spaces."""
+    fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    return fields[0], int(fields[19])
 
 
 def find_running(directories: Sequence[Path]) -> dict[Path, int]:
@@ -246,8 +249,8 @@ def control_process(pid: int, action: ControlAction) -> Callable[[], bool]:
         for signum in _SIGNALS[action]:
             process.send_signal(signum)
         # On a busy machine, a process keeps running for a few milliseconds before the signal is delivered.
-        deadline = time.monotonic() + PAUSE_SECONDS
-        while action == "pause" and not is_paused(pid) and time.monotonic() < deadline:
+        deadline = clock.monotonic() + PAUSE_SECONDS
+        while action == "pause" and not is_paused(pid) and clock.monotonic() < deadline:
             time.sleep(0.001)
     except psutil.NoSuchProcess:
         return lambda: True
@@ -257,10 +260,10 @@ def control_process(pid: int, action: ControlAction) -> Callable[[], bool]:
 def kill_processes(pids: Iterable[int]) -> tuple[int, ...]:
     """Kill processes and wait for them to exit. Return the PIDs of those still running after `KILL_SECONDS`."""
     alive = {pid: control_process(pid, "kill") for pid in pids}
-    deadline = time.monotonic() + KILL_SECONDS
+    deadline = clock.monotonic() + KILL_SECONDS
     while True:
         alive = {pid: has_exited for pid, has_exited in alive.items() if not has_exited()}
-        if not alive or time.monotonic() >= deadline:
+        if not alive or clock.monotonic() >= deadline:
             return tuple(alive)
         time.sleep(0.01)
 
@@ -282,6 +285,12 @@ def _has_exited(process: psutil.Process) -> bool:
 
 def is_paused(pid: int) -> bool:
     """Return whether a process is suspended by a signal."""
+    if _BOOT_ID.exists():
+        # Every command asks, and most need not import psutil.
+        with suppress(OSError):
+            state, _ = _read_state_and_start(pid)
+            return state == b"T"
+        return False
     import psutil
 
     try:
@@ -417,4 +426,4 @@ def is_stale(owner: Mapping[str, Any], since: str) -> bool:
     this_machine = _machine_identity()
     if owner.get("machine", this_machine) == this_machine:
         return False
-    return (datetime.now(UTC) - datetime.fromisoformat(since)).total_seconds() > STALE_SECONDS
+    return (clock.now() - datetime.fromisoformat(since)).total_seconds() > STALE_SECONDS

@@ -40,9 +40,9 @@ def _acquire(root: Path, file: str, name: str) -> tuple[FileLock, bool]:
     from filelock import FileLock, Timeout
 
     created_root = create_state_root(root)
-    lock = FileLock(root / file, timeout=0, thread_local=False)
+    lock = FileLock(root / file, thread_local=False)
     try:
-        lock.acquire()
+        lock.acquire(blocking=False)
     except Timeout:
         raise Conflict(
             f'another command is working on the cluster "{name}"',

@@ -13,16 +13,17 @@ import os
 import platform
 import shlex
 import shutil
+import time
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import anyio
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
@@ -435,9 +436,11 @@ class ProcessRuntime:
                 f"the directory aside: `mv {shlex.quote(str(directory))} {shlex.quote(f'{directory}.old')}`",
             ) from error
         node_dirs = {directory / node.name: node.name for node in record.nodes}
+        pids = {node_dirs[node_dir]: pid for node_dir, pid in daemons.find_running(list(node_dirs)).items()}
         record = replace(
             record,
-            running=frozenset(node_dirs[node_dir] for node_dir in daemons.find_running(list(node_dirs))),
+            running=frozenset(pids),
+            paused=frozenset(node for node, pid in pids.items() if daemons.is_paused(pid)),
             empty=frozenset(
                 node.name for node in record.nodes if not (directory / node.name / identity_file(node)).exists()
             ),
@@ -452,7 +455,7 @@ class ProcessRuntime:
         _require_no_directory(cluster_dir)
         temp_dir = self._create_temp_dir(plan.name)
         try:
-            created_at = datetime.now(UTC).isoformat()
+            created_at = clock.now().isoformat()
             owner = daemons.owner_info(self._owner) if self._owner else {}
             record = dump_record(plan, created_at=created_at, owner=owner)
             daemons.write_private(temp_dir / RECORD_FILE, record.encode())
@@ -566,14 +569,19 @@ def _ports_lock(root: Path, *, timeout: float = 30) -> Iterator[None]:
     from filelock import FileLock, Timeout
 
     lock = FileLock(root / PORTS_LOCK)
-    try:
-        lock.acquire(timeout=timeout)
-    except Timeout:
-        raise Conflict(
-            f"another valkey-bootstrap command has been allocating ports for more than {timeout:g} s",
-            code="busy",
-            hint="run the same command again",
-        ) from None
+    # filelock's own timeout never expires under a frozen clock.
+    deadline = clock.monotonic() + timeout
+    while not lock.is_locked:
+        try:
+            lock.acquire(blocking=False)
+        except Timeout:
+            if clock.monotonic() >= deadline:
+                raise Conflict(
+                    f"another valkey-bootstrap command has been allocating ports for more than {timeout:g} s",
+                    code="busy",
+                    hint="run the same command again",
+                ) from None
+            time.sleep(0.05)
     try:
         yield
     finally:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import time
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from copy import deepcopy
@@ -12,6 +11,7 @@ from dataclasses import dataclass, field, replace
 import anyio
 import anyio.lowlevel
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
@@ -274,7 +274,7 @@ class FakeRuntime:
 
     async def changed_at(self, name: str, node: str, file: str) -> float:
         """Return the current time, since fake files are generated on every read, or 0 for a missing file."""
-        return time.time() if await self.read(name, node, file) else 0.0
+        return clock.time() if await self.read(name, node, file) else 0.0
 
     async def store_secrets(self, name: str, files: Mapping[str, bytes]) -> None:
         await anyio.lowlevel.checkpoint()
@@ -396,12 +396,18 @@ class FakeRuntime:
         known = self.servers.simulation.nodes
         names = {node.name for node in record.nodes}
         running = frozenset(node_name for node_name in names if node_name in logs and self.servers.running(node_name))
+        paused = frozenset(node_name for node_name in running if self.servers[node_name].paused)
         empty = frozenset(names - known.keys())
         server_infos = {
             node_name: self._server_infos[node_name] for node_name in names - empty if node_name in self._server_infos
         }
         return replace(
-            record, running=running, empty=empty, orphan=daemons.has_owner_exited(record.owner), programs=server_infos
+            record,
+            running=running,
+            paused=paused,
+            empty=empty,
+            orphan=daemons.has_owner_exited(record.owner),
+            programs=server_infos,
         )
 
     def _ports_in_use(self) -> dict[int, str]:

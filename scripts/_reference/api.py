@@ -45,7 +45,8 @@ INTERNAL_MEMBERS = {
     "Credentials": "flags cli_variable password_in_shell cli_flags",
     "Plan": "underway layout working_directory",
     "Record": (
-        "program program_of programs kept discovery upgrading with_files blank state underway empty working_directory"
+        "program program_of programs kept discovery upgrading with_files blank state underway empty working_directory "
+        "paused"
     ),
     "ClientAccess": "discovery files",
     "Status": "discovery",

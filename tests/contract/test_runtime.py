@@ -523,7 +523,9 @@ async def test_inspect_returns_the_state_and_the_log_of_each_server(world: Contr
     assert "eady to accept" in (await world.runtime.inspect(plan.name))[first].log
     await world.runtime.control(plan.name, first, "pause")
     assert (await world.runtime.inspect(plan.name))[first].state == "paused"
+    assert [record.paused for record in await world.runtime.inventory(plan.name)] == [{first}]
     await world.runtime.control(plan.name, first, "resume")
+    assert [record.paused for record in await world.runtime.inventory(plan.name)] == [set()]
     await world.runtime.control(plan.name, first, "kill")
     assert (await world.runtime.inspect(plan.name))[first].state == "stopped"
     assert await world.runtime.inspect("nothing-of-that-name") == {}

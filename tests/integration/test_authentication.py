@@ -188,7 +188,7 @@ def test_a_user_with_a_name(command: Command, version: str, mode: str) -> None:
         argv = round_trip_command("ioredis", ("127.0.0.1", first), "app", KEYS)
         assert run_client(argv, KEYS_PASSWORD=secret, KEYS_USER="app") == f"{KEYS}\n"
     assert command.json("doctor")["findings"] == []
-    assert "with --user app, not web" in command.fails(4, *SIX, "--user", "web", "--generate-password")
+    assert "`user` is app, not web" in command.fails(4, *SIX, "--user", "web", "--generate-password")
 
 
 @pytest.mark.sampled("cluster-valkey-9.1")
@@ -262,7 +262,7 @@ def test_a_user_that_the_acl_file_disables(command: Command, tmp_path: Path, mod
         ((), {"VALKEY_BOOTSTRAP_PASSWORD": "a\nrequirepass x"}, 2, "control characters"),
         (("--acl-file", "/nonexistent/acl"), {}, 2, "`/nonexistent/acl` cannot be read"),
         (("--acl-file", "/dev/null"), {}, 2, "needs a password"),
-        (("--set", "requirepass=x"), {}, 2, "requirepass is reserved: use --password-file"),
+        (("--set", "requirepass=x"), {}, 2, "omit requirepass: use --password-file"),
     ],
 )
 def test_invalid_options(

@@ -238,10 +238,10 @@ def test_a_name_of_a_different_cluster(command: Command) -> None:
     other = ("--nodes", 4, "--replicas", 1, "--zones", "a,b", "--set", "maxmemory=1gb")
     stderr = command.fails(4, *other, "--server", find_server("redis-7.0"))
     for words in (
-        "with --nodes 3, not 4",
-        "with --replicas 0, not 1",
-        "with --zones a,b,c, not a,b",
-        "without --set maxmemory=1gb",
+        "`nodes` is 3, not 4",
+        "`replicas` is 0, not 1",
+        "`zones` is a,b,c, not a,b",
+        "`settings` is unset, not maxmemory=1gb",
         "redis-server",
     ):
         assert words in stderr

@@ -37,7 +37,7 @@ SOME = ("--nodes", 1, "--replicas", 0)
     [
         ("missing", "could not be pulled: ", "`docker load`"),
         ("always", "could not be pulled: ", "`docker load`"),
-        ("never", "was not found locally, and --pull never is set", "omit --pull never"),
+        ("never", "was not found locally, and the pull policy is `never`", "omit --pull never"),
     ],
 )
 def test_an_image_that_does_not_exist(containers: ContainerRig, pull: str, words: str, advice: str) -> None:

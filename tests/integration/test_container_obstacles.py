@@ -60,7 +60,6 @@ def test_no_engine(command: Command, host: str) -> None:
         ("ftp://somewhere", "invalid bind address protocol: ftp://somewhere"),
         ("tcp://", "invalid bind address format: tcp://"),
         ("tcp://no-such-machine.invalid:2375", ""),  # the message depends on the resolver
-        ("ssh://no-such-machine.invalid", "install paramiko"),
     ],
 )
 def test_invalid_engine_addresses(command: Command, host: str, words: str) -> None:
@@ -412,13 +411,13 @@ def test_a_name_that_resolves_elsewhere(containers: ContainerRig) -> None:
     [
         (("--announce", "nonsense"), "'nonsense' is not one of auto, fixed-address"),
         (("--announce", "host-name"), "host-name needs the name to announce"),
-        (("--announce", "gateway", "--announce-host", "x.local"), "cannot be combined with --announce gateway"),
+        (("--announce", "gateway", "--announce-host", "x.local"), "cannot be combined with the gateway strategy"),
         (("--announce-host", "localhost"), "containers cannot reach this machine as localhost"),
         (("--announce-host", "192.0.2.1"), "192.0.2.1 is not an address of this machine"),
         (("--announce-host", "x y"), "'x y' is not a valid hostname"),
-        (("--announce-host", "x.local", "--no-publish"), "--announce-host needs published ports (invalid-spec)"),
-        (("--announce", "client-address", "--no-publish"), "which --no-publish disables (announce-impossible)"),
-        (("--announce", "gateway", "--runtime", "process"), "process cannot be combined with --image"),
+        (("--announce-host", "x.local", "--no-publish"), "hostname needs published ports (invalid-spec)"),
+        (("--announce", "client-address", "--no-publish"), "which are disabled (announce-impossible)"),
+        (("--announce", "gateway", "--runtime", "process"), "do not support the `image` option"),
     ],
     ids=str,
 )

@@ -181,16 +181,16 @@ def test_a_cluster_that_was_pruned_is_recreated(shared, left):
 
 
 DIFFERENCES = {
-    "--nodes 8 --replicas 3": "with --nodes 4, not 8; with --replicas 1, not 3",
-    "--zones a,b": "without --zones a,b",
-    "--set maxmemory=64mb": "without --set maxmemory=64mb",
-    "--memory 128m": "without --memory 128m",
-    "--ephemeral": "without --ephemeral",
+    "--nodes 8 --replicas 3": "`nodes` is 4, not 8; `replicas` is 1, not 3",
+    "--zones a,b": "`zones` is unset, not a,b",
+    "--set maxmemory=64mb": "`settings` is unset, not maxmemory=64mb",
+    "--memory 128m": "`memory` is unset, not 128m",
+    "--ephemeral": "`ephemeral` is off",
     "--image valkey-bootstrap-test:valkey-8.1": "not valkey-bootstrap-test:valkey-8.1",
     "--base-port 7777": "not 7777",
 }
 ANNOUNCEMENTS = {
-    "--no-publish": "without --no-publish",
+    "--no-publish": "`publish` is on",
     "--announce client-address": "not client-address",
     "--announce-host other.invalid": "other.invalid",
 }

@@ -44,7 +44,7 @@ ALL = [snippet for document in DOCUMENTS for snippet in snippets(document)]
 
 
 def test_the_docs_have_snippets() -> None:
-    assert len(ALL) == 7
+    assert len(ALL) == 8
 
 
 @pytest.mark.parametrize("snippet", ALL, ids=str)
@@ -60,6 +60,9 @@ def test_it_runs_and_prints_what_is_shown(reader: DocReader, snippet: Snippet) -
     finally:
         servers.close()
     assert (done.returncode, done.stderr) == (0, "")
+    if "structlog" in code:
+        assert re.search(r"\[warning *\] warning.raised .*cluster=vb-.* message='?no automatic failover", done.stdout)
+        assert re.search(r"\[info *\] cluster.ready .*created=True", done.stdout)
     shown, printed = snippet.output.splitlines(), done.stdout.splitlines()
     if shown[-1:] == ["..."]:
         del shown[-1], printed[len(shown) :]

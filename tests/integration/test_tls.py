@@ -319,7 +319,8 @@ def test_external_servers(command: Command, theirs: tuple[list[str], list[str]])
     assert " ".join(["--tls", *flags]).replace("--tls-", "--").replace("--ca", "--cacert") in stdout
     assert command.ok("doctor", where[1], *flags) == f'Cluster "{where[1]}" is healthy: 3 nodes\n'
     stderr = command.fails(5, "status", where[0], *flags[:2])
-    assert "closed the connection: it may require a client certificate (--tls-cert, --tls-key)" in stderr
+    assert "closed the connection: it may require a client certificate" in stderr
+    assert "--tls-cert and --tls-key" in stderr
 
 
 @pytest.mark.parametrize("theirs", ["localhost"], indirect=True)

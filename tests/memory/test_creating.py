@@ -228,7 +228,7 @@ def test_a_configuration_file_may_be_a_pipe(command: InMemoryCli) -> None:
 
     assert create("nodes = 2\n[settings]\nmaxclients = 500", "--set", "hz=30").returncode == 0
     assert [server.known_settings()["maxclients"] for server in command.servers] == ["500", "500"]
-    assert "with --nodes 2, not 3" in create("nodes = 3").stderr
+    assert "`nodes` is 2, not 3" in create("nodes = 3").stderr
 
 
 def test_the_configuration_file_of_a_server(command: InMemoryCli, tmp_path: Path) -> None:

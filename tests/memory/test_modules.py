@@ -65,4 +65,4 @@ def test_nodes_without_modules_are_not_queried_for_them(command: InMemoryCli) ->
 def test_modules_are_compared_only_if_they_are_given(command: InMemoryCli) -> None:
     command.ok("--nodes", 3, "--module", "/x.so")
     command.ok("create")
-    assert "with --module /x.so, not /y.so (spec-differs)" in command.fails(4, "create", "--module", "/y.so")
+    assert "`modules` is /x.so, not /y.so (spec-differs)" in command.fails(4, "create", "--module", "/y.so")

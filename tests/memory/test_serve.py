@@ -51,7 +51,7 @@ async def test_each_start_has_its_own_settings_and_modules(command: InMemoryCli)
     async with serving(modules=("/x.so",)):
         assert "maxmemory" not in command.servers["shop0"].settings
         assert command.servers["shop0"].modules == [["/x.so"]]
-    with pytest.raises(Conflict, match="with --base-port 6379, not 7000") as refused:
+    with pytest.raises(Conflict, match="`base_port` is 6379, not 7000") as refused:
         async with serving(base_port=7000):
             pytest.fail("the cluster keeps its ports")
     assert "use the old values" in refused.value.cli_hint
@@ -101,7 +101,7 @@ async def test_settings_that_say_where_the_keys_are_stay(command: InMemoryCli) -
         pass
     async with serving():
         assert command.servers["shop0"].settings["appendonly"] == "no"
-    with pytest.raises(Conflict, match="with --set appendonly=no, not appendonly=yes"):
+    with pytest.raises(Conflict, match="`settings` is appendonly=no, not appendonly=yes"):
         async with serving(settings={"appendonly": "yes"}):
             pytest.fail("it would start without its keys")
 

@@ -93,8 +93,8 @@ def test_the_same_command_continues_after_a_kill(command: InMemoryCli, monkeypat
 @pytest.mark.parametrize(
     ("shards", "text"),
     [
-        ("a0,b1 a1,b0 a2,b2", "b1.test:6379: is a replica of a1.test:6379, which is in another --shard"),
-        ("a0,b0,a1,b1 a2,b2", "a1.test:6379 has slots of its own, but is in the same --shard as a0.test:6379"),
+        ("a0,b1 a1,b0 a2,b2", "b1.test:6379: is a replica of a1.test:6379, which is in another shard"),
+        ("a0,b0,a1,b1 a2,b2", "a1.test:6379 has slots of its own, but is in the same shard as a0.test:6379"),
         ("a0,b0 a1,b1", "already belongs to a cluster with"),
         (f"{THREE} a3,c3", "c3.test:6379"),
         (f"{THREE} a3,a3", "a3.test:6379 is listed twice"),

@@ -82,7 +82,7 @@ async def test_create_compares_only_what_was_given(command: InMemoryCli) -> None
     assert len(again.nodes) == 8
     with pytest.raises(Conflict) as caught:
         await valkey_bootstrap.create(name="shop", nodes=9, runtime="process")
-    assert caught.value.message == 'the cluster "shop" exists, but with --nodes 8, not 9'
+    assert caught.value.message == 'the cluster "shop" exists, but `nodes` is 8, not 9'
     assert "valkey-bootstrap scale shop --nodes 9" in caught.value.hint
     assert "delete" not in caught.value.hint
     whole = ClusterSpec(name="shop", nodes=9, runtime="process")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from pathlib import Path
 from typing import Any, Literal, assert_type
 
 import redis
@@ -266,3 +267,11 @@ def settings_as_in_toml(cluster: blocking.Cluster) -> str:
     valkey_bootstrap.plan(settings={"hz": 20, "save": ""})
     value: str = valkey_bootstrap.ClusterSpec(settings={"hz": 20}).settings["hz"]
     return value
+
+
+def names_and_paths(root: Path) -> None:
+    valkey_bootstrap.creat()  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
+    blocking.create(valkey_bootstrap.ClusterSpec(state_root=root), state_root=root)
+    blocking.attach(state_root=root)
+    blocking.clusters(state_root=root)
+    blocking.delete("cache", state_root=root)

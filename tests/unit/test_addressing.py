@@ -150,7 +150,7 @@ def test_a_given_strategy_is_used_or_refused(
     with pytest.raises(UsageError) as caught:
         choose(place, server, announce=strategy, publish=publish)
     assert caught.value.code == "announce-impossible"
-    assert caught.value.message.startswith(f"--announce {strategy} ")
+    assert caught.value.message.startswith(f"the {strategy} strategy ")
     assert caught.value.cli_hint == "omit --announce"
 
 
@@ -165,7 +165,7 @@ def test_a_given_strategy_is_used_or_refused(
         ("remote", {"announce": "client-address"}, NEW, "is not possible: Docker runs on another machine"),
         ("dind", {"announce": "client-address"}, NEW, "is not possible: Docker runs in a container of its own"),
         ("dind", {"announce": "gateway"}, NEW, "is not possible: Docker runs in a container of its own"),
-        ("local", {"announce": "client-address", "publish": False}, NEW, "which --no-publish disables"),
+        ("local", {"announce": "client-address", "publish": False}, NEW, "which are disabled"),
     ],
 )
 def test_a_refusal_says_why(place: EngineLocation, asked: dict[str, Any], server: ServerInfo, words: str) -> None:
@@ -419,7 +419,7 @@ def test_an_engine_that_lets_neighbours_in_is_reported(
         assert not more
         (warning,) = warnings
         assert f"upgrade Docker {version} to 28 or newer" in warning
-        assert ("use --no-publish" in warning) == (strategy == "fixed-address")
+        assert ("do not publish them" in warning) == (strategy == "fixed-address")
 
 
 @pytest.mark.parametrize("place", ["desktop", "rootless", "remote", "dind"])
@@ -557,7 +557,7 @@ def test_from_a_container_too_ports_are_opened_to_a_local_network_only_with_a_pa
     chosen = choose_announcement(spec, site)
     assert chosen.address == "192.168.1.5"
     (warning,) = announcement_warnings(chosen, spec, engine)
-    assert warning.endswith("without encryption (use --tls)"), "no other address of the name would work"
+    assert warning.endswith("without encryption (enable TLS)"), "no other address of the name would work"
     inside = replace(chosen, address="172.17.0.1")
     assert not announcement_warnings(inside, spec, engine)
     assert not announcement_warnings(chosen, spec, replace(engine, place="dind"))
@@ -607,13 +607,13 @@ def test_a_strategy_serves_the_audience_that_is_asked_for(
         (
             "local",
             {"audience": "network", "announce": "client-address"},
-            "not possible: with --announce client-address, containers on the cluster's network cannot connect",
+            "not possible: with the client-address strategy, containers on the cluster's network cannot connect",
             "omit --announce",
         ),
         (
             "desktop",
             {"audience": "network", "announce": "client-address"},
-            "not possible: with --announce client-address, containers on the cluster's network cannot connect",
+            "not possible: with the client-address strategy, containers on the cluster's network cannot connect",
             "omit --announce",
         ),
     ],
@@ -651,7 +651,7 @@ def test_a_plain_server_serves_both_audiences_without_an_address_map():
 @pytest.mark.parametrize("asked", [{"announce": "gateway"}, {"announce_host": "me.lan"}, {"expose": "192.168.1.5"}])
 def test_a_dev_container_cannot_use_published_ports(asked):
     assert choose("dev-container", audience="both").attached
-    with pytest.raises(RuntimeUnavailable, match="is not possible") as refused:
+    with pytest.raises(RuntimeUnavailable, match="only announce their container addresses") as refused:
         choose("dev-container", **asked)
     assert refused.value.code == "inside-desktop"
 

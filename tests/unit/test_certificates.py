@@ -98,4 +98,4 @@ def test_the_key_of_a_client_certificate_has_a_passphrase(tmp_path: Path) -> Non
     assert credentials.tls_context()
     with pytest.raises(UsageError) as caught:
         replace(credentials, key_password=None).tls_context()
-    assert "add --tls-key-password-file FILE" in caught.value.cli_hint
+    assert "with --tls-key-password-file FILE" in caught.value.cli_hint

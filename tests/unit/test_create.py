@@ -217,7 +217,7 @@ async def test_an_orphan_is_replaced_by_a_temporary_cluster_and_kept_by_others(l
 async def test_another_specification_is_refused_by_field(lab: Lab) -> None:
     await lab.create()
     lab.servers.journal.clear()
-    with pytest.raises(Conflict, match="with --nodes 6, not 8; without --zones a,b") as caught:
+    with pytest.raises(Conflict, match="`nodes` is 6, not 8; `zones` is unset, not a,b") as caught:
         await lab.create(nodes=8, zones=("a", "b"))
     assert caught.value.code == "spec-differs"
     assert "`valkey-bootstrap start valkey`" in caught.value.cli_hint

@@ -16,7 +16,8 @@ from docker.utils import kwargs_from_env
 
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.runtimes.engine import connection
-from valkey_bootstrap.runtimes.engine.connection import connect, engine_endpoint
+from valkey_bootstrap.runtimes.engine.client import EngineClient
+from valkey_bootstrap.runtimes.engine.connection import engine_endpoint
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
 
@@ -53,7 +54,7 @@ def test_no_proxy_is_used_for_an_engine_on_this_machine(server: str, monkeypatch
     monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:1")
     for host in (server, server.replace("127.0.0.1", "localhost")):
         monkeypatch.setenv("DOCKER_HOST", f"tcp://{host}")
-        with closing(connect(timeout=5, max_pool_size=1)) as engine:
+        with closing(EngineClient(timeout=5)) as engine:
             assert engine.api_version == "1.41"
 
 
@@ -81,7 +82,7 @@ def test_a_context_needs_no_configuration_file(tmp_path: Path, monkeypatch: pyte
     assert engine_endpoint() == "unix:///var/run/docker.sock"
     monkeypatch.setenv("DOCKER_CONTEXT", "far")
     assert engine_endpoint() == "tcp://far:2375"
-    assert kwargs_from_env(dict(connection._docker_environment())) == {"base_url": "tcp://far:2375"}
+    assert kwargs_from_env(dict(connection.docker_environment())) == {"base_url": "tcp://far:2375"}
     monkeypatch.setenv("DOCKER_HOST", "tcp://near:2375")
     assert engine_endpoint() == "tcp://near:2375", "this variable goes first"
 
@@ -92,7 +93,7 @@ def test_the_certificates_of_a_context_are_used(tmp_path: Path, monkeypatch: pyt
     for name in ("ca", "cert", "key"):
         (directory / f"{name}.pem").touch()
     (tmp_path / "config.json").write_text('{"currentContext": "far"}')
-    ours = kwargs_from_env(dict(connection._docker_environment()))["tls"]
+    ours = kwargs_from_env(dict(connection.docker_environment()))["tls"]
     theirs = Context.load_context("far").TLSConfig
     assert isinstance(ours, TLSConfig)
     assert (ours.cert, ours.ca_cert) == (theirs.cert, theirs.ca_cert)
@@ -117,7 +118,7 @@ def test_a_missing_credential_helper_is_named(server: str, tmp_path: Path, monke
     (tmp_path / "config.json").write_text('{"credsStore": "desktop.exe"}')
     monkeypatch.setenv("DOCKER_HOST", f"tcp://{server}")
     with (
-        closing(connect(timeout=5, max_pool_size=1)) as engine,
+        closing(EngineClient(timeout=5)) as engine,
         pytest.warns(UserWarning, match="not installed"),
         pytest.raises(
             RuntimeUnavailable, match=r"cannot be read: docker-credential-desktop\.exe not installed"

@@ -28,7 +28,7 @@ from valkey_bootstrap.errors import (
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
-from valkey_bootstrap.runtimes.engine.connection import connect
+from valkey_bootstrap.runtimes.engine.client import EngineClient
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 from valkey_bootstrap.runtimes.engine.sdk_errors import (
     control_error,
@@ -308,7 +308,7 @@ with_sdk = pytest.mark.usefixtures("sdk")
 def failed_to_reach(host: str, monkeypatch: pytest.MonkeyPatch) -> RuntimeUnavailable:
     monkeypatch.setenv("DOCKER_HOST", host)
     with pytest.raises(RuntimeUnavailable) as caught, engine_errors("reach the engine", timeout=1):
-        connect(timeout=1, max_pool_size=1)
+        EngineClient(timeout=1)
     assert caught.value.exit_code == 3
     assert host in caught.value.message
     assert "\n" not in caught.value.message
@@ -436,7 +436,6 @@ def test_responses_that_are_not_those_of_an_engine(
     ("host", "why"),
     [
         ("nonsense", "invalid bind address format: port is required: nonsense"),
-        ("ssh://127.0.0.1:1", "install paramiko package to enable ssh:// support"),
         ("tcp://nowhere.invalid:2375", ""),  # the message comes from the resolver
     ],
 )
@@ -445,6 +444,14 @@ def test_an_address_that_cannot_be_queried(host: str, why: str, monkeypatch: pyt
     assert error.code == "engine-gone"
     assert error.message.startswith(f"the Docker Engine at {host} cannot be used: {why}")
     assert "DOCKER_HOST" in error.cli_hint
+
+
+@with_sdk
+def test_ssh_without_paramiko_names_the_extra(monkeypatch):
+    monkeypatch.delattr("docker.api.client.SSHHTTPAdapter", raising=False)
+    error = failed_to_reach("ssh://127.0.0.1:1", monkeypatch)
+    assert error.code == "engine-gone"
+    assert "pip install 'docker[ssh]'" in error.cli_hint
 
 
 @with_sdk

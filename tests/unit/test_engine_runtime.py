@@ -152,7 +152,7 @@ async def test_locks_are_in_the_state_root(tmp_path: Path, monkeypatch: pytest.M
 
 def test_a_forked_process_has_its_own_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime, "check_socket", lambda _: None)
-    monkeypatch.setattr(runtime, "connect", lambda **_: SimpleNamespace())
+    monkeypatch.setattr(runtime, "EngineClient", lambda **_: SimpleNamespace())
     engine_runtime = EngineRuntime()
     before = engine_runtime._api
     assert engine_runtime._api is before
@@ -181,8 +181,8 @@ class VolumeEngine:
         self.kept: dict[str, Any] = {}
         self.meanwhile: Callable[[], object] = lambda: None
 
-    def create_volume(self, name: str, labels: Mapping[str, str]) -> None:
-        self.kept.setdefault(name, {"Labels": labels, "CreatedAt": datetime.now(UTC).isoformat()})
+    def create_volume(self, name: str, labels: Mapping[str, str]) -> Any:
+        return self.kept.setdefault(name, {"Labels": labels, "CreatedAt": datetime.now(UTC).isoformat()})
 
     def inspect_volume(self, name: str) -> Any:
         if name not in self.kept:

@@ -76,3 +76,22 @@ def test_scripts_refuse_a_checkout_without_links(windows_clone: Path) -> None:
     assert done.returncode == 1
     assert "hint: on Windows, clone the repository inside WSL 2" in done.stderr
     assert not (windows_clone / ".venv").exists()
+
+
+def test_pytest_does_not_rewrite_the_modules_of_a_wheel(tmp_path, monkeypatch):
+    monkeypatch.chdir(PROJECT)
+    with ZipFile(tmp_path / build.build_wheel(str(tmp_path))) as wheel:
+        wheel.extractall(tmp_path / "site")
+    (tmp_path / "conftest.py").write_text("import valkey_bootstrap.errors")
+    (tmp_path / "test_it.py").write_text("""
+from valkey_bootstrap import errors, events
+
+def test_it():
+    assert "/site/" in errors.__file__
+    assert {type(module.__loader__).__name__ for module in (errors, events)} == {"SourceFileLoader"}
+    assert type(__loader__).__name__ != "SourceFileLoader"
+""")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"))
+    command = [sys.executable, "-m", "pytest", "-p", "no:hypothesispytest", "test_it.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stdout

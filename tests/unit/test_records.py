@@ -118,14 +118,14 @@ def test_the_recorded_specification_is_compared_with_the_new_one(
 @pytest.mark.parametrize(
     ("had", "wanted", "told"),
     [
-        ({}, {"nodes": 8, "publish": False}, "with --nodes 6, not 8; without --no-publish"),
-        ({"publish": False, "ephemeral": True}, {}, "with --no-publish; with --ephemeral"),
-        ({"memory": "1g"}, {"settings": {"save": ""}}, "with --memory 1g; without --set save="),
-        ({"runtime": "process"}, {"image": "redis:7.0"}, "without --image redis:7.0"),
+        ({}, {"nodes": 8, "publish": False}, "`nodes` is 6, not 8; `publish` is on"),
+        ({"publish": False, "ephemeral": True}, {}, "`publish` is off; `ephemeral` is on"),
+        ({"memory": "1g"}, {"settings": {"save": ""}}, "`memory` is 1g; `settings` is unset, not save="),
+        ({"runtime": "process"}, {"image": "redis:7.0"}, "`image` is unset, not redis:7.0"),
     ],
     ids=str,
 )
-def test_differences_are_reported_as_flags(had: dict[str, Any], wanted: dict[str, Any], told: str) -> None:
+def test_differences_are_reported_by_field(had: dict[str, Any], wanted: dict[str, Any], told: str) -> None:
     site = None if "runtime" in had else LINUX
     with pytest.raises(Conflict) as caught:
         require_matching_spec(asked(**wanted), recorded(asked(**had), site))

@@ -16,8 +16,9 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import (
     DEFAULT_IMAGE,
     MAX_ANNOUNCED_LENGTH,
+    SPEC_FLAGS,
     ClusterSpec,
-    container_only_flag,
+    container_only_field,
     node_name,
     replica_counts,
 )
@@ -84,7 +85,7 @@ def test_valid_specifications(fields: dict[str, Any]) -> None:
         (
             {"min_primaries": 4},
             "nodes",
-            "1 replica per primary make 3 primaries, but --min-primaries is 4",
+            "1 replica per primary make 3 primaries, but the minimum is 4",
         ),
         ({"extra_replica_of": ("0",)}, "extra_replica_of", "6 nodes with 1 replica per primary leave no extra replica"),
         ({"nodes": 7, "extra_replica_of": ("valkey3",)}, "extra_replica_of", "'valkey3' is not a primary"),
@@ -119,14 +120,18 @@ def test_valid_specifications(fields: dict[str, Any]) -> None:
         ({"announce_host": "127.0.0.1"}, "announce_host", "containers cannot reach this machine as 127.0.0.1"),
         ({"announce_host": "0.0.0.0"}, "announce_host", "containers cannot reach this machine as 0.0.0.0"),
         ({"announce_host": "7"}, "announce_host", "containers cannot reach this machine as 7"),
-        ({"announce": "gateway", "announce_host": "a"}, "announce_host", "cannot be combined with --announce gateway"),
+        (
+            {"announce": "gateway", "announce_host": "a"},
+            "announce_host",
+            "cannot be combined with the gateway strategy",
+        ),
         ({"expose": "127.0.0.1"}, "expose", "is not an address on a local network"),
         ({"expose": "name"}, "expose", "is not an address on a local network"),
-        ({"expose": "192.168.1.5", "announce": "gateway"}, "expose", "cannot be combined with --announce"),
-        ({"expose": "192.168.1.5", "publish": False}, "expose", "cannot be combined with --no-publish"),
+        ({"expose": "192.168.1.5", "announce": "gateway"}, "expose", "cannot be combined with another way to announce"),
+        ({"expose": "192.168.1.5", "publish": False}, "expose", "needs published ports"),
         ({"tls": "x"}, "tls", "not a boolean"),
         ({"user": "a b"}, "user", "is not a valid username"),
-        ({"announce_host": "a", "publish": False}, "publish", "--announce-host needs published ports"),
+        ({"announce_host": "a", "publish": False}, "publish", "hostname needs published ports"),
         ({"publish": "no"}, "publish", "'no' is not a boolean"),
         ({"ephemeral": 1}, "ephemeral", "1 is not a boolean"),
         ({"memory": "lots"}, "memory", "'lots' is not a valid memory limit"),
@@ -135,14 +140,14 @@ def test_valid_specifications(fields: dict[str, Any]) -> None:
         ({"memory": ""}, "memory", "'' is not a valid memory limit"),
         ({"memory": 268435456}, "memory", "268435456 is not a valid memory limit"),
         # Incompatible combinations.
-        ({"runtime": "process", "image": "x"}, "runtime", "process cannot be combined with --image"),
-        ({"runtime": "process", "announce": "gateway"}, "runtime", "process cannot be combined with --announce"),
-        ({"runtime": "process", "announce_host": "a"}, "runtime", "process cannot be combined with --announce-host"),
-        ({"runtime": "process", "publish": False}, "runtime", "process cannot be combined with --no-publish"),
-        ({"runtime": "process", "ephemeral": True}, "runtime", "process cannot be combined with --ephemeral"),
-        ({"runtime": "process", "memory": "1g"}, "runtime", "process cannot be combined with --memory"),
-        ({"server": "x", "image": "y"}, "server", "cannot be combined with --image"),
-        ({"server": "x", "memory": "1g"}, "server", "cannot be combined with --memory"),
+        ({"runtime": "process", "image": "x"}, "runtime", "do not support the `image` option"),
+        ({"runtime": "process", "announce": "gateway"}, "runtime", "do not support the `announce` option"),
+        ({"runtime": "process", "announce_host": "a"}, "runtime", "do not support the `announce_host` option"),
+        ({"runtime": "process", "publish": False}, "runtime", "do not support the `publish` option"),
+        ({"runtime": "process", "ephemeral": True}, "runtime", "do not support the `ephemeral` option"),
+        ({"runtime": "process", "memory": "1g"}, "runtime", "do not support the `memory` option"),
+        ({"server": "x", "image": "y"}, "server", "cannot be combined with `image`"),
+        ({"server": "x", "memory": "1g"}, "server", "cannot be combined with `memory`"),
         ({"server": "x", "runtime": "docker"}, "server", "containers run an image, not a server binary"),
         # Zones and settings.
         ({"zones": "a"}, "zones", "'a' is not a list of names"),
@@ -159,7 +164,7 @@ def test_valid_specifications(fields: dict[str, Any]) -> None:
         ({"settings": {"save": [1]}}, "settings", "the value of save is a list"),
         ({"settings": {"save": "1\nport 1"}}, "settings", "the value of save must be a single line"),
         ({"settings": {"cluster-announce-ip": "x"}}, "settings", "cluster-announce-ip is reserved"),
-        ({"settings": {"port": "1"}}, "settings", "port is reserved: valkey-bootstrap sets it; use --base-port"),
+        ({"settings": {"port": "1"}}, "settings", "port is reserved"),
         ({"settings": {"requirepass": "x"}}, "settings", "requirepass is reserved"),
     ],
     ids=str,
@@ -234,7 +239,7 @@ def test_all_problems_are_reported_together() -> None:
     ids=str,
 )
 def test_fields_that_only_containers_have(fields: dict[str, Any], flag: str) -> None:
-    assert container_only_flag(ClusterSpec(**fields)) == flag
+    assert SPEC_FLAGS.get(container_only_field(ClusterSpec(**fields)), "") == flag
 
 
 @pytest.mark.parametrize(
@@ -352,7 +357,7 @@ def test_modules_are_loaded_with_their_arguments() -> None:
     assert render_config(plan.nodes[0]).decode().splitlines()[-4:] == [
         'search.threads "2"', 'loadmodule "/x.so"', 'loadmodule "/y.so" "a b" "c"', 'loadmodule "/search/libsearch.so"',
     ]  # fmt: skip
-    assert any("add `--module '/search/libsearch.so --use-coordinator'`" in warning for warning in plan.warnings)
+    assert any("add the module `/search/libsearch.so --use-coordinator`" in warning for warning in plan.warnings)
 
 
 def test_a_mistyped_field_suggests_the_right_one() -> None:

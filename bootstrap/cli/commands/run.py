@@ -23,7 +23,7 @@ from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.exports.environment import OPTIONAL_VARIABLES
 from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
-from valkey_bootstrap.planning.spec import RuntimeKind
+from valkey_bootstrap.planning.spec import RuntimeKind, StateRoot
 from valkey_bootstrap.reconcile.urls import format_url
 
 if TYPE_CHECKING:
@@ -157,7 +157,7 @@ def _url_with_credentials(cluster: Cluster) -> str:
     return format_url(create_output.seed_node(cluster).addresses.host, credentials)
 
 
-def _child_environment(cluster: Cluster, state_root: str | None) -> dict[str, str]:
+def _child_environment(cluster: Cluster, state_root: StateRoot) -> dict[str, str]:
     """Return the child's environment, including the variables that point to the cluster."""
     variables = create_output.cluster_env_vars(cluster) | _make_run_cluster(cluster, state_root).as_env()
     # This process may itself be the child of another `run`. Remove the outer cluster's variables, including those that
@@ -170,7 +170,7 @@ def _child_environment(cluster: Cluster, state_root: str | None) -> dict[str, st
     return {**inherited, **{name: value for name, value in variables.items() if value}}
 
 
-def _make_run_cluster(cluster: Cluster, state_root: str | None) -> RunCluster:
+def _make_run_cluster(cluster: Cluster, state_root: StateRoot) -> RunCluster:
     from valkey_bootstrap.reconcile.deployment import require_managed
     from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 

@@ -89,7 +89,7 @@ async def _find_start_error(cluster: ManagedDeployment, clients: Clients) -> Boo
         return None
     try:
         await check_binary(
-            await plan_existing(cluster), stopped, record, cluster.runtime, clients, Reporter(cluster.name)
+            await plan_existing(cluster), stopped, record, cluster.runtime, clients, Reporter(cluster.name, nested=True)
         )
     except BootstrapError as error:
         if error.code == "older-server":

@@ -9,7 +9,16 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.connect import routing
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import NodeClient, NotAMember, Reply, ServerError, StreamingClient, Unreachable
+from valkey_bootstrap.reconcile.nodes import (
+    CLIENT_CERTIFICATE_HINT,
+    NEEDS_CLIENT_CERTIFICATE,
+    NodeClient,
+    NotAMember,
+    Reply,
+    ServerError,
+    StreamingClient,
+    Unreachable,
+)
 
 
 class Connections:
@@ -98,7 +107,9 @@ class Connections:
             if error.code == "no-answer":
                 error.cli_hint = f"allow more time with --timeout; or {error.cli_hint}"
             elif error.code == "login-failed":
-                error.cli_hint = "pass the password with --password-file, and its user with --user"
+                error.cli_hint = "pass the credentials with --user and --password-file"
+            elif NEEDS_CLIENT_CERTIFICATE in error.message:
+                error.cli_hint = CLIENT_CERTIFICATE_HINT
             elif "certificate" in error.message:
                 error.cli_hint = "pass its CA certificate with --tls-ca FILE"
             raise error.with_node(self.name_of(address)) from error

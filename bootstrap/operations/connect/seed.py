@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
 from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.operations.lookup.cluster_query import missing_node_error
@@ -27,14 +28,28 @@ async def find_seed_node(deployment: Deployment) -> Node:
     """
     if len(deployment.addresses) == 1:
         return deployment.nodes[0]
-    lost = (await read_state(deployment)).lost_nodes
+    names = deployment.running_nodes - (await read_state(deployment)).lost_nodes
+    if isinstance(deployment, ManagedDeployment):
+        names -= deployment.record.paused
     async with deployment.all_clients() as clients:
-        views = await clients.only(deployment.running_nodes - lost).poll()
+        # The first answer is not enough: a former primary that was just resumed also claims the role.
+        views = await clients.only(names).poll_with_grace(partial(_has_primary_responded, deployment, names))
     if deployment.discovery.has_slots:
-        servers = responding_servers(views)
-        candidates = [node for node in deployment.nodes if node.name in servers and servers[node.name].slots]
-        return candidates[0] if candidates else first_running_node(deployment)
+        owners = _slot_owners(views)
+        return resolve_node(owners[0], deployment.nodes) if owners else first_running_node(deployment)
     return resolve_node(await _find_primary(require_managed(deployment), views), deployment.nodes)
+
+
+def _slot_owners(views: Views) -> list[str]:
+    return [name for name, view in responding_servers(views).items() if view.slots]
+
+
+def _has_primary_responded(deployment: Deployment, polled: frozenset[str], views: Views) -> bool:
+    if deployment.discovery.has_slots:
+        return bool(_slot_owners(views))
+    from valkey_bootstrap.reconcile.rules.replication_health import is_primary_known
+
+    return is_primary_known(views, pending=polled - views.keys())
 
 
 async def find_first_usable_node(deployment: Deployment) -> Node:

@@ -84,7 +84,7 @@ async def check_assumptions(assumed: Plan, request: CreateRequest, access: Acces
 async def _plan_creation(request: CreateRequest, access: Access, runtime: Runtime, record: Record | None) -> Plan:
     """Run the checks of `create` that change nothing, and return its plan."""
     spec = request.spec
-    reporter = Reporter(spec.name)
+    reporter = Reporter(spec.name, nested=True)
     if record is not None:
         cluster = await open_deployment(record, runtime, access)
         await OperationContext(cluster, reporter, Deadline.after(DEFAULT_TIMEOUT), dry_run=True).admit(Intent("create"))

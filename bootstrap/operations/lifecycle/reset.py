@@ -212,17 +212,21 @@ async def _flush_and_repair(ctx: ManagedContext) -> None:
     plan = ctx.plan
     clients = ctx.all_clients
     # Do not poll stopped servers: on a container network, the poll would block until it times out.
-    servers = await cluster.runtime.inspect(cluster.name)
-    if all(server.state == "running" for server in servers.values()):
+    # The record is read again if needed, since undoing a fault may have resumed servers.
+    if _are_all_running(cluster) or _are_all_running(await cluster.refreshed()):
         views = await clients.poll()
         if _is_as_planned(plan, cluster.topology.check_converged(views)):
             # This can fail if a failover has completed since the poll. The repair reveals any other problem.
             with suppress(NodeFailed):
                 await _flush_all(plan, clients, views)
                 return
-    recovered = await recover_servers(ctx, servers, disposable=True)
+    recovered = await recover_servers(ctx, await cluster.runtime.inspect(cluster.name), disposable=True)
     views = await driver_for(cluster).restore_plan(ctx, recovered)
     await _flush_all(plan, clients, views)
+
+
+def _are_all_running(cluster: ManagedDeployment) -> bool:
+    return cluster.record.running.issuperset(cluster.names) and not cluster.record.paused
 
 
 def _is_configured_as_planned(cluster: ManagedDeployment, plan: Plan) -> bool:

@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
 from valkey_bootstrap.reconcile.membership import Membership, mismatched_addresses
-from valkey_bootstrap.reconcile.nodes import Unreachable
+from valkey_bootstrap.reconcile.nodes import CLIENT_CERTIFICATE_HINT, NEEDS_CLIENT_CERTIFICATE, Unreachable
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
     Peer,
@@ -209,6 +209,8 @@ def _unreachable_error(views: Views, seeds: Sequence[Address], access: Access) -
     name, reason = next(iter(reasons.items()))
     codes = {view.code for view in views.values() if isinstance(view, PollFailure)}
     code, hint = next((advice for kind, advice in _ADVICE.items() if kind in codes), _ADVICE["unreachable"])
+    if NEEDS_CLIENT_CERTIFICATE in reason:
+        hint = CLIENT_CERTIFICATE_HINT
     if not codes:
         code = "no-cluster-mode"
     if _has_server_faults(views) and codes.isdisjoint(_ADVICE):

@@ -186,7 +186,7 @@ async def _choose_primary_name(seeds: SentinelSeeds, requested: str | None) -> s
     assert identity is not None, "the seeds are named by a Sentinel that answers"
     [reply] = await _run_with_retries(first, seeds.access.with_login(identity.credentials), [("SENTINEL", "MASTERS")])
     if not isinstance(reply, list):
-        hint = "specify a user that can run `SENTINEL` with --user"
+        hint = "specify a user that can run `SENTINEL` with --user and --password-file"
         raise NodeFailed(f"{first} rejected `SENTINEL MASTERS`: {reply}", code="refused", hint=hint)
     names = sorted(str(as_map(entry).get("name")) for entry in reply)
     if requested in names or (requested is None and len(names) == 1):

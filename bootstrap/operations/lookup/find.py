@@ -12,6 +12,7 @@ from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.operations.security.protection import open_deployment
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
+from valkey_bootstrap.planning.spec import StateRoot
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_node
 from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
@@ -22,7 +23,7 @@ PROBE_SECONDS = 1.0
 
 
 async def find_cluster_or_seeds(
-    query: ClusterQuery, runtime: str = "auto", *, state_root: str | None = None, stopped: bool = True
+    query: ClusterQuery, runtime: str = "auto", *, state_root: StateRoot = None, stopped: bool = True
 ) -> ListedCluster | tuple[str, ...]:
     """Return the managed cluster that the query selects, or the query's addresses if they belong to none.
 

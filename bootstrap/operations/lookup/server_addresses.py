@@ -65,9 +65,9 @@ def parse_servers(
     if not shards:
         return parse_targets([url_to_address(server) for server in servers])
     if servers or replicas is not None:
-        conflicting = f"{servers[0]}, which is not in any shard" if servers else "--replicas"
+        conflicting = f"{servers[0]}, which is not in any shard" if servers else "a replica count"
         hint = "list each primary with its replicas: --shard HOST:PORT,HOST:PORT"
-        raise UsageError(f"--shard cannot be combined with {conflicting}", hint=hint)
+        raise UsageError(f"shards cannot be combined with {conflicting}", hint=hint)
     parsed: list[ServerAddress] = []
     for number, shard in enumerate(shards):
         parsed.extend(replace(server, shard=number) for server in _parse_shard(shard))

@@ -154,7 +154,9 @@ def _require_managed(deployment: Deployment) -> ManagedDeployment:
 
 async def list_settings(deployment: Deployment) -> Settings:
     # This needs the lock, because the servers rewrite their configuration files to show their settings.
-    async with begin_operation(_require_managed(deployment), Intent("set"), Reporter(deployment.name)) as ctx:
+    async with begin_operation(
+        _require_managed(deployment), Intent("set"), Reporter(deployment.name, nested=True)
+    ) as ctx:
         return await _collect_settings(ctx.deployment, ctx.state)
 
 

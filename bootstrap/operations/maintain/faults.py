@@ -5,12 +5,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
@@ -234,7 +234,7 @@ async def _record_and_inject(
     """Record the fault before injecting it, so that `heal` finds it no matter how this command exits."""
     without_fault = ctx.stored
     undo = await kind.settings_to_restore(targets)
-    fault = InjectedFault(request.kind, tuple(targets.names), time.time(), undo)
+    fault = InjectedFault(request.kind, tuple(targets.names), clock.time(), undo)
     await ctx.store_state(_with_fault(without_fault, fault, targets))
     try:
         await kind.inject(targets)

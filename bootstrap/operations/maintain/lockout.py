@@ -71,7 +71,7 @@ def _find_auth_problem(cluster: ManagedDeployment, user: str, rules: AclRules) -
 
 
 def _other_user_hint(cluster: ManagedDeployment) -> str:
-    advice = "or switch to another admin user: add --user NAME to `set --acl-file`"
+    advice = "or switch to another admin user: pass --user NAME along with the ACL file"
     if cluster.spec.user is None:
         return f"{advice}, after `valkey-bootstrap set {cluster.name} --password-file FILE`"
     return advice

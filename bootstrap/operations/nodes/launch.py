@@ -130,7 +130,7 @@ async def _is_ready(clients: Clients, name: str) -> bool:
     except Unreachable as error:
         if error.code == "login-failed":
             # The server has just started with the stored password. Only an ACL file can set a different one.
-            error.cli_hint = "pass the password from the ACL file to `valkey-bootstrap create` with --password-file"
+            error.cli_hint = "pass the password from the ACL file to `create` with --password-file"
             raise
         return False
     # A server that is still loading its data replies with an error, and is not ready.

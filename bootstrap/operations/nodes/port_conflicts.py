@@ -13,6 +13,7 @@ from valkey_bootstrap.errors import BootstrapError, PortTaken, RuntimeUnavailabl
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.sentinel_file import peer_address
+from valkey_bootstrap.planning.spec import StateRoot
 from valkey_bootstrap.reconcile.clients import open_clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.membership import mismatched_addresses
@@ -97,7 +98,7 @@ def taken_ports_error(taken: Mapping[int, str], connecting: str) -> PortTaken:
 
 
 @asynccontextmanager
-async def naming_orphans(cluster: str, runtime: Runtime, state_root: str | None = None) -> AsyncIterator[None]:
+async def naming_orphans(cluster: str, runtime: Runtime, state_root: StateRoot = None) -> AsyncIterator[None]:
     """If the block raises `PortTaken` because of orphans, name them, and the command that deletes them."""
     try:
         yield

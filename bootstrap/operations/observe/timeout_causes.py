@@ -68,7 +68,7 @@ class TimeoutDiagnoser:
         initial, origins = await self._inspect_containers()
         if initial.servers:
             initial = replace(initial, previous_views=evidence.views)
-            evidence = await gather_evidence(self.clients, initial, origins, Reporter(self.plan.name))
+            evidence = await gather_evidence(self.clients, initial, origins, Reporter(self.plan.name, nested=True))
             findings = find_permanent_failures(evidence, diagnose(evidence)) or findings
         return self._build_error(evidence, findings, 0)
 
@@ -148,7 +148,7 @@ async def _confirm_permanent_failures(
         await stalls.wait_for_stall()
         started = anyio.current_time()
         evidence = replace(evidence, previous_views=evidence.views or await clients.poll())
-        evidence = await gather_evidence(clients, evidence, fast_origins, Reporter(evidence.cluster))
+        evidence = await gather_evidence(clients, evidence, fast_origins, Reporter(evidence.cluster, nested=True))
         findings = find_permanent_failures(evidence, diagnose(evidence), awaited)
         suspected = {(item.node, item.cause): item for item in findings}
         streaks = Counter({key: streaks[key] + 1 for key in suspected})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -13,6 +12,7 @@ from typing import NoReturn
 
 import anyio
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import background_task, run_per_node
 from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped
@@ -113,7 +113,7 @@ class _ClusterSampler:
         refusals: dict[str, str] = {}
         before = dict(self.views)
         while True:
-            started = time.time()
+            started = clock.time()
             responding = self.clients.only(responding_nodes(self.views))
             self.views |= await responding.poll()
             views = dict(self.views)

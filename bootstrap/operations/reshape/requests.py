@@ -211,10 +211,11 @@ def validate_request(request: Request) -> None:
         raise UsageError("no node specified", hint="specify the nodes to remove")
     if isinstance(request, Reshard) and bool(request.slots) == bool(request.count):
         raise UsageError(
-            "exactly one of --slots and --count is required", hint="for example `--count 100` or `--slots 0-99`"
+            "either the slots or their count is required, but not both",
+            hint="for example `--count 100` or `--slots 0-99`",
         )
     if isinstance(request, Reshard) and request.slots and len(request.to) != 1:
-        raise UsageError("--slots requires a single target primary", hint="pass --to only once")
+        raise UsageError("specific slots require a single target primary", hint="specify one target, or use --count")
 
 
 def named_nodes(request: Request) -> tuple[NodeRef, ...]:
@@ -302,8 +303,8 @@ def _reshard_moves(request: Reshard, context: RequestContext) -> tuple[SlotMove,
     others = [move.source for move in moves if move.source not in sources]
     if sources and others:
         raise UsageError(
-            f"some of these slots belong to {listing(others)}, which --from does not include",
+            f"some of these slots belong to {listing(others)}, which the sources do not include",
             code="bad-slots",
-            hint=f"omit --from, or add {' '.join(f'--from {name}' for name in others)}",
+            hint=f"omit --from, or add {listing(others)} to it",
         )
     return moves

@@ -6,6 +6,7 @@ import datetime as dt
 import ipaddress
 import re
 import ssl
+import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import ALL_INTERFACES
 from valkey_bootstrap.planning.plan import PlannedNode
@@ -43,12 +45,12 @@ _HANDSHAKE_ROUNDS = 3
 
 _VERIFY_HINTS = {
     _NOT_YET_VALID: "correct the clock, or wait until the certificate is valid",
-    _EXPIRED: "pass new certificates to `valkey-bootstrap create`: --tls-ca FILE --tls-cert FILE --tls-key FILE",
+    _EXPIRED: "pass new certificates to `create`: --tls-ca FILE --tls-cert FILE --tls-key FILE",
     _WRONG_PURPOSE: "servers and clients present it: use extendedKeyUsage = serverAuth, clientAuth, and no nsCertType",
 }
 """Hints by verification error code."""
 
-_CHAIN_HINT = "pass the issuing CA with --tls-ca, and append any intermediates to the node certificate in --tls-cert"
+_CHAIN_HINT = "pass the issuing CA, and append any intermediates to the node certificate"
 
 
 def make_ca(cluster: str) -> tuple[bytes, bytes]:
@@ -126,7 +128,7 @@ def has_alternative_names(certificate: bytes) -> bool:
 def is_reusable(certificate: bytes, hosts: frozenset[str]) -> bool:
     """Return whether a certificate is valid for all these names and addresses, and does not expire soon."""
     expires_at = x509.load_pem_x509_certificate(certificate).not_valid_after_utc
-    return expires_at - _now() > RENEW_BEFORE and hosts <= certificate_hosts(certificate)
+    return expires_at - clock.now() > RENEW_BEFORE and hosts <= certificate_hosts(certificate)
 
 
 def node_hosts(node: PlannedNode) -> frozenset[str]:
@@ -177,7 +179,7 @@ def decrypt_key(key: str, passphrase: str | None) -> bytes:
         raise UsageError(
             "wrong passphrase for the private key" if passphrase else "the private key requires a passphrase",
             code="bad-certificates",
-            hint="write it on the first line of a file, and pass --tls-key-password-file FILE",
+            hint="pass the passphrase with --tls-key-password-file FILE",
         ) from error
     return _key_to_pem(private_key)
 
@@ -272,7 +274,7 @@ def _load_pem_files(context: ssl.SSLContext, ca: bytes, certificate: bytes, key:
             raise UsageError(
                 f"the certificate cannot be used with this private key: {reason}",
                 code="bad-certificates",
-                hint="pass a matching PEM certificate and key: --tls-cert FILE --tls-key FILE",
+                hint="pass a matching certificate and key, both in PEM format",
             ) from error
 
 
@@ -284,15 +286,17 @@ def _verification_error(error: ssl.SSLCertVerificationError) -> UsageError:
     )
 
 
-def _now() -> dt.datetime:
-    return dt.datetime.now(dt.UTC)
+def _signing_time() -> dt.datetime:
+    """Return the real time. If cryptography was first used under freezegun, it only accepts freezegun's subclass."""
+    kind = getattr(sys.modules.get("freezegun.api"), "FakeDatetime", dt.datetime)
+    return kind.fromtimestamp(clock.time(), dt.UTC)
 
 
 def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: float
 ) -> x509.CertificateBuilder:
     # Backdate the certificate, or a machine whose clock is slightly behind would reject it as not yet valid.
-    not_before = _now() - dt.timedelta(hours=1)
+    not_before = _signing_time() - dt.timedelta(hours=1)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

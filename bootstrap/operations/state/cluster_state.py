@@ -186,7 +186,7 @@ def _pending_load(name: str, sources: Sequence[str], *, has_commands: bool) -> P
     message = f'the seed data for "{name}" is only partially loaded'
     if not sources:
         # e9f1d8c did not record them.
-        hint = "run `create` again with its --from"
+        hint = "run `create` again with the same seed data"
     elif has_commands:
         # `create` refuses to repeat commands that may have run.
         hint = f"delete its keys and reload the data: `{loading_command('reset', name, sources)}`"

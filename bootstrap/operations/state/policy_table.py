@@ -187,7 +187,7 @@ def require_supported_mode(row: str, name: str, mode: Mode) -> None:
     if mode != "cluster" and row in CLUSTER_ONLY_ROWS:
         command, *_ = row.split()
         raise UsageError(
-            f'`{command}` requires cluster mode, but "{name}" uses --mode {mode}',
+            f'`{command}` requires cluster mode, but "{name}" is in {mode} mode',
             code="only-for-clusters",
             hint=_NEAREST_FAULT_HINTS.get(row, ""),
         )

@@ -6,13 +6,13 @@ same slot are sent as one `MSETNX`, which takes a fraction of the time for both 
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, groupby
 from operator import attrgetter
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.data.mapped_file import CHUNK_SIZE
 from valkey_bootstrap.data.rdb_format import ValueType
 from valkey_bootstrap.data.rdb_reader import COMPRESSED, FOURTEEN_BITS
@@ -178,7 +178,7 @@ class BatchReader:
         for key in all_keys:
             if isinstance(key, SmallKeys):
                 self._buffer_small_keys(key, strings, pending)
-            elif key.expiry and key.expiry <= time.time() * 1000:
+            elif key.expiry and key.expiry <= clock.time() * 1000:
                 self.expired += 1
             elif key.end - key.start > CHUNK_SIZE:
                 yield self._make_streamed_batch(snapshot, key)
@@ -206,7 +206,7 @@ class BatchReader:
             strings.size += share
             size -= share
             stored = others
-        now = time.time() * 1000
+        now = clock.time() * 1000
         for stored_expiry, kind, name, value in stored:
             expiry = decode_expiry(stored_expiry) if stored_expiry else 0
             if 0 < expiry <= now:

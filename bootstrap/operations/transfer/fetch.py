@@ -22,7 +22,7 @@ from valkey_bootstrap.operations.transfer.save import refuse_moved_slots, slot_o
 from valkey_bootstrap.operations.transfer.scan import KeyScanner
 from valkey_bootstrap.reconcile.clients import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access
-from valkey_bootstrap.reconcile.nodes import SnapshotRefused, Unreachable
+from valkey_bootstrap.reconcile.nodes import NEEDS_CLIENT_CERTIFICATE, SnapshotRefused, Unreachable
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 from valkey_bootstrap.reconcile.urls import CA_ONLY_HINT, ServerUrl
 
@@ -59,7 +59,7 @@ async def _poll_source(name: str, clients: Clients) -> NodeView:
 
 def _unreachable_error(name: str, view: PollFailure) -> Unreachable:
     # Flags without the `--from-` prefix apply to the target cluster.
-    message = f"{name} {view.reason}".replace("--tls-", "--from-tls-")
+    message = f"{name} {view.reason}"
     if view.code == "login":
         hint = "pass its credentials with --from-password-file and --from-user"
         return Unreachable(message, code="login-failed", hint=hint)
@@ -68,6 +68,8 @@ def _unreachable_error(name: str, view: PollFailure) -> Unreachable:
         hint = f"use an address that the certificate is valid for; {CA_ONLY_HINT}"
     elif view.code == "certificate":
         hint = "pass its CA certificate with --from-tls-ca"
+    elif NEEDS_CLIENT_CERTIFICATE in view.reason:
+        hint = "pass one with --from-tls-cert and --from-tls-key"
     elif "connection reset" in view.reason or "closed by server" in view.reason:
         hint = f"if it requires TLS, use rediss://{name}, or add --from-tls-ca"
     return Unreachable(message, code="unreachable", hint=hint)

@@ -8,13 +8,13 @@ import os
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
 import anyio
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import in_thread, run_concurrently, run_per_node, run_shielded
 from valkey_bootstrap.data.rdb_format import FULLY_KNOWN_VERSIONS
 from valkey_bootstrap.data.snapshot import Snapshot, UnsupportedData
@@ -269,7 +269,7 @@ def _finalize_backup(saved: Saved, files: Mapping[Path, IO[bytes]]) -> list[str]
             raise NodeFailed(f"the snapshot {error.message}", hint="run the same command again") from error
         os.fsync(file.fileno())
         file.close()
-    manifest = {**saved.as_dict(), "saved_at": datetime.now(UTC).isoformat(timespec="seconds")}
+    manifest = {**saved.as_dict(), "saved_at": clock.now().isoformat(timespec="seconds")}
     del manifest["folder"]
     Path(saved.folder, MANIFEST_FILE).write_text(json.dumps(manifest, indent=2) + "\n")
     for path in files:

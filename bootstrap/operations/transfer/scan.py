@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import IO
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.data import rdb_writer as writer
 from valkey_bootstrap.data.file_types import write_chunk
@@ -78,7 +78,7 @@ class KeyScanner:
                 return
 
     async def _copy_keys(self, names: Sequence[bytes]) -> None:
-        now = round(time.time() * 1000)
+        now = round(clock.time() * 1000)
         replies = await self._query(*((command, name) for name in names for command in ("DUMP", "PTTL")))
         records = []
         for name, dump, ttl_ms in zip(names, replies[::2], replies[1::2], strict=True):

@@ -9,13 +9,13 @@ If the user allows evictions, they are only counted. Once a key is evicted, 2 an
 
 from __future__ import annotations
 
-import time
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import NamedTuple
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.data.rdb_format import EXPIRING_FIELDS, type_name
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
@@ -110,7 +110,7 @@ class KeyVerifier:
         if isinstance(batch, StringBatch):
             self.expected_key_counts[_ExpiryGroup(batch.database, _NEVER)] += sum(map(sum, batch.counts.values()))
             return
-        tomorrow = (time.time() + _DAY_SECONDS) * 1000
+        tomorrow = (clock.time() + _DAY_SECONDS) * 1000
         minutes = Counter(
             expiry // _MINUTE_MILLISECONDS if expiry < tomorrow else _NEVER
             for _, kind, expiry in chain.from_iterable(batch.keys.values())
@@ -130,7 +130,7 @@ class KeyVerifier:
     async def check(self, evictions: EvictionBaseline) -> None:
         """Raise `NodeFailed` unless the key counts and samples match, or evictions explain the difference."""
         views = responding_servers(await self._primaries.clients.poll_with_retries())
-        cutoff = (time.time() + _CLOCK_MARGIN_SECONDS) * 1000
+        cutoff = (clock.time() + _CLOCK_MARGIN_SECONDS) * 1000
         problems = self._check_key_counts(list(views.values()), cutoff)
         problems += await self._check_samples(cutoff)
         # Evictions are counted last, since the commands of this check can cause some.

@@ -38,6 +38,13 @@ def current_primary(views: Views) -> str | None:
     return max(primaries, key=lambda name: (sentinel_counts[name], replica_counts[name]), default=None)
 
 
+def is_primary_known(views: Views, *, pending: Collection[str]) -> bool:
+    """Return whether a primary has responded, and no replica or Sentinel names a `pending` server as the primary."""
+    named = {view.follows for view in server_views(views).values()}
+    named |= {view.named for view in sentinel_views(views).values()}
+    return current_primary(views) is not None and named.isdisjoint(pending)
+
+
 def check_replication_converged(views: Views) -> HealthReport:
     """Check the nodes in these views for convergence, ignoring what they report about any other nodes."""
     servers = server_views(views)

@@ -46,7 +46,7 @@ def find_shard_mismatches(plan: Plan, views: Views) -> Iterator[tuple[str, str]]
         for name in present:
             primary = names.get(nodes[name].myself.primary or "", name)
             if primary not in shard.nodes:
-                yield name, f"is a replica of {primary}, which is in another --shard"
+                yield name, f"is a replica of {primary}, which is in another shard"
         owners = [name for name in present if nodes[name].myself.slots]
         for name in owners[1:]:
-            yield name, f"has slots of its own, but is in the same --shard as {owners[0]}"
+            yield name, f"has slots of its own, but is in the same shard as {owners[0]}"

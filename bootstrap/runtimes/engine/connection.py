@@ -1,4 +1,4 @@
-"""Connects to the engine that the Docker CLI would use. Importing this module does not load the Docker SDK."""
+"""Locates the engine that the Docker CLI would use. Importing this module does not load the Docker SDK."""
 
 from __future__ import annotations
 
@@ -8,21 +8,17 @@ import socket
 from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 
-if TYPE_CHECKING:
-    from docker import APIClient
-
 CONNECT_SECONDS = 5
 """The timeout for the engine's first response. Even a busy engine needs only a fraction of a second."""
 
 
-def _docker_environment() -> Mapping[str, str]:
+def docker_environment() -> Mapping[str, str]:
     """Return ``DOCKER_HOST`` and the TLS variables, from the environment or else from the Docker context.
 
     The SDK also reads contexts, but falls back to the default engine if the context or ``config.json`` is missing.
@@ -62,7 +58,7 @@ def _current_context(file: Path) -> str:
 
 
 def engine_endpoint() -> str:
-    return _docker_environment()["DOCKER_HOST"]
+    return docker_environment()["DOCKER_HOST"]
 
 
 def engine_hostname(host: str) -> str:
@@ -90,25 +86,12 @@ def check_socket(timeout: float) -> None:
             probe.connect(path)
 
 
-def connect(*, timeout: int, max_pool_size: int) -> APIClient:
-    """Connect to the engine, and query its version."""
-    from docker import APIClient
-    from docker.utils import kwargs_from_env
-
-    class Client(APIClient):
-        """Bypasses proxies for a local engine, as the Docker CLI does (`http.ProxyFromEnvironment` in Go)."""
-
-        def merge_environment_settings(self, url: Any, *args: Any, **kwargs: Any) -> Any:
-            self.trust_env = not _is_loopback(url)
-            return super().merge_environment_settings(url, *args, **kwargs)
-
-    return Client(timeout=timeout, max_pool_size=max_pool_size, **kwargs_from_env(_docker_environment()))
-
-
 def no_engine_error() -> RuntimeUnavailable:
     advice = "start Docker"
     if os.environ.get("DOCKER_HOST"):
         advice = "fix DOCKER_HOST, or start Docker on that host"
+    if engine_endpoint().startswith("ssh://"):
+        advice = f"check that `ssh {engine_endpoint()} docker version` works without a prompt"
     hint = platforms.or_local_processes(advice)
     return RuntimeUnavailable(
         f"cannot connect to the Docker Engine at {engine_endpoint()}", code="no-engine", hint=hint
@@ -123,7 +106,7 @@ def engine_timeout_error(seconds: int) -> RuntimeUnavailable:
     )
 
 
-def _is_loopback(url: str) -> bool:
+def is_loopback_url(url: str) -> bool:
     return Address(urlsplit(url).hostname or "", 0).loopback
 
 
@@ -131,9 +114,9 @@ def uses_proxy() -> bool:
     """Return whether the environment configures a proxy for the engine's address."""
     from requests.utils import get_environ_proxies, select_proxy
 
-    settings = _docker_environment()
+    settings = docker_environment()
     scheme, _, rest = settings["DOCKER_HOST"].partition("://")
-    if scheme != "tcp" or _is_loopback(settings["DOCKER_HOST"]):
+    if scheme != "tcp" or is_loopback_url(settings["DOCKER_HOST"]):
         return False
     encrypted = settings.get("DOCKER_CERT_PATH") or settings.get("DOCKER_TLS_VERIFY")
     url = f"https://{rest}" if encrypted else f"http://{rest}"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import queue
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -15,6 +14,7 @@ import anyio.from_thread
 from docker import APIClient
 from docker.errors import APIError, ImageNotFound, NotFound
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.errors import BootstrapError, RuntimeUnavailable
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.planning.server_versions import MIN_SERVER_VERSION, probe_optional_settings
@@ -79,7 +79,7 @@ class Images:
         missing = self._inspect(image) is None
         if missing and pull == "never":
             raise no_image_error(
-                f"the image {image} was not found locally, and --pull never is set",
+                f"the image {image} was not found locally, and the pull policy is `never`",
                 f"pull it first: `docker pull {image}`, or omit --pull never",
             )
         return missing
@@ -280,16 +280,16 @@ def _pull_messages(image: str, open_stream: Callable[[], Iterator[dict[str, Any]
             received.put(None)
 
     threading.Thread(target=read_stream, name=f"pull of {image}", daemon=True).start()
-    last_message_at = time.monotonic()
+    last_message_at = clock.monotonic()
     while True:
         anyio.from_thread.check_cancelled()
         try:
             message = received.get(timeout=_POLL_SECONDS)
         except queue.Empty:
-            if time.monotonic() - last_message_at > PULL_STALL_SECONDS:
+            if clock.monotonic() - last_message_at > PULL_STALL_SECONDS:
                 raise pull_stalled_error(image, PULL_STALL_SECONDS) from None
             continue
-        last_message_at = time.monotonic()
+        last_message_at = clock.monotonic()
         if message is None:
             return
         if isinstance(message, BootstrapError):

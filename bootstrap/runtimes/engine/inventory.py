@@ -149,9 +149,12 @@ def list_records(api: APIClient, name: str | None = None) -> tuple[Record, ...]:
             resource["Labels"].get(labels.NODE, ""): resource for resource in cluster_containers.get(cluster, [])
         }
         running = {node for node, container in by_node.items() if container["State"] in UP_STATES}
+        paused = frozenset(node for node in node_names & running if by_node[node]["State"] == "paused")
         binaries = {node: _container_binary(container, record) for node, container in by_node.items()}
         empty = frozenset(node_names - members.keys())
-        records.append(replace(record, running=frozenset(node_names & running), empty=empty, programs=binaries))
+        records.append(
+            replace(record, running=frozenset(node_names & running), paused=paused, empty=empty, programs=binaries)
+        )
     return tuple(records)
 
 

@@ -38,9 +38,10 @@ def acquire(api: APIClient, name: str) -> str:
     owner = json.dumps(daemons.owner_info())
     with engine_errors(f"lock the cluster {name}"):
         for _ in range(2):
-            api.create_volume(lock_volume_name(name), labels={LOCK_ID_LABEL: token, OWNER_LABEL: owner})
-            # Inspect the volume, because the reply above has no labels if the volume predates the last engine restart.
-            volume = _inspect_lock(api, name)
+            labels = {LOCK_ID_LABEL: token, OWNER_LABEL: owner}
+            created = api.create_volume(lock_volume_name(name), labels=labels)
+            # The reply has no labels if the volume predates the last engine restart.
+            volume = created if _token_of(created) == token else _inspect_lock(api, name)
             if volume is None:
                 continue  # released just now
             if _token_of(volume) == token:

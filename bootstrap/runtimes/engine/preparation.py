@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 
 from docker import APIClient
 from docker.errors import APIError, NotFound
 from docker.types import IPAMConfig, IPAMPool
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.errors import Taken
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues, fill_symbols
 from valkey_bootstrap.planning.ports import port_taken_error
@@ -37,7 +37,7 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
     check_names_free(api, plan)
     symbols = _resolve_symbols(images, plan)
     if existing is None:
-        created_at = datetime.now(UTC).isoformat()
+        created_at = clock.now().isoformat()
         recorded = fill_symbols(plan, symbols)
         for record in list_records(api, plan.name):
             # Only the network was removed. The cluster predates this process.

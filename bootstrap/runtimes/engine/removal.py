@@ -11,6 +11,7 @@ from typing import Literal
 from docker import APIClient
 from docker.errors import APIError, NotFound
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.subnets import infra_name
 from valkey_bootstrap.planning.text import listing
@@ -91,7 +92,7 @@ def _remove_container(api: APIClient, container: str) -> None:
 
 def _remove_network(api: APIClient, network: str) -> str:
     """Remove a network. Return "" on success, or else the reason for the failure."""
-    deadline = time.monotonic() + ENDPOINT_SECONDS
+    deadline = clock.monotonic() + ENDPOINT_SECONDS
     # When a container exits, the engine first removes it from the network's list, and releases its address later.
     while True:
         attached = _attached_containers(api, network)
@@ -99,7 +100,7 @@ def _remove_network(api: APIClient, network: str) -> str:
             return f"in use by {listing(attached, 3)}"
         if _try_to_remove_network(api, network):
             return ""
-        if time.monotonic() > deadline:
+        if clock.monotonic() > deadline:
             return f"its addresses were not released within {ENDPOINT_SECONDS:g} s"
         time.sleep(0.1)
 

@@ -21,7 +21,7 @@ from typing import Concatenate, ParamSpec, TypeVar, get_args
 import anyio
 from docker import APIClient
 
-from valkey_bootstrap.concurrency import MAX_THREADS, in_cancellable_thread, in_thread, run_concurrently, run_shielded
+from valkey_bootstrap.concurrency import in_cancellable_thread, in_thread, run_concurrently, run_shielded
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
@@ -30,7 +30,8 @@ from valkey_bootstrap.planning.site import EngineLocation, ServerInfo, Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.base import NO_FILES, STOP_SECONDS, ControlAction, ProbeOrigin, Record, Secrets
 from valkey_bootstrap.runtimes.engine import locks
-from valkey_bootstrap.runtimes.engine.connection import CONNECT_SECONDS, check_socket, connect, engine_endpoint
+from valkey_bootstrap.runtimes.engine.client import EngineClient
+from valkey_bootstrap.runtimes.engine.connection import CONNECT_SECONDS, check_socket, engine_endpoint
 from valkey_bootstrap.runtimes.engine.containers import (
     control_node,
     ensure_container,
@@ -115,6 +116,7 @@ class EngineRuntime:
         self._pull = pull
         self._owner = owner
         self._replaces_server = False
+        self._has_removed_cluster = False
         self._server: ServerInfo | None = None
         self._client: APIClient | None = None
         self._client_pid = 0
@@ -134,7 +136,7 @@ class EngineRuntime:
             if self._client is None or self._client_pid != os.getpid():
                 with engine_errors("report its version", timeout=CONNECT_SECONDS):
                     check_socket(CONNECT_SECONDS)
-                    client = connect(timeout=CONNECT_SECONDS, max_pool_size=MAX_THREADS)
+                    client = EngineClient(timeout=CONNECT_SECONDS)
                 # The first request has a short timeout, to detect a missing engine quickly. Later ones may take longer.
                 client.timeout = API_SECONDS
                 self._client = client
@@ -209,7 +211,14 @@ class EngineRuntime:
                 yield
             finally:
                 for token in tokens:
-                    await run_shielded(partial(in_thread, locks.release, self._api, name, token))
+                    await run_shielded(partial(in_thread, self._release_lock, name, token))
+
+    def _release_lock(self, name: str, token: str) -> None:
+        locks.release(self._api, name, token)
+        if self._has_removed_cluster:
+            # This was the last request of the deletion, and the application may keep the cluster's handle.
+            self._has_removed_cluster = False
+            self._api.close()
 
     async def prepare(self, plan: Plan) -> SymbolValues:
         if not (await self.stored_secrets(plan.name)).files:
@@ -322,6 +331,7 @@ class EngineRuntime:
         for kind in get_args(ResourceKind):
             await run_concurrently(partial(try_remove, resource) for resource in resources if resource.kind == kind)
         if nodes is None and not leftovers:
+            self._has_removed_cluster = True
             await in_thread(remove_secret_files, await self._secrets_dir(name))
         return tuple(sorted(leftovers))
 

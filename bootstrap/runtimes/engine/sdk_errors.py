@@ -121,7 +121,13 @@ def unavailable_error(error: BaseException, timeout: int) -> RuntimeUnavailable:
 
 
 def _client_side_error(url: str, reason: str, causes: Sequence[BaseException]) -> RuntimeUnavailable | None:
-    """Return an error if a credential helper or a proxy failed, rather than the engine itself."""
+    """Return an error if SSH support, a credential helper or a proxy failed, rather than the engine itself."""
+    if "install paramiko" in reason:
+        return RuntimeUnavailable(
+            f"the Docker Engine at {url} cannot be used: the Python package paramiko is not installed",
+            code="engine-gone",
+            hint="install SSH support for the Docker SDK: `pip install 'docker[ssh]'`",
+        )
     store_error = next((cause for cause in causes if isinstance(cause, StoreError)), None)
     if store_error:
         return RuntimeUnavailable(

@@ -16,6 +16,7 @@ from typing import Any
 import docker
 from docker.errors import NotFound
 
+from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.runtimes.base import ProbeTransport
 from valkey_bootstrap.runtimes.engine import labels
@@ -126,8 +127,8 @@ def _probe_arguments(host: str, port: int, timeout: float) -> list[str]:
 
 
 def _wait_for_result(api: docker.APIClient, container: str, timeout: float) -> ProbeResult:
-    deadline = time.monotonic() + timeout + START_SECONDS
-    while time.monotonic() < deadline:
+    deadline = clock.monotonic() + timeout + START_SECONDS
+    while clock.monotonic() < deadline:
         log = api.logs(container).decode(errors="replace")
         result = parse_probe_log(log)
         if result is not None:

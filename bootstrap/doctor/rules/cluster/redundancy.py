@@ -44,8 +44,8 @@ def _report_too_few_primaries(evidence: Evidence, serving: Sequence[Shard]) -> F
     advice = "use at least 3 primaries, with replicas"
     action: RepairAction = ManualAction(advice, Turn.GROW)
     if evidence.cluster:
-        _, flags = failover_requirements([len(shard.replicas) for shard in serving])
-        action = RunCommand(advice, "scale", tuple(flags.split()))
+        nodes, replicas = failover_requirements([len(shard.replicas) for shard in serving])
+        action = RunCommand(advice, "scale", ("--nodes", str(nodes), "--replicas", str(replicas)))
     message = "no automatic failover: that needs 3 primaries"
     return Finding("", "few-primaries", message, level="warning", needs=(action,))
 
