@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 from docker import APIClient
 from docker.transport.basehttpadapter import BaseHTTPAdapter
 from docker.utils import kwargs_from_env
-from requests import PreparedRequest, Request
+from requests import Request, Response
 from requests.adapters import BaseAdapter, HTTPAdapter
 
 from valkey_bootstrap.runtimes.engine.connection import docker_environment, is_loopback_url
@@ -56,14 +56,12 @@ class EngineClient(APIClient):
             return SSHAdapter(self._endpoint)
         return SinglePoolAdapter(lambda: adapter)
 
-    def prepare_request(self, request: Request) -> PreparedRequest:
-        if self.trust_env:
-            return super().prepare_request(request)
-        # A local engine needs no cookies or credentials. Merging them takes about 5 % of a reset between two tests.
-        request.headers = {**self.headers, **request.headers}
-        return request.prepare()
-
-    def merge_environment_settings(self, url: Any, *args: Any, **kwargs: Any) -> Any:
-        """Bypass proxies for a local engine, as the Docker CLI does (`http.ProxyFromEnvironment` in Go)."""
-        self.trust_env = not is_loopback_url(url)
-        return super().merge_environment_settings(url, *args, **kwargs)
+    def request(self, method: Any, url: Any, **options: Any) -> Response:  # type: ignore[override]
+        """Send a request. Bypass proxies for a local engine, as the Docker CLI does (`http.ProxyFromEnvironment`)."""
+        if not is_loopback_url(self.base_url):
+            return super().request(method, url, **options)
+        # Looking up proxies, credentials and cookies would also take 5 % of a reset between two tests.
+        self.trust_env = False
+        send_options = {name: options.pop(name) for name in ("timeout", "stream", "allow_redirects") if name in options}
+        options["headers"] = {**self.headers, **(options.get("headers") or {})}
+        return self.send(Request(method, url, **options).prepare(), proxies={}, **send_options)
