@@ -1,6 +1,7 @@
 """`url`, `env` and `primary` wait for the primary, but not for a replica."""
 
 import anyio
+import psutil
 import pytest
 
 from valkey_bootstrap import blocking
@@ -44,3 +45,13 @@ def test_a_former_primary_does_not_win_by_responding_first(processes, monkeypatc
     monkeypatch.setattr(clients, "GRACE_SECONDS", 1)
     delay_polls(monkeypatch, primary, 2)
     assert group.primary == primary.name
+
+
+def test_the_promoted_replica_wins_against_a_resumed_primary(processes):
+    group = blocking.create(**processes.spec(mode="standalone", replicas=1))
+    with group.client() as client:
+        former = psutil.Process(client.info()["process_id"])
+    group.freeze(0, promote=True)
+    former.resume()
+    assert [answer.reply[0] for answer in group.call("ROLE")] == ["master", "master"]
+    assert group.primary == group.nodes[1].name

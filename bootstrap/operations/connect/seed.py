@@ -79,9 +79,13 @@ def first_running_node(deployment: Deployment) -> Node:
 
 async def _find_primary(cluster: ManagedDeployment, views: Views) -> str:
     from valkey_bootstrap.operations.drivers.replication.primary_file import load_primaries
-    from valkey_bootstrap.reconcile.rules.replication_health import current_primary
+    from valkey_bootstrap.reconcile.rules.replication_health import current_primary, responding_primaries
 
-    return current_primary(views) or (await load_primaries(cluster)).current.primary
+    primaries = responding_primaries(views)
+    if len(primaries) == 1:
+        return primaries[0]
+    recorded = (await load_primaries(cluster)).current.primary
+    return current_primary(views, recorded=recorded) or recorded
 
 
 async def find_only_primary(deployment: Deployment) -> str:

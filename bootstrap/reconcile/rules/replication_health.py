@@ -29,13 +29,22 @@ from valkey_bootstrap.reconcile.rules.replication_views import (
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 
 
-def current_primary(views: Views) -> str | None:
-    """Return the responding primary. If there are several, prefer the one with the most Sentinels, then replicas."""
-    servers = server_views(views)
-    primaries = [name for name, view in servers.items() if view.follows is None]
+def responding_primaries(views: Views) -> list[str]:
+    return [name for name, view in server_views(views).items() if view.follows is None]
+
+
+def current_primary(views: Views, *, recorded: str = "") -> str | None:
+    """Return the responding primary. Of several, prefer the one with the most Sentinels, then replicas.
+
+    The `recorded` primary wins a tie.
+    """
     sentinel_counts = Counter(view.named for view in sentinel_views(views).values())
-    replica_counts = Counter(view.follows for view in servers.values())
-    return max(primaries, key=lambda name: (sentinel_counts[name], replica_counts[name]), default=None)
+    replica_counts = Counter(view.follows for view in server_views(views).values())
+    return max(
+        responding_primaries(views),
+        key=lambda name: (sentinel_counts[name], replica_counts[name], name == recorded),
+        default=None,
+    )
 
 
 def is_primary_known(views: Views, *, pending: Collection[str]) -> bool:
