@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from contextvars import copy_context
 from functools import partial
-from threading import Thread, main_thread
 from typing import Any, ParamSpec, TypeVar
 
 import anyio
@@ -55,7 +55,7 @@ def start_in_thread(call: Callable[[], T], *, daemon: bool | None = None) -> Fut
 
     future.set_running_or_notify_cancel()
     try:
-        Thread(target=run, name="valkey-bootstrap", daemon=daemon).start()
+        threading.Thread(target=run, name="valkey-bootstrap", daemon=daemon).start()
     except RuntimeError:
         if not is_interpreter_exiting():
             raise
@@ -65,7 +65,7 @@ def start_in_thread(call: Callable[[], T], *, daemon: bool | None = None) -> Fut
 
 def is_interpreter_exiting() -> bool:
     """Return whether the main thread has exited. Starting a thread may then raise `RuntimeError` on Python 3.12."""
-    return not main_thread().is_alive()
+    return not threading.main_thread().is_alive()
 
 
 async def in_cancellable_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:

@@ -10,6 +10,7 @@ import atexit
 import os
 import socket
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future, InvalidStateError
@@ -17,7 +18,6 @@ from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanag
 from contextvars import Context, copy_context
 from functools import partial
 from inspect import isawaitable
-from threading import Thread
 from types import TracebackType
 from typing import Any, Generic, TypeVar, cast
 
@@ -113,7 +113,10 @@ class ThreadedContext(Generic[T]):
         self._pid = os.getpid()
         self._context_vars = copy_context()
         # Python would wait for a non-daemon thread before it runs the exit handlers.
-        self._thread = Thread(target=Context().run, args=(self._run,), name="valkey-bootstrap loop", daemon=True)
+        # gevent may replace the class after this module is imported, and the original one could then not be joined.
+        self._thread = threading.Thread(
+            target=Context().run, args=(self._run,), name="valkey-bootstrap loop", daemon=True
+        )
         self._entered: Future[T] = Future()
         self._exit_request: Future[_ExceptionInfo] = Future()
         self._exited: Future[bool | None] = Future()

@@ -6,6 +6,7 @@ A runtime is where servers run: in containers or as local processes. `runtimes.b
 from __future__ import annotations
 
 import shutil
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -48,6 +49,13 @@ class RuntimeChoice:
     """Whether the reason must be shown to the user, because the choice may be wrong."""
 
 
+def _is_gevent_with_native_threads() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None or monkey.is_module_patched("threading"):
+        return False
+    return bool(monkey.is_module_patched("socket") and monkey.is_module_patched("subprocess"))
+
+
 async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: bool = True) -> RuntimeChoice:
     """Return the runtime that a specification names, or choose one for ``auto``.
 
@@ -61,6 +69,12 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
     from valkey_bootstrap.errors import RuntimeUnavailable
     from valkey_bootstrap.planning.spec import container_only_field
 
+    if _is_gevent_with_native_threads():
+        raise RuntimeUnavailable(
+            "servers cannot be started: gevent's sockets and subprocesses do not work across native threads",
+            code="server-not-started",
+            hint="call `monkey.patch_all()` without `thread=False`",
+        )
     if spec.runtime != "auto":
         return RuntimeChoice(runtime_for(spec, spec.runtime, owner=owner, probe=probe))
     if platforms.has_local_processes():

@@ -65,6 +65,26 @@ with valkey_bootstrap.blocking.cluster(**SPEC) as server, server.client() as cli
 """
 
 
-def test_a_block_works_under_gevent(rig):
-    assert run_application(GREENLETS, rig.spec(mode="standalone")) == "0 True\n"
+@pytest.mark.sampled("docker-late", "process-early")
+@pytest.mark.parametrize("first_line", ["", "import valkey_bootstrap.blocking"], ids=["late import", "early import"])
+def test_a_block_works_under_gevent(rig, first_line):
+    assert run_application(first_line + GREENLETS, rig.spec(mode="standalone")) == "0 True\n"
     rig.assert_nothing_left()
+
+
+NATIVE_THREADS = """
+from gevent import monkey
+
+monkey.patch_all(thread=False)
+
+import valkey_bootstrap
+
+try:
+    valkey_bootstrap.blocking.create(**SPEC)
+except valkey_bootstrap.RuntimeUnavailable as error:
+    print(error.hint)
+"""
+
+
+def test_gevent_with_native_threads_is_refused(processes):
+    assert "without `thread=False`" in run_application(NATIVE_THREADS, processes.spec(mode="standalone"))
