@@ -33,7 +33,6 @@ from valkey_bootstrap.planning.spec import (
     RuntimeKind,
     SpecArguments,
     SpecFields,
-    StateRoot,
 )
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, override_spec
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, require_managed, resolve_node
@@ -1285,7 +1284,7 @@ async def attach(
     *where: str,
     login: Credentials | str | None = None,
     runtime: RuntimeKind = "auto",
-    state_root: StateRoot = None,
+    state_root: str | os.PathLike[str] | None = None,
 ) -> Cluster:
     """Return a handle to an existing cluster.
 
@@ -1319,7 +1318,9 @@ async def attach(
     return handle
 
 
-async def clusters(*, runtime: RuntimeKind = "auto", state_root: StateRoot = None) -> Sequence[Record]:
+async def clusters(
+    *, runtime: RuntimeKind = "auto", state_root: str | os.PathLike[str] | None = None
+) -> Sequence[Record]:
     """Return the records of all managed clusters, running or stopped, sorted by name. Unreadable ones are skipped.
 
     Args:
@@ -1331,7 +1332,7 @@ async def clusters(*, runtime: RuntimeKind = "auto", state_root: StateRoot = Non
     return [with_listed_nodes(entry.record) for entry in listed if not entry.record.error]
 
 
-async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: StateRoot = None) -> bool:
+async def delete(name: str, *, runtime: RuntimeKind = "auto", state_root: str | os.PathLike[str] | None = None) -> bool:
     """Delete a managed cluster, even if its creation was interrupted, and return whether it existed.
 
     Raises:

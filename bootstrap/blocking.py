@@ -18,6 +18,7 @@ A `cluster` context that is never exited is closed when the interpreter exits.
 from __future__ import annotations
 
 import inspect
+import os  # noqa: F401 - see below
 from collections.abc import Awaitable, Callable, Iterator, Sequence  # noqa: F401 - see below
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ContextDecorator, contextmanager
 from functools import partial, update_wrapper
@@ -37,7 +38,6 @@ from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import (
     ClusterSpec,
     RuntimeKind,  # noqa: F401
-    StateRoot,  # noqa: F401
 )
 from valkey_bootstrap.reconcile.nodes import Credentials  # noqa: F401
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 _PHRASES = {
-    # Flags that only translate together with their neighbors. They are replaced first.
+    # Flags that only translate together with their neighbors. They are replaced first, in this order.
     "--password-file or VALKEY_BOOTSTRAP_PASSWORD": "--password-file",
     "--user and --password-file": "login=Credentials(password, user)",
     "--from-password-file and --from-user": "from_login= (in `load`: login=)",
@@ -18,16 +18,16 @@ _IRREGULAR = {
     # Each replaces the flag and its placeholder.
     "acl-file": "Login(acl=...)",
     "from-tls-ca": "from_login=Credentials(tls=True, ca_file=FILE) (in `load`: login=)",
-    "from-tls-cert": "Credentials(certificate=FILE)",
-    "from-tls-key": "key=FILE",
+    "from-tls-cert": "Credentials.certificate",
+    "from-tls-key": "Credentials.key",
     "generate-password": "login=Login(generate=True)",
     "no-publish": "publish=False",
     "no-wait": "wait=False",
     "password-file": "login=",
     "shard": 'shards=[["HOST:PORT", "HOST:PORT"]]',
     "tls-ca": "login=Credentials(tls=True, ca_file=FILE)",
-    "tls-cert": "Credentials(certificate=FILE)",
-    "tls-key": "key=FILE",
+    "tls-cert": "Credentials.certificate",
+    "tls-key": "Credentials.key",
     "tls-key-password-file": "Certificates(passphrase=...), or for a client's key Credentials(key_password=...)",
 }
 

@@ -46,8 +46,8 @@ def choose_announcement(spec: ClusterSpec, site: Site) -> Announcement:
     if unserved:
         excluded = " and ".join(sorted(_AUDIENCES[audience] for audience in unserved))
         reason = f"{announcement.why}, so"
-        if spec.announce != "auto":
-            reason = f"with the {spec.announce} strategy,"
+        if spec.announce != "auto" or spec.expose or spec.announce_host:
+            reason = f"with the {announcement.strategy} strategy,"
         raise UsageError(
             f"the audience `{spec.audience}` is not possible: {reason} {excluded} cannot connect",
             code="audience-impossible",
@@ -72,7 +72,7 @@ def require_password(spec: ClusterSpec, network: str) -> None:
         raise UsageError(
             f"the ports would be open to {network} without a password",
             code="password-demanded",
-            hint="set one with --generate-password or --password-file, or allow this with --insecure",
+            hint="set one with --password-file or --generate-password, or allow this with --insecure",
         )
 
 

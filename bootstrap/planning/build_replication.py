@@ -90,7 +90,7 @@ class _PlanMessages:
 def _check_sentinel_options(spec: ClusterSpec) -> None:
     require_utf8_values(spec.sentinel_settings)
     if spec.sentinel_auth and spec.user is None:
-        hint = "add --generate-password or --password-file"
+        hint = "create it with --password-file or --generate-password"
         raise SpecError([Problem("sentinel_auth", "Sentinels use the servers' password, but none is set", hint)])
 
 

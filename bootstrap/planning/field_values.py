@@ -154,7 +154,7 @@ def setting_problems(name: str, settings: object, reserved: Mapping[str, str]) -
         if not matches_pattern(_SETTING, key):
             yield Problem(name, f"{key!r} is not a valid setting name", "use KEY=VALUE, as in valkey.conf")
         elif key in reserved:
-            yield Problem(name, f"{key} is reserved", f"omit {key}: {reserved[key]}")
+            yield Problem(name, f"{key} is reserved", f"omit the setting {key}: {reserved[key]}")
         elif not isinstance(value, str):
             yield Problem(
                 name, f"the value of {key} is a {type(value).__name__}", "use a string, a number or a boolean"

@@ -233,7 +233,7 @@ class ClusterSpec:
     modules: Sequence[str] = ()
     # The values are passed as `SettingValue`, and read as `str`.
     settings: Mapping[str, Any] = field(default_factory=dict)
-    state_root: StateRoot = None
+    state_root: str | PathLike[str] | None = None
     mode: Mode = "cluster"
     sentinels: int | None = None
     quorum: int | None = None

@@ -55,7 +55,7 @@ def expand_primaries(raw: Mapping[str, object]) -> dict[str, Any]:
             raise SpecError([Problem("primaries", f"{values['mode']} mode has one primary", "omit it")])
         return values
     if "nodes" in values:
-        raise SpecError([Problem("primaries", "cannot be combined with a node count", "omit it or --nodes")])
+        raise SpecError([Problem("primaries", "cannot be combined with a node count", "omit one of them")])
     if values.get("replicas") is None:
         # As with --nodes, there are replicas by default only if they can take over automatically.
         values["replicas"] = 1 if primaries >= _PRIMARIES_FOR_FAILOVER else 0

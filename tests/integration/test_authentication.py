@@ -262,7 +262,7 @@ def test_a_user_that_the_acl_file_disables(command: Command, tmp_path: Path, mod
         ((), {"VALKEY_BOOTSTRAP_PASSWORD": "a\nrequirepass x"}, 2, "control characters"),
         (("--acl-file", "/nonexistent/acl"), {}, 2, "`/nonexistent/acl` cannot be read"),
         (("--acl-file", "/dev/null"), {}, 2, "needs a password"),
-        (("--set", "requirepass=x"), {}, 2, "omit requirepass: use --password-file"),
+        (("--set", "requirepass=x"), {}, 2, "omit the setting requirepass: use --password-file"),
     ],
 )
 def test_invalid_options(

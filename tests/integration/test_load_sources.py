@@ -103,7 +103,7 @@ def test_a_source_that_wants_a_client_certificate(standalone, processes, tmp_pat
     processes.ok("--nodes", 1)
     load = ("load", f"rediss://127.0.0.1:{port}")
     assert "--from-tls-ca" in processes.fails(5, *load)
-    assert "--from-tls-cert, --from-tls-key" in processes.fails(5, *load, "--from-tls-ca", tmp_path / "ca")
+    assert "--from-tls-cert and --from-tls-key" in processes.fails(5, *load, "--from-tls-ca", tmp_path / "ca")
     assert processes.json(*load, *(f"--from-tls-{name}={tmp_path / name}" for name in files))["keys"] == 1
 
 

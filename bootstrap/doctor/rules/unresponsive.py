@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, respondin
 
 REQUIRED_ACL_RULES = "+info +ping +config|get +cluster +function|list +setrange"
 
-CREDENTIALS_ADVICE = "pass the password with --password-file or VALKEY_BOOTSTRAP_PASSWORD, and its user with --user"
+CREDENTIALS_ADVICE = "pass the credentials with --user and --password-file or VALKEY_BOOTSTRAP_PASSWORD"
 
 
 def explain_poll_failure(evidence: Evidence, name: str, view: PollFailure) -> Finding:  # noqa: PLR0911 - one per code
@@ -91,7 +91,9 @@ def report_bad_certificate(evidence: Evidence, node: str, observed: str) -> Find
     finding = Finding(node, cause, message, repair, "tls-cert-file", (observed,))
     if not evidence.cluster:
         return finding
-    caveat = "unless it is your own certificate, which `create` replaces with --tls-ca, --tls-cert and --tls-key"
+    caveat = (
+        "unless it is your own certificate, which `create` replaces with --tls-ca FILE --tls-cert FILE --tls-key FILE"
+    )
     action: RepairAction = CompleteFormation(f"{caveat}, renew it")
     if cause != "certificate-expired":
         restart = evidence.restart_action(node, "reinstalls its certificate")

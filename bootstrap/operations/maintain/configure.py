@@ -282,11 +282,11 @@ def _refuse_reserved_keys(cluster: str, request: _ConfigRequest) -> None:
         if key in _PASSWORD_SETTINGS:
             hint = f"write it to a file and run `valkey-bootstrap set {cluster} --password-file FILE`"
             raise UsageError(
-                "a password must be set with its own flag to keep it secret", code="bad-setting", hint=hint
+                "a password cannot be changed as a setting, which would expose it", code="bad-setting", hint=hint
             )
         if key in ("user", "aclfile"):
             hint = f"write them to a file and run `valkey-bootstrap set {cluster} --acl-file FILE`"
-            raise UsageError("users must be set with their own flag", code="bad-setting", hint=hint)
+            raise UsageError("users cannot be changed as a setting", code="bad-setting", hint=hint)
         reason = _why_unchangeable(key, request)
         if reason:
             raise UsageError(f"{key} cannot be changed: {reason.partition(';')[0]}", code="bad-setting")

@@ -58,8 +58,8 @@ async def _poll_source(name: str, clients: Clients) -> NodeView:
 
 
 def _unreachable_error(name: str, view: PollFailure) -> Unreachable:
-    # Flags without the `--from-` prefix apply to the target cluster.
     message = f"{name} {view.reason}"
+    # Flags without the `--from-` prefix apply to the target cluster.
     if view.code == "login":
         hint = "pass its credentials with --from-password-file and --from-user"
         return Unreachable(message, code="login-failed", hint=hint)

@@ -91,7 +91,7 @@ def no_engine_error() -> RuntimeUnavailable:
     if os.environ.get("DOCKER_HOST"):
         advice = "fix DOCKER_HOST, or start Docker on that host"
     if engine_endpoint().startswith("ssh://"):
-        advice = f"check that `ssh {engine_endpoint()} docker version` works without a prompt"
+        advice = "check that `ssh` connects to that host without a prompt, and that `docker version` works there"
     hint = platforms.or_local_processes(advice)
     return RuntimeUnavailable(
         f"cannot connect to the Docker Engine at {engine_endpoint()}", code="no-engine", hint=hint
