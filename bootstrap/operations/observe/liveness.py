@@ -112,7 +112,7 @@ def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
         "no-tls": use_tls,
         "socket": fix_socket,
         "module": f"point --module at an executable file {location} that was built for this server",
-        "bad-setting": f"fix or omit that setting, or choose another server with {server_flag}",
+        "bad-setting": f"fix the setting from --set or the config file, or choose another server with {server_flag}",
         "disk-full": free_space,
         "nodes-conf-unsaved": free_space,
         "acl-file": "fix the file passed with --acl-file: each line is `user NAME` followed by its rules",
