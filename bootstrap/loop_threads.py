@@ -19,7 +19,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from inspect import isawaitable
 from types import TracebackType
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, TypeVarTuple, cast
 
 import anyio
 
@@ -28,6 +28,7 @@ from valkey_bootstrap.concurrency import is_interpreter_exiting, start_in_thread
 from valkey_bootstrap.errors import UsageError
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 _ExceptionInfo = tuple[type[BaseException] | None, BaseException | None, TracebackType | None]
 
 OTHER_LOOP_SECONDS = 60.0
@@ -39,7 +40,18 @@ _open_contexts: set[ThreadedContext[Any]] = set()
 class _EventLoop(asyncio.SelectorEventLoop):
     """An event loop that ignores a frozen clock, works at interpreter exit, and can be suspended."""
 
-    _suspended_until: Future[Any] | None = None
+    def __init__(self) -> None:
+        super().__init__()
+        self._own_thread = threading.get_ident()
+        self._suspended_until: Future[Any] | None = None
+
+    def call_soon(
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.Handle:
+        """Wake the loop if needed. Under gevent, `wrap_future` of Python 3.14 mistakes other threads for this one."""
+        if threading.get_ident() != self._own_thread:
+            return self.call_soon_threadsafe(callback, *args, context=context)
+        return super().call_soon(callback, *args, context=context)
 
     def time(self) -> float:
         return clock.monotonic()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -55,3 +57,12 @@ def test_methods_have_the_same_signature(name: str) -> None:
 def test_clients_have_the_same_signature() -> None:
     assert parameters(blocking.Cluster.client) == parameters(api.Cluster.client)
     assert parameters(blocking.Cluster.async_client) == parameters(api.Cluster.client)
+
+
+def test_a_future_that_another_thread_completes_wakes_the_loop():
+    async def wait_for_thread():
+        future = asyncio.get_running_loop().create_future()
+        threading.Timer(0.05, future.set_result, ["done"]).start()
+        return await future
+
+    assert blocking.run(wait_for_thread) == "done"
