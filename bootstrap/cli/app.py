@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from importlib import import_module
-from itertools import pairwise, takewhile
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -120,7 +120,6 @@ class LazyGroup(click.Group):
             return None
         module, _, function = target.partition(".")
         command: click.Command = getattr(import_module(f"valkey_bootstrap.cli.commands.{module}"), function)
-        command.context_class = HelpContext
         return command
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -167,6 +166,8 @@ class LazyGroup(click.Group):
             args = ["--help"]
         elif args[0].startswith("-") and args[0] not in ("--help", "-h", "--version"):
             args = ["create", *args]
+        elif args[0] == "--version" and args[1:] and args[1][:1].isdecimal():
+            args = ["create", *args]  # its error says how to choose the server version
         elif args[0] == "top":
             args = ["status", "--watch", *args[1:]]
         return super().parse_args(ctx, args)
@@ -182,7 +183,12 @@ def _version(context: click.Context, parameter: click.Parameter, asked: bool) ->
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["--help", "-h"], "max_content_width": 100})
 @click.option(
-    "--version", is_flag=True, is_eager=True, expose_value=False, help="Show the version and exit.", callback=_version
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    help="Show this tool's version and exit.",
+    callback=_version,
 )
 def cli() -> None:
     """Create, inspect and manage Valkey clusters."""
@@ -234,20 +240,13 @@ def _early_output_options(argv: Sequence[str]) -> OutputOptions:
     """Return the output options for errors. They come from the raw arguments, which click may fail to parse."""
     own_args = _own_arguments(argv)
     return OutputOptions(
-        progress=_flag_value(own_args, "--progress") or os.environ.get(options.env_var("progress")) or "auto",
-        color=_flag_value(own_args, "--color") or os.environ.get(options.env_var("color")) or "auto",
+        progress=suggestions.flag_value(own_args, "--progress")
+        or os.environ.get(options.env_var("progress"))
+        or "auto",
+        color=suggestions.flag_value(own_args, "--color") or os.environ.get(options.env_var("color")) or "auto",
         verbose=sum(arg in ("-v", "-vv", "--verbose") for arg in own_args),
-        state_root=_flag_value(own_args, "--state-root"),
+        state_root=suggestions.flag_value(own_args, "--state-root"),
     )
-
-
-def _flag_value(args: Sequence[str], flag: str) -> str | None:
-    """Return the first value of a flag, written as ``--flag=VALUE`` or ``--flag VALUE``."""
-    for arg, next_arg in pairwise([*args, ""]):
-        name, _, value = arg.partition("=")
-        if name == flag:
-            return value or next_arg
-    return None
 
 
 def _own_arguments(argv: Sequence[str]) -> Sequence[str]:

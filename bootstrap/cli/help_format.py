@@ -7,6 +7,11 @@ from collections.abc import Iterable
 
 import click
 
+from valkey_bootstrap.cli.help_pages import MAIN_HEADING, command_examples, group_options
+
+_FLAG_COLUMN_WIDTH = 16
+"""Longer flags get a line of their own, which leaves more room for all descriptions."""
+
 _NON_BREAKING_HYPHEN = "\N{NON-BREAKING HYPHEN}"
 _NON_BREAKING_SPACE = "\N{NO-BREAK SPACE}"
 
@@ -31,8 +36,36 @@ class HelpContext(click.Context):
     formatter_class: type[click.HelpFormatter] = _CopySafeFormatter
 
 
+class GroupedCommand(click.Command):
+    """A command whose help shows the everyday flags, then examples, and then the other flags under headings."""
+
+    context_class: type[click.Context] = HelpContext
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        assert self.name is not None, "the decorator names every command"
+        groups = group_options(self.name, self.get_params(ctx))
+        _write_options(MAIN_HEADING, groups.pop(MAIN_HEADING), ctx, formatter)
+        examples = command_examples(self.name)
+        if examples:
+            with formatter.section("Examples"):
+                formatter.write_dl([(example, "") for example in examples])
+        for heading, options in groups.items():
+            _write_options(heading, options, ctx, formatter)
+
+
+def _write_options(
+    heading: str, options: Iterable[click.Option], ctx: click.Context, formatter: click.HelpFormatter
+) -> None:
+    records = filter(None, (option.get_help_record(ctx) for option in options))
+    rows = [(flags.ljust(_FLAG_COLUMN_WIDTH), text) for flags, text in records]
+    if rows:
+        with formatter.section(heading):
+            formatter.write_dl(rows, col_max=_FLAG_COLUMN_WIDTH)
+
+
 def _protect(text: str) -> str:
     text = re.sub(r"`[^`]*`", lambda match: _NON_BREAKING_SPACE.join(match[0].split()), text)
+    text = text.replace("[default: ", f"[default:{_NON_BREAKING_SPACE}")
     return text.replace("-", _NON_BREAKING_HYPHEN)
 
 

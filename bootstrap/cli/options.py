@@ -84,31 +84,34 @@ def spec_options(
     return combine(
         _option(
             "--nodes", field="nodes", metavar="N",
-            help="Total number of primaries and replicas, excluding Sentinels.  [default: 6 for a"
-            " cluster]",
+            help="Total primaries and replicas.  [default: 6 for a cluster]",
         ),
         _option("--primaries", field="primaries", metavar="N", help="Number of primaries, instead of --nodes."),
         _option(
             "--replicas", field="replicas", metavar="R",
-            help="Number of replicas per primary.  [default: 1 if --nodes is 6+ or --primaries is 3+, otherwise 0; 2"
+            help="Replicas per primary.  [default: 1 if --nodes is 6+ or --primaries is 3+, otherwise 0; 2"
             " with Sentinels]",
         ),
         mode_option,
         _option(*name_flags, "name", field="name", metavar="NAME", help=f"Name of the new cluster.  [default: {name}]"),
         _option(
+            "--image", field="image", metavar="IMAGE",
+            help=f"Server version in containers, such as valkey/valkey:8.1 or redis:8.  [default: {DEFAULT_IMAGE}]",
+        ),
+        _option(
+            "--server", field="server", metavar="PATH",
+            help="Binary, and so version, for local processes.  [default: an installed valkey-server or redis-server]",
+        ),
+        runtime_option,
+        _option(
             "--base-port", "--port", "base_port", field="base_port", metavar="PORT|auto",
-            help="Port of the first node. The other nodes use consecutive ports. Fails if any of them is in use."
-            f" `auto` picks random free ports.  [default: {base_port}]",
+            help="First of the nodes' consecutive ports, which must be free. `auto` picks random ones."
+            f"  [default: {base_port}]",
         ),
         _option(
             "--zones", field="zones", metavar="A,B,C",
             help="Simulated availability zones, assigned round-robin. Replicas go in a different zone from their"
             " primary if possible.",
-        ),
-        runtime_option,
-        _option(
-            "--image", field="image", metavar="IMAGE",
-            help=f"Container image.  [default: {DEFAULT_IMAGE}]",
         ),
         _option(
             "--pull", field="pull", metavar="missing|always|never", help="When to pull the image.  [default: missing]"
@@ -174,10 +177,6 @@ def spec_options(
             "CA certificates that nodes and clients trust", "certificate for all nodes", "private key for --tls-cert"
         ),
         _option("--memory", field="memory", metavar="SIZE", help="Memory limit per container, such as 256m."),
-        _option(
-            "--server", field="server", metavar="PATH",
-            help="Server binary for local processes.  [default: an installed valkey-server or redis-server]",
-        ),
         click.option(
             "--module", "modules", multiple=True, type=_CommaList(), envvar=env_var("module"), metavar="PATH",
             help="Path to a module that every node loads. For containers, this is a path inside the image. Quote the"
@@ -217,9 +216,8 @@ def mode_option(function: F) -> F:
     return _option(
         "--mode",
         field="mode",
-        metavar="cluster|standalone|sentinel",
-        help="A sharded cluster, one primary with optional replicas (standalone), or a primary monitored by Sentinels"
-        " (sentinel).  [default: cluster]",
+        metavar="MODE",
+        help="`cluster` (sharded), `standalone` (one primary) or `sentinel` (one with Sentinels).  [default: cluster]",
     )(function)
 
 
@@ -228,7 +226,7 @@ def sentinel_options(function: F) -> F:
     return combine(
         _option(
             "--sentinels", field="sentinels", metavar="N",
-            help=f"Number of Sentinels.  [default: {DEFAULT_SENTINELS}]",
+            help=f"Number of Sentinels, in addition to --nodes.  [default: {DEFAULT_SENTINELS}]",
         ),
         _option(
             "--quorum", field="quorum", metavar="N",
@@ -276,9 +274,9 @@ def runtime_option(function: F) -> F:
     return _option(
         "--runtime",
         field="runtime",
-        metavar="auto|docker|process",
-        help="Run the servers in containers (docker) or as local processes (process). `auto` uses containers if a"
-        " Docker Engine is available.  [default: auto]",
+        metavar="NAME",
+        help="`docker` for containers, `process` for local processes, or `auto` for Docker if available."
+        "  [default: auto]",
     )(function)
 
 

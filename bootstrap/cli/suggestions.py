@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from itertools import pairwise, takewhile
 
 import click
 
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.options import CLUSTER_FLAGS
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, is_address
@@ -40,11 +42,12 @@ _CLIENT_FLAG_HINTS: Mapping[str, str] = {
     "-p": "pass the address as -c HOST:PORT, or omit it",
     "-u": "pass the URL without a flag",
     "-a": "omit it if this tool created the cluster; otherwise use --password-file FILE",
-    "--scan": "use `valkey-bootstrap cli KEYS '*'`",
 }
+_SCAN_FLAGS_WITH_VALUE = ("--pattern", "--count")
+_VERSION_FLAGS = ("--version", "--valkey-version", "--redis-version", "--server-version")
 
 
-class ClientCommand(click.Command):
+class ClientCommand(GroupedCommand):
     """A command that replaces valkey-cli in scripts. There, ``-h HOST`` must not print the help and exit with 0."""
 
     def get_help(self, ctx: click.Context) -> str:
@@ -64,26 +67,79 @@ def explain_click_error(error: click.ClickException, argv: Sequence[str], comman
         if error.option_name == "--password":
             hint = f"set {PASSWORD_VARIABLE}, or use --password-file FILE or, for a new cluster, --generate-password"
             return UsageError("there is no --password flag, because other users can see command lines", hint=hint)
-        if argv[0] == "cli" and error.option_name in _CLIENT_FLAG_HINTS:
-            return UsageError(f"`cli` has no {error.option_name} flag", hint=_CLIENT_FLAG_HINTS[error.option_name])
-        suggestion = _command_for_flag(argv, error.option_name)
-        if suggestion:
-            return UsageError(f"`{argv[0]}` has no {error.option_name} flag", hint=f"use {suggestion}")
+        if error.ctx is not None:
+            command = error.ctx.command.name
+            hint = _unknown_flag_hint(command, error.option_name, argv)
+            if hint:
+                return UsageError(f"`{command}` has no {error.option_name} flag", hint=hint)
     context = getattr(error, "ctx", None)
     hint = f"see `{context.command_path} --help`" if context is not None else ""
     return UsageError(error.format_message().rstrip("."), hint=hint)
 
 
-def _command_for_flag(argv: Sequence[str], flag: str) -> str:
-    """Return the command that makes a change wrongly requested from `start`, `restart` or `set`, or ""."""
-    if argv[0] not in ("start", "restart", "set"):
-        return ""
+def flag_value(args: Sequence[str], flag: str) -> str | None:
+    """Return the first value of a flag, written as ``--flag=VALUE`` or ``--flag VALUE``."""
+    for arg, next_arg in pairwise([*args, ""]):
+        name, equals_sign, value = arg.partition("=")
+        if name == flag:
+            return value if equals_sign else next_arg
+    return None
+
+
+def _unknown_flag_hint(command: str | None, flag: str, argv: Sequence[str]) -> str:
+    """Return the right way to do what a guessed flag asks for, or ""."""
+    if command == "cli" and flag in ("--scan", "--pattern"):
+        return _scan_hint(argv)
+    if command == "cli":
+        return _CLIENT_FLAG_HINTS.get(flag, "")
+    if command in ("start", "restart", "set"):
+        return _other_command_hint(flag, argv)
+    return _creation_flag_hint(command, flag, flag_value(argv, flag) or "")
+
+
+def _other_command_hint(flag: str, argv: Sequence[str]) -> str:
+    """Name the command that makes a change wrongly requested from `start`, `restart` or `set`."""
     if flag in ("--image", "--server"):
-        return format_command_hint("upgrade", *argv[1:])
+        return f"use {format_command_hint('upgrade', *argv[1:])}"
     if flag in ("--set", "--password-file", "--acl-file", "--keep-users"):
         args = [arg.removeprefix("--set=") for arg in argv[1:] if arg != "--set"]
-        return format_command_hint("set", *args)
+        return f"use {format_command_hint('set', *args)}"
     return ""
+
+
+def _creation_flag_hint(command: str | None, flag: str, value: str) -> str:
+    if flag in _VERSION_FLAGS and command in ("create", "run", "upgrade"):
+        image = _image_for_version(flag, value)
+        return f"choose the server version with `--image {image}`, or for local processes with `--server PATH`"
+    if flag in _VERSION_FLAGS and command == "serve":
+        return "choose the server version with `--server PATH`"
+    if flag == "--shards" and command in ("create", "run", "serve", "scale", "export"):
+        return f"each shard has one primary: use `--primaries {value if value.isdecimal() else 'N'}`"
+    if flag == "--network" and command in ("create", "run"):
+        return (
+            "each cluster gets its own Docker network, NAME-net; attach your container with"
+            " `docker run --network NAME-net` or `docker network connect NAME-net CONTAINER`"
+        )
+    if flag == "--if-not-exists" and command in ("create", "run", "serve"):
+        return "omit it: an existing cluster with the same name is reused, with its data"
+    return ""
+
+
+def _image_for_version(flag: str, version: str) -> str:
+    repository = "redis" if flag == "--redis-version" else "valkey/valkey"
+    is_version = re.fullmatch(r"\d[\w.-]*", version)
+    return f"{repository}:{version if is_version else 'VERSION'}"
+
+
+def _scan_hint(argv: Sequence[str]) -> str:
+    """Translate ``--scan --pattern``. The cluster and the pattern must stay, since the keys are often piped to DEL."""
+    pattern = flag_value(argv, "--pattern")
+    args = [
+        arg
+        for previous, arg in pairwise(["", *argv])
+        if previous not in _SCAN_FLAGS_WITH_VALUE and arg.partition("=")[0] not in ("--scan", *_SCAN_FLAGS_WITH_VALUE)
+    ]
+    return f"use {format_command_hint(*args, 'KEYS', '*' if pattern is None else pattern)}"
 
 
 def misplaced_command_error(argv: Sequence[str], commands: Collection[str]) -> UsageError | None:

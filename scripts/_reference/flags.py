@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import click
 
 from valkey_bootstrap.cli.app import cli
+from valkey_bootstrap.cli.help_pages import MAIN_HEADING, command_examples, group_options
 
 INTRODUCTION = """\
 # Commands and flags
@@ -22,13 +23,6 @@ See also [CLUSTER and NODE](cli.md#clusters-and-nodes), and [Configuration](conf
 
 SHARED = {
     # Heading -> a command, and those of its flags that other commands have, too.
-    "Cluster creation flags": (
-        "create",
-        """--nodes --replicas --cluster --base-port --zones --runtime --image --pull --announce --announce-host
-        --audience --no-publish --expose --bind --insecure --ephemeral --password-file --generate-password --user
-        --acl-file --tls --tls-ca --tls-cert --tls-key --tls-key-password-file --memory --server --module --set
-        --extra-replica-of --min-primaries --state-root --config""",
-    ),
     "Cluster selection flags": ("status", "--cluster --config --runtime --state-root"),
     "Authentication flags": (
         "status",
@@ -37,6 +31,9 @@ SHARED = {
     "Topology change flags": ("rebalance", "--dry-run --timeout --slots-at-once"),
     "Output flags": ("status", "--output --json --quiet --progress --color --verbose"),
 }
+
+MAX_TABLE_ROWS = 20
+"""A command with more flags of its own gets the headings of its help."""
 
 Rows = dict[str, str]
 """The longest name of a flag -> its row in a table."""
@@ -47,39 +44,63 @@ def page() -> str:
     context = click.Context(cli)
     commands = {name: cmd for name in cli.list_commands(context) if (cmd := cli.get_command(context, name))}
     shared = {
-        heading: {flag: row for flag, row in _rows(commands[name]).items() if flag in flags.split()}
+        heading: {flag: row for flag, row in _rows(commands[name].params).items() if flag in flags.split()}
         for heading, (name, flags) in SHARED.items()
     }
+    linked = {_link(heading.lower()): rows for heading, rows in shared.items()}
+    creation = {"[flags of `create`](#create)": _rows(commands["create"].params)}
     parts = [INTRODUCTION, ", ".join(map(_link, commands)) + "\n"]
     for name, command in commands.items():
-        parts += _section(name, command, shared)
+        parts += _description(name, command)
+        if name == "create":
+            parts += _flags(name, command, {})
+        else:
+            parts += _flags(name, command, creation if name in ("run", "serve") else linked)
     for heading, rows in shared.items():
         parts += [f"## {heading}\n", _table(rows)]
     return "\n".join(parts)
 
 
-def _section(name: str, command: click.Command, shared: Mapping[str, Rows]) -> Iterator[str]:
-    """Describe a command. Flags that it shares with others are only linked."""
-    rows = _rows(command)
+def _description(name: str, command: click.Command) -> Iterator[str]:
+    # click caches a command's help option, whose names come from the context.
+    usage = " ".join(command.collect_usage_pieces(click.Context(command, **cli.context_settings)))
+    yield f"## {name}\n\n`valkey-bootstrap {name} {usage}`\n\n{inspect.cleandoc(command.help or '')}\n"
+    examples = command_examples(name)
+    if examples:
+        yield "\n".join(["```sh", *examples, "```\n"])
+
+
+def _flags(name: str, command: click.Command, shared: Mapping[str, Rows]) -> Iterator[str]:
+    """List a command's flags. Those in `shared`, whose keys are links, are only linked."""
+    rows = _rows(command.params)
     own, links = dict(rows), []
-    for heading, group in shared.items():
+    for link, group in shared.items():
         same = [flag for flag, row in group.items() if rows.get(flag) == row]
         if len(same) > len(group) / 2:
             own = {flag: row for flag, row in own.items() if flag not in same}
             missing = ", ".join(f"`{flag}`" for flag in group if flag not in rows)
-            links.append(_link(heading.lower()) + (f" (except {missing})" if missing else ""))
-    # click caches a command's help option, whose names come from the context.
-    usage = " ".join(command.collect_usage_pieces(click.Context(command, **cli.context_settings)))
-    yield f"## {name}\n\n`valkey-bootstrap {name} {usage}`\n\n{inspect.cleandoc(command.help or '')}\n"
-    if own:
+            links.append(link + (f" (except {missing})" if missing else ""))
+    if len(own) > MAX_TABLE_ROWS:
+        yield from _grouped_tables(name, command, own)
+    elif own:
         yield _table(own)
     if links:
         yield f"It {'also ' if own else ''}takes the {', '.join(links)}.\n"
 
 
-def _rows(command: click.Command) -> Rows:
-    options = (param for param in command.params if isinstance(param, click.Option) and not param.hidden)
-    return {max(option.opts, key=len): _row(option, click.Context(command)) for option in options}
+def _grouped_tables(name: str, command: click.Command, own: Rows) -> Iterator[str]:
+    for heading, options in group_options(name, command.params).items():
+        rows = {flag: row for flag, row in _rows(options).items() if flag in own}
+        if not rows:
+            continue
+        if heading != MAIN_HEADING:
+            yield f"### {heading}\n"
+        yield _table(rows)
+
+
+def _rows(params: Iterable[click.Parameter]) -> Rows:
+    options = (param for param in params if isinstance(param, click.Option) and not param.hidden)
+    return {max(option.opts, key=len): _row(option, click.Context(cli)) for option in options}
 
 
 def _row(option: click.Option, context: click.Context) -> str:

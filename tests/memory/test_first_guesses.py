@@ -141,3 +141,26 @@ def test_master_name_is_the_primary_name(command):
 def test_the_host_flag_of_valkey_cli_is_not_a_request_for_help(command, start):
     assert "-c HOST:PORT" in command.fails(2, *start.split(), "-h", "127.0.0.1", "-p", 7000, "SET", "a", 1)
     assert command.ok(*start.split(), "-h").startswith("Usage:")
+
+
+@pytest.mark.parametrize(
+    ("guess", "hint"),
+    [
+        ("--version 8.1", "`--image valkey/valkey:8.1`, or for local processes with `--server PATH`"),
+        ("create --version=8.1", "`--image valkey/valkey:8.1`"),
+        ("--valkey-version --dry-run", "`--image valkey/valkey:VERSION`"),
+        ("run --redis-version 7.2 -- pytest", "`--image redis:7.2`"),
+        ("upgrade --version 9", "`--image valkey/valkey:9`"),
+        ("serve --version 8", "version with `--server PATH`"),
+        ("--shards 4", "`--primaries 4`"),
+        ("scale --shards", "`--primaries N`"),
+        ("--network app", "`docker network connect NAME-net CONTAINER`"),
+        ("create shop --if-not-exists", "omit it"),
+        ("cli --scan", "`valkey-bootstrap cli KEYS '*'`"),
+        ("cli --scan --pattern user:* --count 9", "`valkey-bootstrap cli KEYS 'user:*'`"),
+        ("cli -c shop --pattern=user:* --scan --db 1", "`valkey-bootstrap cli -c shop --db 1 KEYS 'user:*'`"),
+        ("cli --scan --pattern=", "`valkey-bootstrap cli KEYS ''`"),
+    ],
+)
+def test_a_guessed_flag_leads_to_the_right_way(command, guess, hint):
+    assert hint in command.fails(2, *guess.split()).partition("hint: ")[2]

@@ -11,6 +11,7 @@ import click
 from click.shell_completion import get_completion_class
 
 from valkey_bootstrap.cli.context import PROGRAM, print_verbatim
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
@@ -18,7 +19,7 @@ from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 SHELLS = ("bash", "zsh", "fish")
 
 
-@click.command(short_help="Install shell completion for commands, flags and names.")
+@click.command(cls=GroupedCommand, short_help="Install shell completion for commands, flags and names.")
 @click.argument("shell", type=click.Choice(SHELLS), required=False)
 @click.option("--print", "only_print", is_flag=True, help="Print the completion script without installing it.")
 @click.pass_context

@@ -12,6 +12,7 @@ import click
 
 from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.context import ClusterCliContext
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.config.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import UsageError
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 _TIMEOUT_OPTION = options.timeout_option("Give up if a server has not rejoined after this many seconds.")
 
 
-@click.command("set", short_help="Permanently change server settings, ACL users or the password.")
+@click.command("set", cls=GroupedCommand, short_help="Permanently change server settings, ACL users or the password.")
 @options.cluster_argument("[CLUSTER] [KEY=VALUE]...")
 @click.option("--unset", multiple=True, metavar="KEY", help="Reset this setting to its default. Repeatable.")
 @click.option(
@@ -247,7 +248,7 @@ def _setting_rows(settings: Settings) -> Iterator[Sequence[str]]:
         yield key, escape_control_chars(value) or '""', f"set manually on {listing(names, limit=2)}; lost on restart"
 
 
-@click.command(short_help="Perform a rolling upgrade to another server version.")
+@click.command(cls=GroupedCommand, short_help="Perform a rolling upgrade to another server version.")
 @options.cluster_argument()
 @click.option("--image", "new_image", metavar="IMAGE", help="New image, for a cluster in containers.")
 @click.option("--server", "new_server", metavar="PATH", help="New server binary, for local processes.")

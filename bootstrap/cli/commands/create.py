@@ -18,6 +18,7 @@ from valkey_bootstrap.cli.context import (
 )
 from valkey_bootstrap.cli.create_output import observe_creation, show_created
 from valkey_bootstrap.cli.dry_run import show_plan
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.signals import RERUN_HINT
 from valkey_bootstrap.cli.suggestions import misplaced_command_error
@@ -28,15 +29,11 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.lifecycle.create_preview import CreateRequest
 
 
-@click.command(short_help="Create a cluster.")
+@click.command(cls=GroupedCommand, short_help="Create a cluster.")
 @click.argument("words", nargs=-1, metavar="[NAME]")
+@click.option("--dry-run", is_flag=True, help="Only print and check the plan. -v adds the commands.")
 @options.spec_options(*options.CLUSTER_FLAGS)
 @options.timeout_option()
-@click.option(
-    "--dry-run",
-    is_flag=True,
-    help="Only print the plan, and check its assumptions. -v adds the configuration and the commands.",
-)
 @click.option(
     "--survey", is_flag=True,
     help="With --dry-run: inspect this machine instead of assuming that Docker and all ports are available.",
@@ -46,7 +43,7 @@ if TYPE_CHECKING:
 def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: Any) -> None:
     """Create a cluster and wait until all nodes are ready.
 
-    If a cluster with this name already exists, it is started or completed as needed, then verified.
+    An existing one is started or completed as needed, then verified.
     """
     flags["name"] = pop_name(flags)
     ctx = CliContext(flags)
@@ -82,7 +79,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     show_created(ctx.run(work, abort_hint=RERUN_HINT), ctx.output)
 
 
-@click.command(short_help="Form a cluster from servers that are already running.")
+@click.command(cls=GroupedCommand, short_help="Form a cluster from servers that are already running.")
 @click.argument("servers", nargs=-1, metavar="[HOST:PORT[@MACHINE[/ZONE]]]...")
 @click.option(
     "--replicas",
@@ -128,7 +125,7 @@ def form(
     show_created(ctx.run(work, abort_hint=RERUN_HINT), ctx.output)
 
 
-@click.command(short_help="Announce published ports to clients.")
+@click.command(cls=GroupedCommand, short_help="Announce published ports to clients.")
 @click.argument("ports", nargs=-1, required=True, type=click.IntRange(1, 65535), metavar="PORT...")
 @options.cluster_option
 @click.option(

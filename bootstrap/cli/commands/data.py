@@ -11,13 +11,14 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import ClusterCliContext, is_existing_cluster, raw_args
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint
 from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.urls import refuse_database
 
 
-@click.command(short_help="Save a backup of a cluster's data to a directory.")
+@click.command(cls=GroupedCommand, short_help="Save a backup of a cluster's data to a directory.")
 @click.argument("words", nargs=-1, type=click.Path(readable=False), metavar="[CLUSTER] DIR")
 @options.cluster_option
 @click.option("--same-moment", is_flag=True, help="Pause writes on all primaries until every snapshot has begun.")
@@ -57,7 +58,7 @@ def _pop_directory(flags: dict[str, Any]) -> str:
     return str(directory)
 
 
-@click.command(short_help="Load seed data or restore a backup into a running cluster.")
+@click.command(cls=GroupedCommand, short_help="Load seed data or restore a backup into a running cluster.")
 @click.argument("sources", nargs=-1, required=True, type=click.Path(readable=False), metavar="[CLUSTER] SOURCE...")
 @options.cluster_option
 @click.option("--replace", is_flag=True, help="Overwrite existing keys and function libraries.")

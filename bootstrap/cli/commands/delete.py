@@ -10,6 +10,7 @@ import click
 
 from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.context import CliContext, pop_clusters, pop_location, raw_args, with_project
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import print_error
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import BootstrapError, UsageError
@@ -23,7 +24,7 @@ from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import Record
 
 
-@click.command(short_help="Delete a cluster and its data.")
+@click.command(cls=GroupedCommand, short_help="Delete a cluster and its data.")
 @options.cluster_argument("[CLUSTER]...")
 @click.option("--all", "all_", is_flag=True, help="Delete all clusters that this tool created.")
 @click.option("--orphans", is_flag=True, help="Delete clusters left behind by a killed `run` or application.")

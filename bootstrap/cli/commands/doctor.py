@@ -11,6 +11,7 @@ import click
 
 from valkey_bootstrap.cli import options, render, style
 from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, ClusterCliContext, Exit
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.advice.doctor import Diagnosis
 
 
-@click.command(short_help="Diagnose problems with a cluster.")
+@click.command(cls=GroupedCommand, short_help="Diagnose problems with a cluster.")
 @options.cluster_argument("[CLUSTER | HOST:PORT...]")
 @click.option("--quick", is_flag=True, help="Only query each node's view of the cluster. Skip connectivity tests.")
 @click.option(

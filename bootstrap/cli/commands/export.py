@@ -11,6 +11,7 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import CliContext, ClusterCliContext, pop_clusters, reject_multiple_clusters
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable, UsageError
@@ -40,8 +41,15 @@ _COMMON_PARAMS = (
 )  # fmt: skip
 
 
-@click.command(short_help="Print a client snippet, Compose file or Kubernetes manifests.")
+@click.command(cls=GroupedCommand, short_help="Print a client snippet, Compose file or Kubernetes manifests.")
 @options.cluster_argument()
+@click.option(
+    "--format",
+    "kind",
+    type=click.Choice(("program", *FORMAT_PARAMS)),
+    default="program",
+    help="A client snippet (program), or a Compose file or Kubernetes manifests for a new cluster.  [default: program]",
+)
 @click.option(
     "--client",
     type=click.Choice(CLIENTS),
@@ -57,77 +65,63 @@ _COMMON_PARAMS = (
     "  [default: host]",
 )
 @click.option(
-    "--format",
-    "kind",
-    type=click.Choice(("program", *FORMAT_PARAMS)),
-    default="program",
-    help="A client snippet (program), or a Compose file or Kubernetes manifests for a new cluster.  [default: program]",
-)
-@click.option(
     "--no-files",
     is_flag=True,
     envvar=options.env_var("no_files"),
     help="For a snippet that cannot access this machine's files. It reads the password from VALKEY_PASSWORD, and"
     " the TLS paths from VALKEY_CA_FILE, VALKEY_CERT_FILE and VALKEY_KEY_FILE.",
 )
-@click.option("--per-node", is_flag=True, default=None, help="Compose: give each node its own container.")
-@click.option("--nodes", metavar="N", help="Compose, Kubernetes: number of nodes.  [default: 6 for a cluster]")
-@click.option("--primaries", metavar="N", help="Compose, Kubernetes: number of primaries, instead of --nodes.")
-@click.option("--replicas", metavar="R", help="Compose, Kubernetes: replicas per primary.  [default: as in `create`]")
+@click.option("--per-node", is_flag=True, default=None, help="Give each node its own container.")
+@click.option("--nodes", metavar="N", help="Number of nodes.  [default: 6 for a cluster]")
+@click.option("--primaries", metavar="N", help="Number of primaries, instead of --nodes.")
+@click.option("--replicas", metavar="R", help="Replicas per primary.  [default: as in `create`]")
 @click.option(
     "--base-port",
     "--port",
     "base_port",
     metavar="PORT",
-    help="Compose: port of the first node.  [default: 6379]",
+    help="Port of the first node.  [default: 6379]",
 )
-@click.option("--mode", metavar="cluster|standalone|sentinel", help="Compose: as in `create`.  [default: cluster]")
-@click.option("--sentinels", metavar="N", help=f"Compose: number of Sentinels.  [default: {DEFAULT_SENTINELS}]")
-@click.option("--quorum", metavar="N", help="Compose: Sentinel quorum.  [default: a majority]")
+@click.option("--mode", metavar="cluster|standalone|sentinel", help="As in `create`.  [default: cluster]")
+@click.option("--sentinels", metavar="N", help=f"Number of Sentinels.  [default: {DEFAULT_SENTINELS}]")
+@click.option("--quorum", metavar="N", help="Sentinel quorum.  [default: a majority]")
 @click.option(
     "--sentinel-port", metavar="PORT",
-    help=f"Compose: port of the first Sentinel.  [default: {DEFAULT_SENTINEL_PORT}]",
+    help=f"Port of the first Sentinel.  [default: {DEFAULT_SENTINEL_PORT}]",
 )  # fmt: skip
 @click.option(
     "--primary-name", "--master-name", metavar="NAME",
-    help=f"Compose: name under which the Sentinels monitor the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
+    help=f"Name under which the Sentinels monitor the primary.  [default: {DEFAULT_PRIMARY_NAME}]",
 )  # fmt: skip
 @click.option(
     "--sentinel-set", "sentinel_settings", multiple=True, metavar="KEY=VALUE",
-    help="Compose: a Sentinel setting. Repeatable.",
+    help="A Sentinel setting. Repeatable.",
 )  # fmt: skip
 @click.option(
     "--sentinel-auth", is_flag=True, default=None,
-    help="Compose: servers and Sentinels require the password that Compose reads from VALKEY_PASSWORD.",
+    help="Servers and Sentinels require the password that Compose reads from VALKEY_PASSWORD.",
 )  # fmt: skip
-@click.option("--image", metavar="IMAGE", help=f"Kubernetes: server image.  [default: {DEFAULT_IMAGE}]")
-@click.option("--memory", metavar="SIZE", help="Kubernetes: memory per server, such as 256m.")
-@click.option(
-    "--set", "settings", multiple=True, metavar="KEY=VALUE", help="Compose, Kubernetes: a server setting. Repeatable."
-)
-@click.option("--module", "modules", multiple=True, metavar="PATH", help="Kubernetes: a module to load. Repeatable.")
-@click.option("--storage", metavar="SIZE", help="Kubernetes: size of each persistent volume.  [default: 1Gi]")
-@click.option("--storage-class", metavar="NAME", help="Kubernetes: storage class, if not the default.")
+@click.option("--image", metavar="IMAGE", help=f"Server image.  [default: {DEFAULT_IMAGE}]")
+@click.option("--memory", metavar="SIZE", help="Memory per server, such as 256m.")
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="A server setting. Repeatable.")
+@click.option("--module", "modules", multiple=True, metavar="PATH", help="A module to load. Repeatable.")
+@click.option("--storage", metavar="SIZE", help="Size of each persistent volume.  [default: 1Gi]")
+@click.option("--storage-class", metavar="NAME", help="Storage class, if not the default.")
 @click.option(
     "--single-machine", is_flag=True, default=None,
-    help="Kubernetes: let the nodes of a shard share a machine, as required on kind and minikube.",
+    help="Let the nodes of a shard share a machine, as required on kind and minikube.",
 )  # fmt: skip
-@click.option(
-    "--openshift", is_flag=True, default=None, help="Kubernetes: omit user IDs, since OpenShift assigns its own."
-)
-@click.option("--insecure", is_flag=True, default=None, help="Kubernetes: disable authentication.")
-@click.option("--tool-image", metavar="IMAGE", help=f"Kubernetes: image of this tool.  [default: {TOOL_IMAGE}]")
+@click.option("--openshift", is_flag=True, default=None, help="Omit user IDs, since OpenShift assigns its own.")
+@click.option("--insecure", is_flag=True, default=None, help="Disable authentication.")
+@click.option("--tool-image", metavar="IMAGE", help=f"Image of this tool.  [default: {TOOL_IMAGE}]")
 @options.auth_options
 @options.location_options
 @options.output_options("text", "json", quiet="Print only the snippet or file.")
 def export(client: Client, audience: Audience, kind: str, no_files: bool, **flags: Any) -> None:
     """Print a code snippet that connects to the cluster with a client library, then writes and reads a key.
 
-    The snippet contains the addresses and the username, but reads the password from the password file.
-
-    In Sentinel mode, it asks the Sentinels for the primary. In standalone mode, it connects to the current primary.
-
-    If you specify the cluster by name, it does not have to be running. With HOST:PORT, it does.
+    The snippet reads the password from its file, and asks any Sentinels for the primary. In standalone mode, it
+    connects to the current primary. The cluster must be running only if you pass HOST:PORT.
 
     With `--format compose` or `--format kubernetes`, print a Compose file or Kubernetes manifests for a new cluster
     named CLUSTER. The output starts with usage instructions. On Kubernetes, --tls reads the certificates from a Secret.

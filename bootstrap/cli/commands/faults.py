@@ -9,6 +9,7 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import ClusterCliContext, pop_optional_nodes
+from valkey_bootstrap.cli.help_format import GroupedCommand
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
@@ -53,7 +54,7 @@ def _make_fault_command(
     )
     no_wait_help = "Do not wait for a failover, and proceed even if no replica can take over."
 
-    @click.command(name, short_help=summary, help="\n\n".join(filter(None, paragraphs)))
+    @click.command(name, cls=GroupedCommand, short_help=summary, help="\n\n".join(filter(None, paragraphs)))
     @target
     @click.option("--no-wait", is_flag=True, hidden=not waits, help=no_wait_help)
     @options.cluster_option
@@ -97,7 +98,7 @@ hold_slot = _make_fault_command(
 )
 
 
-@click.command(short_help="Undo all injected faults and wait for the cluster to recover.")
+@click.command(cls=GroupedCommand, short_help="Undo all injected faults and wait for the cluster to recover.")
 @options.cluster_argument()
 @options.timeout_option()
 @options.location_options

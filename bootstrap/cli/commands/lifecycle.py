@@ -8,6 +8,7 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import ClusterCliContext, pop_optional_nodes
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import missing_node_error
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import Status
 
 
-@click.command(short_help="Stop a cluster and keep its data.")
+@click.command(cls=GroupedCommand, short_help="Stop a cluster and keep its data.")
 @options.cluster_argument()
 @options.node_option("Stop only this node. Repeatable.")
 @options.location_options
@@ -38,7 +39,7 @@ def stop(nodes: tuple[str, ...], **flags: Any) -> None:
     ctx.show(document, messages=[f"{summary}. Start again: `valkey-bootstrap start {name}`"])
 
 
-@click.command(short_help="Start a stopped cluster.")
+@click.command(cls=GroupedCommand, short_help="Start a stopped cluster.")
 @options.cluster_argument()
 @options.node_option("Start only this node. Repeatable.")
 @options.timeout_option()
@@ -54,7 +55,7 @@ def start(nodes: tuple[str, ...], timeout: float, **flags: Any) -> None:
     ctx.show_status(status)
 
 
-@click.command(short_help="Perform a rolling restart of a cluster.")
+@click.command(cls=GroupedCommand, short_help="Perform a rolling restart of a cluster.")
 @options.cluster_argument()
 @options.node_option("Restart only this node. Repeatable.")
 @click.option("--dry-run", is_flag=True, help="Only print the order in which the nodes would restart.")
@@ -85,7 +86,7 @@ def restart(nodes: tuple[str, ...], dry_run: bool, timeout: float, **flags: Any)
     ctx.show_status(ctx.run_disruptive(work))
 
 
-@click.command(short_help="Promote a replica with a manual failover.")
+@click.command(cls=GroupedCommand, short_help="Promote a replica with a manual failover.")
 @options.node_arguments("[CLUSTER] [NODE]")
 @options.cluster_option
 @options.auth_options

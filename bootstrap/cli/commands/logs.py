@@ -11,6 +11,7 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import ClusterCliContext, pop_optional_nodes
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import UsageError
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.runtimes.base import Runtime
 
 
-@click.command(short_help="Print node logs.")
+@click.command(cls=GroupedCommand, short_help="Print node logs.")
 @options.node_arguments("[CLUSTER] [NODE]...")
 @options.cluster_option
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new lines until Ctrl-C.")

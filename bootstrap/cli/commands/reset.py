@@ -9,6 +9,7 @@ import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import ClusterCliContext, is_from_command_line, raw_args
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import with_option
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.deployment import Deployment
 
 
-@click.command(short_help="Delete all keys and reload the cluster's seed data.")
+@click.command(cls=GroupedCommand, short_help="Delete all keys and reload the cluster's seed data.")
 @options.cluster_argument(
     "CLUSTER", "Name of the cluster. Required, except with --config or for a cluster that `run` created."
 )

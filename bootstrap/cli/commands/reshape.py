@@ -10,6 +10,7 @@ import click
 
 from valkey_bootstrap.cli import options, render, style
 from valkey_bootstrap.cli.context import ClusterCliContext, raw_args, reject_positional_count
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import RERUN_HINT, Interrupted
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import UsageError
@@ -50,7 +51,7 @@ def _reshape_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
     )
 
 
-@click.command("add-node", short_help="Add nodes to a cluster.")
+@click.command("add-node", cls=GroupedCommand, short_help="Add nodes to a cluster.")
 @click.argument("new", nargs=-1, metavar="[HOST:PORT[@MACHINE[/ZONE]]]...")
 @click.option("--node", "flagged", multiple=True, metavar="HOST:PORT", help="Alternative to the HOST:PORT argument.")
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Number of servers to start.  [default: 1]")
@@ -93,7 +94,7 @@ def add_node(new: tuple[str, ...], count: int | None, primary: bool, replica_of:
     )
 
 
-@click.command("remove-node", short_help="Remove nodes from a cluster.")
+@click.command("remove-node", cls=GroupedCommand, short_help="Remove nodes from a cluster.")
 @options.node_arguments("NODE...")
 @click.option("--fewer-replicas", is_flag=True, help="Allow a primary to end up with fewer replicas than planned.")
 @click.option("--lose-data", is_flag=True, help="Remove an unreachable node even if its keys are lost with it.")
@@ -116,7 +117,7 @@ def remove_node(fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
     _change_topology(remove, flags, *nodes)
 
 
-@click.command(short_help="Distribute slots evenly across the primaries.")
+@click.command(cls=GroupedCommand, short_help="Distribute slots evenly across the primaries.")
 @click.option(
     "--weight", "weights", multiple=True, metavar="NODE=N",
     help="Give this primary N times the normal share of slots. 0 drains it. Repeatable.",
@@ -139,7 +140,7 @@ def rebalance(weights: tuple[str, ...], threshold: float, **flags: Any) -> None:
     )
 
 
-@click.command(short_help="Move slots to other primaries.")
+@click.command(cls=GroupedCommand, short_help="Move slots to other primaries.")
 @click.option(
     "--to",
     "targets",
@@ -179,7 +180,7 @@ def reshard(
     _change_topology(move, flags, *targets, *sources, resume_hint=resume_hint)
 
 
-@click.command(short_help="Change the number of nodes in a cluster.")
+@click.command(cls=GroupedCommand, short_help="Change the number of nodes in a cluster.")
 @click.option(
     "--nodes",
     type=click.IntRange(min=1),

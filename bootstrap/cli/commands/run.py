@@ -19,6 +19,7 @@ import click
 from valkey_bootstrap import platforms
 from valkey_bootstrap.cli import create_output, options, signals
 from valkey_bootstrap.cli.context import CliContext, Exit
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.exports.environment import OPTIONAL_VARIABLES
@@ -51,15 +52,16 @@ class CommandNotFound(UsageError):
 
 @click.command(
     "run",
+    cls=GroupedCommand,
     short_help="Run a command with a temporary cluster.",
     # Flags before the command name belong to this tool; flags after it belong to the command.
     context_settings={"allow_interspersed_args": False},
 )
-@options.spec_options(*options.CLUSTER_FLAGS, name="a random name", base_port="auto")
 @click.option(
     "--url-env", "url_variables", multiple=True, metavar="NAME",
     help="Set this environment variable, such as REDIS_URL, to the URL with credentials and TLS settings. Repeatable.",
 )  # fmt: skip
+@options.spec_options(*options.CLUSTER_FLAGS, name="a random name", base_port="auto")
 @options.timeout_option("Give up if the cluster is not ready after this many seconds.")
 @options.output_options(quiet="Print only warnings and errors.")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[--] COMMAND [ARG]...")

@@ -14,6 +14,7 @@ from valkey_bootstrap.cli.commands.create import pop_name
 from valkey_bootstrap.cli.commands.logs import follow_log
 from valkey_bootstrap.cli.context import CliContext, print_lines
 from valkey_bootstrap.cli.create_output import show_created
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.signals import Interrupted
@@ -34,7 +35,7 @@ CONTAINER_ONLY_PARAMS = {
 """The parameters of `create` that apply to containers only."""
 
 
-@click.command(short_help="Run a cluster in the foreground.")
+@click.command(cls=GroupedCommand, short_help="Run a cluster in the foreground.")
 @click.argument("words", nargs=-1, metavar="[NAME]")
 @options.spec_options(*options.CLUSTER_FLAGS)
 @options.timeout_option()

@@ -17,6 +17,7 @@ from valkey_bootstrap.cli.context import (
     print_lines,
     reject_positional_count,
 )
+from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.deployment import Deployment
 
 
-@click.command("list", short_help="List the clusters that this tool created.")
+@click.command("list", cls=GroupedCommand, short_help="List the clusters that this tool created.")
 @options.location_options
 @options.output_options("text", "json", quiet="Print only the names.")
 def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
@@ -59,7 +60,7 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
     )
 
 
-@click.command(short_help="Show the state of a cluster and its nodes.")
+@click.command(cls=GroupedCommand, short_help="Show the state of a cluster and its nodes.")
 @options.cluster_argument("[CLUSTER | HOST:PORT...]")
 @click.option("--exit-code", is_flag=True, help="Exit with code 7 if the cluster is not healthy.")
 @click.option(
@@ -120,7 +121,7 @@ def _watch_status(ctx: ClusterCliContext) -> None:
         ctx.run(lambda: screen.run_until_quit(lambda: watch(ctx.find_deployment, screen)))
 
 
-@click.command(short_help="Wait until a cluster is healthy.")
+@click.command(cls=GroupedCommand, short_help="Wait until a cluster is healthy.")
 @options.cluster_argument("[CLUSTER | HOST:PORT...]")
 @click.option("--nodes", type=click.IntRange(min=1), metavar="N", help="Number of nodes that the cluster must have.")
 @click.option("--serving", is_flag=True, help="Only wait until clients can write to every slot. Nodes may be down.")
