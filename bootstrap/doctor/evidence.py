@@ -124,6 +124,7 @@ class Evidence:
     stored_shards: Sequence[Sequence[str]] = ()  # read from the files of a stopped cluster with corrupt data
     start_error: BootstrapError | None = None  # the error with which `start` would reject the server binary
     recorded_settings: Mapping[str, str] = field(default_factory=dict, repr=False)  # from the cluster's record
+    recorded_replicas: int | None = None  # the replicas per primary that the user asked for
 
     @property
     def user(self) -> str:

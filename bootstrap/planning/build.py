@@ -81,7 +81,7 @@ def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices
         arithmetic=_describe_node_counts(shards),
         placement=describe_placement(serving),
         warnings=(
-            *_failover_warning(shards, existing=spec.name if retained else ""),
+            *_failover_warning(shards, spec.replicas_each, existing=spec.name if retained else ""),
             *_outage_warnings(serving),
             *setting_warnings(spec, site),
             *risks,
@@ -129,7 +129,7 @@ def build_external_plan(
         creations=(),
         arithmetic=_describe_node_counts(shards),
         placement=describe_placement(shards),
-        warnings=(*_failover_warning(shards), *_outage_warnings(shards)),
+        warnings=(*_failover_warning(shards, spec.replicas_each), *_outage_warnings(shards)),
     )
 
 
@@ -252,12 +252,12 @@ def _outage_warnings(shards: ShardDomains) -> list[str]:
     return [f"{outage} ({outage.requirement})" for outage in outages_to_warn_about(shards)]
 
 
-def _failover_warning(shards: ShardDomains, *, existing: str = "") -> tuple[str, ...]:
+def _failover_warning(shards: ShardDomains, requested_replicas: int, *, existing: str = "") -> tuple[str, ...]:
     """Return a warning if there are too few primaries for automatic failover. `existing` names a cluster to scale."""
     if len(shards) >= FAILOVER_PRIMARIES:
         return ()
     replicas = [len(shard) - 1 for shard in shards]
-    nodes, replicas_each = failover_requirements(replicas)
+    nodes, replicas_each = failover_requirements(replicas, requested_replicas)
     needed = "3 primaries"
     if not all(replicas):
         needed += " with replicas"

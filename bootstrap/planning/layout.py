@@ -56,12 +56,14 @@ def make_layout(shards: Iterable[Shard]) -> Layout:
     return Layout(tuple(ordered))
 
 
-def failover_requirements(replicas: Sequence[int]) -> tuple[int, int]:
+def failover_requirements(replicas: Sequence[int], requested: int | None) -> tuple[int, int]:
     """Return the nodes and the replicas per primary that automatic failover needs, given each primary's replicas.
 
     Failover needs 3 primaries with replicas. Otherwise no majority is left to elect a replica when a primary fails.
+    Replicas beyond the `requested` number per primary only use up leftover nodes, so the result does not keep them.
     """
     current_nodes = len(replicas) + sum(replicas)
-    replicas_each = max(min(replicas), 1)
+    wanted = min(replicas) if requested is None else min(*replicas, requested)
+    replicas_each = max(wanted, 1)
     nodes = max(current_nodes, FAILOVER_PRIMARIES * (replicas_each + 1))
     return nodes, replicas_each

@@ -63,6 +63,12 @@ _LOADED = "Ready to accept connections"
 _ERROR_LINE = re.compile(r"\d # (?!WARNING)")
 """Matches the start of an error line, excluding the warnings about the machine that appear at every startup."""
 
+_LINE_PREFIX = r"\d+:\w \d+ \w+ \d+ [\d:.]+ "
+_ROUTINE_LINE = re.compile(
+    rf"{_LINE_PREFIX}(?:[.-] |\* (?!<)|\* <lua>|# (?:WARNING|\w+ version=|Configuration loaded|{_LOADING}))"
+)
+"""Matches notices other than those of modules, and the lines that appear at every startup."""
+
 _SHUTDOWN_REQUEST = re.compile("shutdown", re.IGNORECASE)
 
 _CRASH_REPORT = re.compile(r"^-{6} STACK TRACE -{6}$.*?(?=^\S+ .* is starting oO0|\Z)", re.MULTILINE | re.DOTALL)
@@ -74,8 +80,7 @@ _SENTINEL_STARTUP_NOISE = re.compile(r"^.*<lua> Unable to determine .*$", re.MUL
 
 def find_exit_cause(log: str) -> ExitCause:
     """Return why a server last exited. The name is ``died`` if the cause is unknown."""
-    _, _, last_run = log.rpartition(_STARTING)
-    log = _SENTINEL_STARTUP_NOISE.sub("", _CRASH_REPORT.sub("", last_run))
+    log = _last_run(log)
     module_error = _MODULE_ERROR.search(log)
     if module_error:
         path = module_error["path"]
@@ -91,6 +96,17 @@ def find_exit_cause(log: str) -> ExitCause:
     if _exited_while_loading(log):
         return ExitCause(UNREADABLE_DATA, "it cannot load its data files")
     return ExitCause("died", "it stopped")
+
+
+def exit_evidence(log: str) -> list[str]:
+    """Return the lines of a server's last run that may explain its exit, without their timestamps."""
+    lines = [line for line in _last_run(log).splitlines() if line.strip() and not _ROUTINE_LINE.match(line)]
+    return [re.sub(rf"^{_LINE_PREFIX}[#*] ", "", line).rstrip() for line in lines]
+
+
+def _last_run(log: str) -> str:
+    _, _, last_run = log.rpartition(_STARTING)
+    return _SENTINEL_STARTUP_NOISE.sub("", _CRASH_REPORT.sub("", last_run))
 
 
 def _exited_while_loading(log: str) -> bool:

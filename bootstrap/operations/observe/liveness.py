@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 import anyio
 
 from valkey_bootstrap.concurrency import background_task
-from valkey_bootstrap.doctor.rules.exit_causes import ExitCause, find_exit_cause, last_log_lines
+from valkey_bootstrap.doctor.rules.exit_causes import ExitCause, exit_evidence, find_exit_cause, last_log_lines
 from valkey_bootstrap.errors import NodeFailed, PortTaken
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
@@ -44,7 +44,7 @@ async def monitor_liveness(plan: Plan, runtime: Runtime) -> AsyncIterator[None]:
 
 
 async def check_alive(plan: Plan, names: set[str], runtime: Runtime, *, fresh: bool = False) -> None:
-    """Raise an error if any of the named servers has exited. The error includes the last lines of its log."""
+    """Raise an error if any of the named servers has exited. The error quotes its log."""
     if not names:
         return
     records = await runtime.inventory(plan.name)
@@ -60,9 +60,8 @@ async def _exit_error(
 ) -> NodeFailed | PortTaken:
     """Return the error for servers that have exited. The cause is taken from the log of the first one."""
     first, *others = dead
-    logs = {node.name: await log_excerpt(runtime, plan.name, node.name) for node in dead}
-    causes = await read_exit_causes(runtime, plan.name, [first.name])
-    cause, explanation = causes[first.name]
+    logs = {node.name: await runtime.logs(plan.name, node.name, tail=LOG_LINES) for node in dead}
+    cause, explanation = find_exit_cause(logs[first.name])
     if cause == "port-taken":
         message = f"another process has taken port {first.port} of {first.name}"
         if first.in_cluster_mode:
@@ -71,7 +70,7 @@ async def _exit_error(
     suffix = ""
     if others:
         suffix = f"; {plural(len(others), 'more server')} also stopped"
-    if not any(logs.values()):
+    if not any(log.strip() for log in logs.values()):
         return NodeFailed(
             f"{first.name} disappeared without a log{suffix}",
             code="server-gone",
@@ -84,7 +83,23 @@ async def _exit_error(
     hint = _exit_hint(cause, plan, fresh=fresh)
     if first.sentinel and cause == "bad-setting":
         hint = "fix the setting passed with --sentinel-set"
-    return NodeFailed(message + suffix, code=f"server-{cause}", nodes=logs, hint=hint)
+    return NodeFailed(message + suffix, code=f"server-{cause}", nodes=describe_exits(logs), hint=hint)
+
+
+def describe_exits(logs: Mapping[str, str]) -> dict[str, str]:
+    """Return the details for each dead server: once the evidence for a known cause, or else the end of its log."""
+    details = {}
+    first_by_cause: dict[ExitCause, str] = {}
+    for name, log in logs.items():
+        cause = find_exit_cause(log)
+        lines = last_log_lines(log, EXCERPT_LINES)
+        if cause in first_by_cause:
+            lines = [f"same cause as {first_by_cause[cause]}"]
+        elif cause.name != "died":
+            first_by_cause[cause] = name
+            lines = exit_evidence(log)[-EXCERPT_LINES:] or lines
+        details[name] = "\n".join(lines)
+    return details
 
 
 def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:

@@ -26,6 +26,7 @@ def initial_evidence(deployment: Deployment) -> Evidence:
         watcher=deployment.watcher,
         persistence_disabled=deployment.saves_nothing,
         recorded_settings=deployment.spec.settings if isinstance(deployment, ManagedDeployment) else {},
+        recorded_replicas=deployment.spec.replicas_each if isinstance(deployment, ManagedDeployment) else None,
     )
 
 

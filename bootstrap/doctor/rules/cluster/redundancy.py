@@ -44,7 +44,7 @@ def _report_too_few_primaries(evidence: Evidence, serving: Sequence[Shard]) -> F
     advice = "use at least 3 primaries, with replicas"
     action: RepairAction = ManualAction(advice, Turn.GROW)
     if evidence.cluster:
-        nodes, replicas = failover_requirements([len(shard.replicas) for shard in serving])
+        nodes, replicas = failover_requirements([len(shard.replicas) for shard in serving], evidence.recorded_replicas)
         action = RunCommand(advice, "scale", ("--nodes", str(nodes), "--replicas", str(replicas)))
     message = "no automatic failover: that needs 3 primaries"
     return Finding("", "few-primaries", message, level="warning", needs=(action,))
