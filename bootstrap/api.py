@@ -1159,7 +1159,7 @@ async def cluster(
         if result.made and not keep:
             from valkey_bootstrap.operations.lifecycle.delete import delete_temporary
 
-            await run_shielded(lambda: delete_temporary(result.deployment))
+            await run_shielded(lambda: delete_temporary(result.deployment, observer))
 
 
 def _fields_to_compare(

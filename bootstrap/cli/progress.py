@@ -89,6 +89,7 @@ class NoticeFormatter:
         self._state_root = state_root
         self._known_warnings = 0  # how many of the next warnings are about the plan of an existing cluster
         self._rolled_back = False
+        self._mode = ModeInfo()
 
     def format_event(self, event: Event) -> str:
         """Return the line to show for an event, or "". This must be called for every event, in order."""
@@ -98,6 +99,7 @@ class NoticeFormatter:
             case "plan.made":
                 self._known_warnings = fields["warnings"] if fields["exists"] else 0
                 self._rolled_back = False
+                self._mode = ModeInfo(fields.get("mode", "cluster"))
             case "warning.raised" if self._known_warnings and not self._details:
                 self._known_warnings -= 1
             case "warning.raised":
@@ -106,7 +108,7 @@ class NoticeFormatter:
                 return f"note: {adapt_commands(fields['message'], self._state_root)}"
             case "rollback.started":
                 stop_hint = " (press Ctrl-C again to stop)" if fields["reason"] == "interrupted" else ""
-                return f'Removing the unfinished cluster "{event.cluster}"{stop_hint}'
+                return f'Removing the unfinished {self._mode.noun} "{event.cluster}"{stop_hint}'
             case "rollback.finished":
                 self._rolled_back = True
                 leftovers = ", ".join(fields["left"])
@@ -211,7 +213,7 @@ def _format_headline(event: Event) -> str:
         action = "Checking" if fields["exists"] else "Forming"
         return f"{action} a cluster: {fields['summary']}   {fields['server']}"
     action = "Checking" if fields["exists"] else "Creating"
-    kind = ModeInfo(fields.get("mode", "cluster")).title.lower()
+    kind = ModeInfo(fields.get("mode", "cluster")).noun
     return f'{action} {kind} "{event.cluster}": {fields["summary"]}   {fields["runtime"]}, {fields["server"]}'
 
 

@@ -70,7 +70,7 @@ def require_matching_spec(spec: ClusterSpec, record: Record, explicit_fields: fr
     command = _change_command(spec, record, differing)
     if command:
         hint = f"change it: `{command}`; or {hint}"
-    raise Conflict(f'the cluster "{record.name}" exists, but {details}', code="spec-differs", hint=hint)
+    raise Conflict(f'the {record.discovery.noun} "{record.name}" exists, but {details}', code="spec-differs", hint=hint)
 
 
 def _change_command(spec: ClusterSpec, record: Record, differing: Mapping[str, tuple[Any, Any]]) -> str:

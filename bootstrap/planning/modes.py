@@ -82,9 +82,14 @@ class ModeInfo:
         return self.mode == "cluster"
 
     @property
+    def noun(self) -> str:
+        """What messages call the deployment."""
+        return "cluster" if self.has_slots else "deployment"
+
+    @property
     def title(self) -> str:
-        """The noun for the deployment in headings."""
-        return "Cluster" if self.has_slots else "Deployment"
+        """The `noun` at the start of a line."""
+        return self.noun.capitalize()
 
     @property
     def served(self) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, cast
 
 from valkey_bootstrap.planning.plan import Plan
@@ -27,6 +27,9 @@ class _LaterMethods:
 
     async def join_network(self, _record: Record) -> None:
         pass
+
+    async def detach_containers(self, _name: str) -> Sequence[str]:
+        return ()
 
     async def check_names(self, _plan: Plan) -> None:
         pass

@@ -315,6 +315,11 @@ class ProcessRuntime:
     async def require_route(self, record: Record) -> None:
         """Do nothing, because the nodes are on this machine."""
 
+    async def detach_containers(self, name: str) -> Sequence[str]:
+        """Do nothing, because these servers have no network of their own."""
+        del name
+        return ()
+
     async def join_network(self, record: Record) -> None:
         """Do nothing, because these servers have no network of their own."""
 

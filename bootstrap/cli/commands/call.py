@@ -76,7 +76,10 @@ def call(
                 hint = f"start it: `valkey-bootstrap start {cluster.name}`"
                 port_conflicts = {issue.node: issue.text for issue in status.agreement.doubts if issue.port_taken}
                 raise NodeFailed(
-                    f'the cluster "{cluster.name}" is stopped', code="stopped", hint=hint, nodes=port_conflicts
+                    f'the {cluster.discovery.noun} "{cluster.name}" is stopped',
+                    code="stopped",
+                    hint=hint,
+                    nodes=port_conflicts,
                 )
         elif [arg.upper() for arg in command[:2]] == ["CONFIG", "REWRITE"] and ":" not in cluster.name:
             set_hint = f"`valkey-bootstrap set {cluster.name} KEY=VALUE`"

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -14,6 +14,7 @@ from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import print_error
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import BootstrapError, UsageError
+from valkey_bootstrap.events import Observer
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, find_similar_name, no_cluster_error
 from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
@@ -55,7 +56,7 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     if run_info is not None and not run_info.temporary:
         # A cluster that `run` did not create is never the default for deletion.
         queries = [replace(query, default=default) for query in queries]
-    deleter = _ClusterDeleter(runtime, state_root, dry_run=dry_run)
+    deleter = _ClusterDeleter(runtime, state_root, ctx.progress, dry_run=dry_run)
     if queries:
         ctx.run(lambda: deleter.delete_matching(queries))
     else:
@@ -63,12 +64,12 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     notes = deleter.notes
     if not (deleter.deleted or deleter.would_delete or notes or deleter.errors):
         notes = ["There is nothing to delete"]
-    document = {"format_version": FORMAT_VERSION, "deleted": deleter.deleted}
+    document = {"format_version": FORMAT_VERSION, "deleted": [entry.name for entry in deleter.deleted]}
     if dry_run:
         document |= {"dry_run": True, "would_delete": [record.name for record in deleter.would_delete]}
         ctx.show(document, _format_dry_run(deleter.would_delete), messages=notes)
     else:
-        ctx.show(document, messages=[*(f'Deleted cluster "{name}"' for name in deleter.deleted), *notes])
+        ctx.show(document, messages=[*(f'Deleted {noun} "{name}"' for name, noun in deleter.deleted), *notes])
     for error in deleter.errors[:-1]:
         print_error(error, ctx.output)
     if deleter.errors:
@@ -90,17 +91,23 @@ def _describe_record(record: Record) -> str:
     return f"{plural(len(record.nodes), 'node')}, {len(record.running)} running, {location}"
 
 
+class _Deleted(NamedTuple):
+    name: str
+    noun: str
+
+
 class _ClusterDeleter:
     """Deletes clusters and collects the results. An error with one cluster does not stop the others.
 
     A dry run only collects the clusters' records in `would_delete`.
     """
 
-    def __init__(self, runtime: RuntimeKind, state_root: str | None, *, dry_run: bool) -> None:
+    def __init__(self, runtime: RuntimeKind, state_root: str | None, observer: Observer, *, dry_run: bool) -> None:
         self._runtime = runtime
         self._state_root = state_root
+        self._observer = observer
         self._dry_run = dry_run
-        self.deleted: list[str] = []
+        self.deleted: list[_Deleted] = []
         self.would_delete: list[Record] = []
         self.notes: list[str] = []
         self.errors: list[BootstrapError] = []
@@ -119,18 +126,23 @@ class _ClusterDeleter:
             return
         delete_one = delete_orphan if only_orphans else delete_cluster
         for listed in targets:
-            await self._try_delete(listed.record.name, delete_one(listed.runtime, listed.record.name))
+            name = listed.record.name
+            try:
+                existed = await delete_one(listed.runtime, name, self._observer)
+            except BootstrapError as error:
+                self.errors.append(error)
+                continue
+            if existed:
+                self.deleted.append(_Deleted(name, listed.record.discovery.noun))
 
     async def delete_matching(self, queries: Sequence[ClusterQuery]) -> None:
-        from valkey_bootstrap import api
-
         # All names are checked before the first cluster is deleted.
         names = [await self._resolve_name(query) for query in queries]
         for name in dict.fromkeys(names):
             if self._dry_run:
                 await self._preview_delete(name)
             else:
-                await self._try_delete(name, api.delete(name, runtime=self._runtime, state_root=self._state_root))
+                await self._try_delete(name)
         if self._missing:
             await self._explain_missing(queries[0])
 
@@ -144,14 +156,18 @@ class _ClusterDeleter:
             raise_engine_error(inventory.errors)
             self._missing.append(name)
 
-    async def _try_delete(self, name: str, deletion: Awaitable[bool]) -> None:
+    async def _try_delete(self, name: str) -> None:
+        from valkey_bootstrap.operations.lifecycle.delete import delete_by_name
+
         try:
-            existed = await deletion
+            inventory = await list_clusters(self._runtime, state_root=self._state_root, name=name)
+            existed = await delete_by_name(name, inventory, self._observer)
         except BootstrapError as error:
             self.errors.append(error)
             return
         if existed:
-            self.deleted.append(name)
+            noun = next((listed.record.discovery.noun for listed in inventory.clusters), "cluster")
+            self.deleted.append(_Deleted(name, noun))
         else:
             self._missing.append(name)
 

@@ -120,14 +120,18 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
             signals.print_error(failure, ctx.output)
             return code
         if create_output.get_create_result(cluster).made:
-            ctx.output.print_message(f'Deleted cluster "{cluster.name}"')
+            ctx.output.print_message(f'Deleted {_noun(cluster)} "{cluster.name}"')
         else:
-            ctx.output.print_message(f'Kept cluster "{cluster.name}": it already existed')
+            ctx.output.print_message(f'Kept {_noun(cluster)} "{cluster.name}": it already existed')
         return code
 
     exit_code = ctx.run(work, abort_hint=signals.RERUN_HINT)
     if exit_code:
         raise Exit(exit_code)
+
+
+def _noun(cluster: Cluster) -> str:
+    return create_output.get_create_result(cluster).deployment.discovery.noun
 
 
 async def _run_child(child: ChildProcess, cluster: Cluster, environment: Mapping[str, str], ctx: CliContext) -> int:
@@ -139,7 +143,7 @@ async def _run_child(child: ChildProcess, cluster: Cluster, environment: Mapping
     with signal_handler.forward_to(child.forward_signal):
         # An earlier signal has already cancelled the task, which stops here. Later ones go to the child.
         await anyio.lowlevel.checkpoint()
-        removal_message = f'Removing cluster "{cluster.name}" (press Ctrl-C again to stop)'
+        removal_message = f'Removing {_noun(cluster)} "{cluster.name}" (press Ctrl-C again to stop)'
         signal_handler.on_first_signal(lambda: output.print_message(removal_message))
         if output.shows_messages:
             create_output.report_ready(cluster, output, f": running {child}")

@@ -79,18 +79,22 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
         in_use=lambda: tracker.in_use,
     )
 
+    noun = spec.discovery.noun
+
     async def work() -> None:
+        nonlocal noun
         import anyio
 
         async with serve_cluster(spec, make_access(), observer=tracker, options=create_options) as result:
             tracker.in_use = True
+            noun = result.deployment.discovery.noun  # an existing one keeps its mode
             ctx.progress.close()
             show_created(Cluster(result.deployment, result), output)
             print_lines([""])
             try:
                 await _ForegroundMonitor(result, marker, output).run()
             except anyio.get_cancelled_exc_class():
-                output.print_message(f'Stopping cluster "{spec.name}" (press Ctrl-C again to stop waiting)')
+                output.print_message(f'Stopping {noun} "{spec.name}" (press Ctrl-C again to stop waiting)')
                 raise
             finally:
                 marker.set_healthy(False)
@@ -112,7 +116,7 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
         # A signal is the normal way to stop a cluster that is in use, so it is not an error.
         if not tracker.in_use:
             raise
-        output.print_message(f'Stopped cluster "{spec.name}" and kept its data')
+        output.print_message(f'Stopped {noun} "{spec.name}" and kept its data')
 
 
 def _is_main_process_of_container() -> bool:

@@ -58,7 +58,7 @@ async def open_session(
     """Yield a session, and close its connections on exit."""
     if deployment.runtime and not deployment.running_nodes:
         hint = f"start it: {deployment.command('start')}"
-        raise NodeFailed(f'the cluster "{deployment.name}" is stopped', code="stopped", hint=hint)
+        raise NodeFailed(f'the {deployment.discovery.noun} "{deployment.name}" is stopped', code="stopped", hint=hint)
     pinned = None
     if options.node is not None:
         deployment = deployment.trusting_nodes([options.node])

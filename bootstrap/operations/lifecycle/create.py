@@ -140,7 +140,7 @@ async def create_locked(
     record = await find_record(spec.name, runtime)
     if record is not None and record.orphan and options.owner is not None:
         reporter.emit("note.made", message=f'replacing the cluster "{spec.name}" left behind by a killed process')
-        await delete_locked(runtime, spec.name)
+        await delete_locked(runtime, spec.name, reporter)
         record = None
     creator = _ClusterCreator(spec, access, runtime, reporter, options, Deadline.after(options.timeout))
     ctx = await creator.admit(record) if record else None

@@ -15,6 +15,7 @@ import anyio
 from valkey_bootstrap.concurrency import in_thread, run_per_node, run_shielded
 from valkey_bootstrap.errors import BootstrapError, Conflict, Taken
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.lifecycle.delete import remove_resources
 from valkey_bootstrap.runtimes.base import Runtime
 
 ROLLBACK_SECONDS = 15.0
@@ -91,7 +92,7 @@ async def _roll_back(runtime: Runtime, name: str, reporter: Reporter, error: Bas
         except OSError as save_error:
             # The first error may have been a full disk. Then removing the cluster frees space.
             reporter.emit_safely("warning.raised", message=f"the logs could not be saved: {save_error}")
-    leftovers = await runtime.remove(name)
+    leftovers = await remove_resources(runtime, name, reporter)
     if isinstance(error, BootstrapError) and _CLUSTER_COMMAND.search(error.cli_hint):
         # The hint names a command for the cluster, which is gone now.
         if log_dir:

@@ -214,7 +214,7 @@ def build_secrets(
     if spec.user is None and (login.password is not None or login.generate):
         # A new cluster would have a user: see `with_default_user`.
         raise Conflict(
-            f'the cluster "{spec.name}" exists without a password',
+            f'the {spec.discovery.noun} "{spec.name}" exists without a password',
             code="login-differs",
             hint=f"set one: `valkey-bootstrap set {spec.name} --password-file FILE`; or omit the password",
         )
@@ -265,7 +265,7 @@ async def use_new_password(spec: ClusterSpec, secrets: Secrets, stored: Secrets,
         if refused:
             hint = f"pass the correct password with --password-file or {PASSWORD_VARIABLE}"
         raise Conflict(
-            f'the cluster "{spec.name}" exists with a different password',
+            f'the {spec.discovery.noun} "{spec.name}" exists with a different password',
             code="login-differs",
             hint=hint,
             nodes=refused,
@@ -386,7 +386,7 @@ def _auth_mismatch_error(cluster: str, kind: str, flag: str, stored: Secrets) ->
 def _password_missing_error(spec: ClusterSpec, login: Login, *, exists: bool) -> UsageError:
     hint = f"pass one with --password-file or {PASSWORD_VARIABLE}"
     if exists:
-        user = f'the user {spec.user} of the cluster "{spec.name}"'
+        user = f'the user {spec.user} of the {spec.discovery.noun} "{spec.name}"'
         message = f"{user} needs a password, but none was specified or stored on this machine"
     else:
         message = f"the user {spec.user} needs a password, but none was specified"

@@ -196,6 +196,13 @@ def _has_node_name(container: Mapping[str, Any]) -> bool:
     return f"/{container['Labels'].get(labels.NODE)}" in container["Names"]
 
 
+def is_cluster_container(container: Mapping[str, Any], cluster: str) -> bool:
+    """Return whether an entry of the engine's container list is a node or the infra container of this cluster."""
+    if (container["Labels"] or {}).get(labels.CLUSTER) != cluster:
+        return False
+    return _has_node_name(container) or f"/{infra_name(cluster)}" in container["Names"]
+
+
 def find_infra(api: APIClient, cluster: str) -> dict[str, Any] | None:
     """Return the infra container's entry in the engine's container list, or None. SDK errors are raised unchanged."""
     return find_container(api, cluster, infra_name(cluster))

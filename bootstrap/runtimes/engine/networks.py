@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from docker import APIClient
-from docker.errors import APIError, NotFound
+from docker.errors import APIError
 
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.plan import Container
 from valkey_bootstrap.planning.site import EngineLocation
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine.facts import detect_own_container
-from valkey_bootstrap.runtimes.engine.inventory import find_network
+from valkey_bootstrap.runtimes.engine.inventory import find_network, is_cluster_container
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
 
 _DEV_CONTAINER_ALIAS = "valkey-bootstrap-client"
@@ -92,16 +92,26 @@ def attach_dev_container(api: APIClient, cluster: str) -> None:
                 raise
 
 
-def detach_dev_containers(api: APIClient, network: str) -> None:
-    """Detach the containers that `attach_dev_container` attached to the named network.
+def detach_containers(api: APIClient, cluster: str) -> list[str]:
+    """Detach all containers but the cluster's own from its network, and return those that the user had attached.
 
     That includes stopped ones, which could not start again after the network is removed.
     """
-    for entry in api.containers(all=True, filters={"network": network}):
-        with suppress(NotFound):
-            attachments = api.inspect_container(entry["Id"])["NetworkSettings"].get("Networks") or {}
-            if _DEV_CONTAINER_ALIAS in (attachments.get(network, {}).get("Aliases") or ()):
-                api.disconnect_container_from_network(entry["Id"], network, force=True)
+    network = find_network(api, cluster)
+    if network is None:
+        return []
+    detached = []
+    with engine_errors(f"list the containers on {network['Name']}"):
+        for entry in api.containers(all=True, filters={"network": network["Name"]}):
+            if is_cluster_container(entry, cluster):
+                continue
+            # The container may be gone by now. If it stays attached, removing the network reports that.
+            with suppress(APIError):
+                attachments = api.inspect_container(entry["Id"])["NetworkSettings"].get("Networks") or {}
+                api.disconnect_container_from_network(entry["Id"], network["Name"], force=True)
+                if _DEV_CONTAINER_ALIAS not in (attachments.get(network["Name"], {}).get("Aliases") or ()):
+                    detached.append(entry["Names"][0].lstrip("/"))
+    return sorted(detached)
 
 
 def require_route(record: Record, location: EngineLocation) -> None:

@@ -17,7 +17,6 @@ from valkey_bootstrap.planning.subnets import infra_name
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.inventory import find_infra, list_containers
-from valkey_bootstrap.runtimes.engine.networks import detach_dev_containers
 from valkey_bootstrap.runtimes.engine.sdk_errors import API_SECONDS, engine_errors, engine_message, is_disk_full
 from valkey_bootstrap.runtimes.engine.sidecar import PROBE_LABEL
 
@@ -71,7 +70,6 @@ def remove_resource(api: APIClient, resource: OwnedResource) -> str:
             elif resource.kind == "volume":
                 api.remove_volume(resource.id, force=True)
             else:
-                detach_dev_containers(api, resource.name)
                 return _remove_network(api, resource.id)
     except BootstrapError as error:
         return error.message

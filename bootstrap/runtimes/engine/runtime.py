@@ -60,7 +60,7 @@ from valkey_bootstrap.runtimes.engine.inventory import (
 from valkey_bootstrap.runtimes.engine.logs import read_log_after, read_node_log
 from valkey_bootstrap.runtimes.engine.netns import NamespaceOrigin, can_enter_netns
 from valkey_bootstrap.runtimes.engine.network_faults import cannot_partition_error, set_blocked, set_connected
-from valkey_bootstrap.runtimes.engine.networks import attach_dev_container, require_route
+from valkey_bootstrap.runtimes.engine.networks import attach_dev_container, detach_containers, require_route
 from valkey_bootstrap.runtimes.engine.preparation import (
     check_names_free,
     prepare_network,
@@ -236,6 +236,9 @@ class EngineRuntime:
         if record.announcement is not None and record.announcement.attached:
             await self.require_route(record)
             await self._call(attach_dev_container, record.name)
+
+    async def detach_containers(self, name: str) -> Sequence[str]:
+        return await self._call(detach_containers, name)
 
     async def amend(self, plan: Plan) -> None:
         await self._call(replace_record, self._images, plan)
