@@ -40,6 +40,12 @@ async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwar
         return await _wait_shielded(asyncio.wrap_future(future, loop=loop))
 
 
+async def in_daemon_thread(call: Callable[[], T]) -> T:
+    """Run a blocking call that changes nothing. A cancellation abandons it, and the process can exit meanwhile."""
+    loop = running_loop()
+    return await asyncio.wrap_future(start_in_thread(call, daemon=True), loop=loop)
+
+
 def start_in_thread(call: Callable[[], T], *, daemon: bool | None = None) -> Future[T]:
     """Start a call in a new thread. An executor would reject new calls once the main thread has exited.
 

@@ -179,10 +179,13 @@ def default_engine_endpoint() -> str:
     return "unix:///var/run/docker.sock"
 
 
+ENGINE_ACCESS_HINT = "give your user access to Docker (`sudo usermod -aG docker $USER`, then log in again)"
+
+
 def engine_permission_hint() -> str:
     if sys.platform == "win32":
         return "as an administrator, run `net localgroup docker-users USER /add`, then log in again"
-    return or_local_processes("give your user access to Docker (`sudo usermod -aG docker $USER`, then log in again)")
+    return or_local_processes(ENGINE_ACCESS_HINT)
 
 
 def named_pipe_errors() -> tuple[type[Exception], ...]:

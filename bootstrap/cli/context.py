@@ -349,17 +349,19 @@ def _name_conflict_error(config: ConfigFile, name: str, other: str) -> UsageErro
     return UsageError(f'`{config.path}` specifies the cluster "{name}", but {other}', code="which-cluster", hint=hint)
 
 
-def is_existing_cluster(name: str, flags: Mapping[str, Any]) -> bool:
-    """Return whether a managed cluster has this name."""
-    from valkey_bootstrap import blocking
+def is_existing_cluster(name: str, flags: Mapping[str, Any], *, optional_engine: bool = False) -> bool:
+    """Return whether a managed cluster has this name. See `list_clusters` for `optional_engine`."""
+    import anyio
+
+    from valkey_bootstrap.runtimes import list_clusters
 
     if not is_cluster_name(name):
         return False
     run_info = current_run_cluster()
     if run_info is not None and run_info.name == name:
         return True
-    records = blocking.clusters(runtime=flags["runtime"], state_root=flags["state_root"])
-    return any(record.name == name for record in records)
+    list_all = partial(list_clusters, flags["runtime"], state_root=flags["state_root"], optional_engine=optional_engine)
+    return any(listed.record.name == name for listed in anyio.run(list_all).clusters)
 
 
 def pop_optional_nodes(flags: dict[str, Any]) -> tuple[str, ...]:

@@ -309,10 +309,14 @@ def complete_nodes(context: click.Context, _: click.Parameter, begun: str) -> li
 
 def _completion_records(context: click.Context) -> Sequence[Record]:
     """Return the cluster records for shell completion, which cannot display errors."""
-    from valkey_bootstrap.blocking import clusters
+    import anyio
 
+    from valkey_bootstrap.runtimes import list_clusters
+
+    runtime = context.params.get("runtime") or "auto"
+    list_all = partial(list_clusters, runtime, state_root=context.params.get("state_root"), optional_engine=True)
     with suppress(BootstrapError):
-        return clusters(runtime=context.params.get("runtime") or "auto", state_root=context.params.get("state_root"))
+        return [listed.record for listed in anyio.run(list_all).clusters if not listed.record.error]
     return ()
 
 

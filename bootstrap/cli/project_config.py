@@ -36,7 +36,7 @@ def choose_config(flags: Mapping[str, Any], ctx: CliContext) -> ConfigFile | Non
     # Case 2: the command names another cluster. An existing one keeps its configuration; a new one needs other ports.
     name = flags["name"]
     if name not in (None, config.fields.get("name", ClusterSpec().name)):
-        if is_existing_cluster(name, {**flags, "runtime": "auto"}):
+        if is_existing_cluster(name, {**flags, "runtime": "auto"}, optional_engine=True):
             show_note(ctx.output, f'ignoring {config.label}: it is not for the existing cluster "{name}"')
             return None
         if "name" in config.fields:

@@ -5,12 +5,12 @@ A runtime is where servers run: in containers or as local processes. `runtimes.b
 
 from __future__ import annotations
 
-import shutil
 import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap import platforms
+from valkey_bootstrap.runtimes.fallback import SkippedEngine, can_be_skipped, describe_skipped_engine
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -20,17 +20,20 @@ if TYPE_CHECKING:
     from valkey_bootstrap.runtimes.base import Record, Runtime
 
 
-def runtime_for(spec: ClusterSpec, kind: str, *, owner: int | None = None, probe: bool = True) -> Runtime:
+def runtime_for(
+    spec: ClusterSpec, kind: str, *, owner: int | None = None, probe: bool = True, optional: bool = False
+) -> Runtime:
     """Return the runtime of the given kind.
 
     Args:
         owner: the PID of the process that owns new clusters (see `daemons.owner_info`), or None for no owner.
         probe: whether a survey may run the server to detect its version and features. Otherwise they are assumed.
+        optional: whether the caller can work without the engine, and so does not wait for one that is waking up.
     """
     if kind == "docker":
         from valkey_bootstrap.runtimes.engine.deferred import DeferredEngine
 
-        return DeferredEngine(spec, owner, probe=probe)
+        return DeferredEngine(spec, owner, probe=probe, optional=optional)
     assert kind == "process", kind
     if not platforms.has_local_processes():
         raise platforms.no_local_processes_error()
@@ -60,12 +63,12 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
     """Return the runtime that a specification names, or choose one for ``auto``.
 
     With ``auto``, an existing cluster keeps its runtime. A new one uses local processes if `spec` has a process-only
-    option. Otherwise it uses containers if an engine responds, and processes if there is no engine. An engine that
-    exists but is unusable is an error, because falling back to processes would hide the problem.
+    option. Otherwise it uses containers if an engine responds, and processes if the engine `can_be_skipped`.
 
     Raises:
         RuntimeUnavailable: the engine is unusable, or there is none and the options or the platform need containers.
     """
+    from valkey_bootstrap.concurrency import in_thread
     from valkey_bootstrap.errors import RuntimeUnavailable
     from valkey_bootstrap.planning.spec import container_only_field
 
@@ -83,7 +86,7 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
             reason = f'servers run as local processes, like the existing servers of "{spec.name}"'
             return RuntimeChoice(processes, reason)
     option = next((name for name in ("server", "bind") if getattr(spec, name) is not None), "")
-    if option and not (await list_clusters("auto", state_root=spec.state_root, name=spec.name)).clusters:
+    if option and not (await list_clusters(state_root=spec.state_root, name=spec.name, optional_engine=True)).clusters:
         processes = runtime_for(spec, "process", owner=owner, probe=probe)
         return RuntimeChoice(processes, f"servers run as local processes because `{option}` is set")
     needs_containers = container_only_field(spec) or not platforms.has_local_processes()
@@ -93,15 +96,16 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         engine = EngineRuntime(spec.state_root, image=spec.image, pull=spec.pull, owner=owner, probe=probe)
         return RuntimeChoice(engine, f"servers run in containers: found {await engine.describe()}")
     except RuntimeUnavailable as error:
-        if needs_containers or error.code != "no-engine":
+        if needs_containers or not await in_thread(can_be_skipped, error):
             raise
         processes = runtime_for(spec, "process", owner=owner, probe=probe)
-        reason = f"servers run as local processes: {error.message}"
-        if owner is None and shutil.which("docker"):
-            undo = f"`valkey-bootstrap delete {spec.name}`"
-            reason += f'; if "{spec.name}" already exists in containers, undo this with {undo}, and start Docker'
-            return RuntimeChoice(processes, reason, important=True)
-        return RuntimeChoice(processes, reason)
+        skipped = await in_thread(describe_skipped_engine, error)
+        if skipped is None:
+            return RuntimeChoice(processes, f"servers run as local processes: {error.message}")
+        reason = f"servers run as local processes: {skipped.problem}"
+        if error.code == "no-engine":
+            return RuntimeChoice(processes, reason, important=owner is None)
+        return RuntimeChoice(processes, f"{reason}; for containers, {skipped.remedy}", important=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,21 +123,24 @@ class Inventory:
     Args:
         clusters: the clusters, sorted by name.
         runtimes: the runtimes that responded.
-        errors: the errors of the runtimes that could not be queried. Having no engine at all is not an error.
-        stopped_engine: whether Docker is installed but not running, in which case its clusters are not listed.
+        errors: the errors of the runtimes that could not be queried. See `can_be_skipped` for exceptions.
+        skipped_engine: why Docker is not used although it is installed. Its clusters are then not listed.
     """
 
     clusters: Sequence[ListedCluster]
     runtimes: Sequence[Runtime]
     errors: Sequence[RuntimeUnavailable] = ()
-    stopped_engine: bool = False
+    skipped_engine: SkippedEngine | None = None
 
 
-async def list_clusters(kind: str = "auto", *, state_root: StateRoot = None, name: str | None = None) -> Inventory:
+async def list_clusters(
+    kind: str = "auto", *, state_root: StateRoot = None, name: str | None = None, optional_engine: bool = False
+) -> Inventory:
     """List the clusters that this tool created, in all runtimes or in one.
 
     Args:
         kind: ``docker``, ``process``, or ``auto`` for both. With ``auto``, a missing engine is not an error.
+        optional_engine: see `runtime_for`. It is implied once clusters of local processes are found.
 
     Raises:
         RuntimeUnavailable: `kind` names a runtime that cannot be used.
@@ -147,20 +154,21 @@ async def list_clusters(kind: str = "auto", *, state_root: StateRoot = None, nam
     clusters: list[ListedCluster] = []
     runtimes: list[Runtime] = []
     errors: list[RuntimeUnavailable] = []
-    stopped_engine = False
+    skipped_engine = None
     kinds = [kind]
     if kind == "auto":
-        kinds = ["docker", "process"] if platforms.has_local_processes() else ["docker"]
+        kinds = ["process", "docker"] if platforms.has_local_processes() else ["docker"]
     for entry in kinds:
         try:
-            runtime = runtime_for(spec, entry)
+            runtime = runtime_for(spec, entry, optional=optional_engine or bool(clusters))
             clusters += [ListedCluster(record, runtime) for record in await runtime.inventory(name)]
             runtimes.append(runtime)
         except RuntimeUnavailable as error:
             if kind != "auto":
                 raise
-            if error.code != "no-engine":
-                errors.append(error)
+            if await in_thread(can_be_skipped, error):
+                skipped_engine = await in_thread(describe_skipped_engine, error)
             else:
-                stopped_engine = await in_thread(shutil.which, "docker") is not None
-    return Inventory(sorted(clusters, key=lambda entry: entry.record.name), runtimes, errors, stopped_engine)
+                errors.append(error)
+    clusters.sort(key=lambda entry: (entry.record.name, entry.record.runtime))
+    return Inventory(clusters, runtimes, errors, skipped_engine)

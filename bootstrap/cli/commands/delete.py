@@ -120,6 +120,8 @@ class _ClusterDeleter:
 
         inventory = await list_clusters(self._runtime, state_root=self._state_root)
         raise_engine_error(inventory.errors)
+        if inventory.skipped_engine:
+            self.notes.append(f"note: {inventory.skipped_engine.problem}: containers are not deleted")
         targets = [listed for listed in inventory.clusters if listed.record.orphan or not only_orphans]
         if self._dry_run:
             self.would_delete += [listed.record for listed in targets]
@@ -185,8 +187,8 @@ class _ClusterDeleter:
             note = f'There is no cluster "{name}": nothing to delete'
             if others:
                 note += f" ({error.cli_hint})"
-            if inventory.stopped_engine:
-                note += "; if it is in containers, start Docker first"
+            if inventory.skipped_engine:
+                note += f"; if it is in containers, first {inventory.skipped_engine.remedy}"
             self.notes.append(note)
 
     async def _resolve_name(self, query: ClusterQuery) -> str:

@@ -218,7 +218,9 @@ async def _check_existing(spec: ClusterSpec, flags: dict[str, Any], ctx: CliCont
 
     name = spec.name
     try:
-        inventory = await list_clusters(flags["runtime"], state_root=flags["state_root"], name=name)
+        inventory = await list_clusters(
+            flags["runtime"], state_root=flags["state_root"], name=name, optional_engine=True
+        )
     except (RuntimeUnavailable, Conflict):
         # The file needs neither an engine nor a record.
         return

@@ -47,8 +47,8 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
             reporter.warn(listed.record.error.message)
     for error in inventory.errors:
         reporter.warn(f"{error.message}: some clusters are not listed")
-    if inventory.stopped_engine:
-        ctx.output.print_message("note: Docker is not running: clusters in containers are not listed")
+    if inventory.skipped_engine:
+        ctx.output.print_message(f"note: {inventory.skipped_engine.problem}: containers are not listed")
     messages = []
     if not inventory.errors and not inventory.clusters:
         messages.append("No clusters found. Create one: `valkey-bootstrap --nodes 6 --replicas 1`")

@@ -42,11 +42,13 @@ async def find_cluster_or_seeds(
         inventory = await list_clusters(runtime, state_root=state_root, name=query.name)
         if inventory.clusters:
             return require_single_cluster(inventory.clusters, query.name)
+        raise_engine_error(inventory.errors)
+    # The addresses alone are enough to reach external servers.
+    by_address = bool(query.clusters) and not query.name
     try:
-        inventory = await list_clusters(runtime, state_root=state_root)
+        inventory = await list_clusters(runtime, state_root=state_root, optional_engine=by_address)
     except RuntimeUnavailable:
-        if query.clusters and not query.name:
-            # The addresses alone are enough to reach external servers.
+        if by_address:
             return query.clusters
         raise
     known = [
@@ -57,7 +59,7 @@ async def find_cluster_or_seeds(
         chosen = choose_cluster(query, known, complete=not inventory.errors)
     except UsageError as error:
         _raise_if_engine_failed(error, inventory.errors, known)
-        _mention_stopped_engine(error, inventory, query.name)
+        _mention_skipped_engine(error, inventory, query.name)
         raise
     if isinstance(chosen, tuple):
         if not stopped:
@@ -88,12 +90,12 @@ def _raise_if_engine_failed(
     raise_engine_error(failures)
 
 
-def _mention_stopped_engine(error: UsageError, inventory: Inventory, name: str) -> None:
-    """Extend the hint for a missing cluster: it may belong to an engine that is not running."""
-    if not inventory.stopped_engine or error.code != "no-such-cluster":
+def _mention_skipped_engine(error: UsageError, inventory: Inventory, name: str) -> None:
+    """Extend the hint for a missing cluster: it may belong to an engine that was skipped."""
+    if not inventory.skipped_engine or error.code != "no-such-cluster":
         return
     cluster = f'"{name}"' if name else "it"
-    start_engine = f"start Docker if {cluster} runs in containers"
+    start_engine = f"{inventory.skipped_engine.remedy} if {cluster} runs in containers"
     if inventory.clusters:
         error.cli_hint = f"{start_engine}; {error.cli_hint}"
     else:

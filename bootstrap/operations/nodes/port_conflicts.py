@@ -107,7 +107,8 @@ async def naming_orphans(cluster: str, runtime: Runtime, state_root: StateRoot =
         with suppress(BootstrapError):
             records += await runtime.inventory()
             other_kind = "process" if runtime.kind == "docker" else "docker"
-            records += [listed.record for listed in (await list_clusters(other_kind, state_root=state_root)).clusters]
+            others = await list_clusters(other_kind, state_root=state_root, optional_engine=True)
+            records += [listed.record for listed in others.clusters]
         orphans = {port: name for port, name in _orphan_ports(records) if port in error.ports and name != cluster}
         if not orphans:
             raise

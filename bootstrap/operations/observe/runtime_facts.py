@@ -68,7 +68,7 @@ async def with_engine_facts(evidence: Evidence) -> tuple[Evidence, Sequence[Prob
     try:
         from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
-        containers = await EngineRuntime().containers_at(
+        containers = await EngineRuntime(optional=True).containers_at(
             {name: addresses.control for name, addresses in evidence.nodes.items()}
         )
         reason = "they are not running in containers on this machine"

@@ -14,8 +14,14 @@ from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 
-CONNECT_SECONDS = 5
-"""The timeout for the engine's first response. Even a busy engine needs only a fraction of a second."""
+FIRST_REPLY_SECONDS = 30
+"""The timeout for the engine's first response. The connection may have to wake a virtual machine or start a daemon."""
+OPTIONAL_REPLY_SECONDS = 5
+"""The same for a command that can work without the engine. Even a busy engine needs only a fraction of a second."""
+
+
+def first_reply_timeout(*, optional: bool) -> int:
+    return OPTIONAL_REPLY_SECONDS if optional else FIRST_REPLY_SECONDS
 
 
 def docker_environment() -> Mapping[str, str]:
@@ -25,8 +31,8 @@ def docker_environment() -> Mapping[str, str]:
     """
     if os.environ.get("DOCKER_HOST"):
         return os.environ
-    config_dir = Path(os.environ.get("DOCKER_CONFIG") or "~/.docker").expanduser()
-    name = os.environ.get("DOCKER_CONTEXT") or _current_context(config_dir / "config.json")
+    config_dir = _config_dir()
+    name = _current_context()
     if name == "default":
         return {**os.environ, "DOCKER_HOST": platforms.default_engine_endpoint()}
     digest = sha256(name.encode()).hexdigest()
@@ -49,8 +55,20 @@ def docker_environment() -> Mapping[str, str]:
     return settings
 
 
-def _current_context(file: Path) -> str:
-    """Return the context that ``docker context use`` has stored."""
+def is_default_engine() -> bool:
+    """Return whether the user has chosen no engine, neither with ``DOCKER_HOST`` nor with a context."""
+    return not os.environ.get("DOCKER_HOST") and _current_context() == "default"
+
+
+def _config_dir() -> Path:
+    return Path(os.environ.get("DOCKER_CONFIG") or "~/.docker").expanduser()
+
+
+def _current_context() -> str:
+    """Return the context from the environment, or else the one that ``docker context use`` has stored."""
+    if os.environ.get("DOCKER_CONTEXT"):
+        return os.environ["DOCKER_CONTEXT"]
+    file = _config_dir() / "config.json"
     try:
         return json.loads(file.read_bytes()).get("currentContext") or "default"
     except (OSError, ValueError):
@@ -95,6 +113,14 @@ def no_engine_error() -> RuntimeUnavailable:
     hint = platforms.or_local_processes(advice)
     return RuntimeUnavailable(
         f"cannot connect to the Docker Engine at {engine_endpoint()}", code="no-engine", hint=hint
+    )
+
+
+def engine_permission_error() -> RuntimeUnavailable:
+    return RuntimeUnavailable(
+        f"no permission to use the Docker Engine at {engine_endpoint()}",
+        code="engine-permission",
+        hint=platforms.engine_permission_hint(),
     )
 
 

@@ -21,7 +21,13 @@ from typing import Concatenate, ParamSpec, TypeVar, get_args
 import anyio
 from docker import APIClient
 
-from valkey_bootstrap.concurrency import in_cancellable_thread, in_thread, run_concurrently, run_shielded
+from valkey_bootstrap.concurrency import (
+    in_cancellable_thread,
+    in_daemon_thread,
+    in_thread,
+    run_concurrently,
+    run_shielded,
+)
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
@@ -31,7 +37,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.base import NO_FILES, STOP_SECONDS, ControlAction, ProbeOrigin, Record, Secrets
 from valkey_bootstrap.runtimes.engine import locks
 from valkey_bootstrap.runtimes.engine.client import EngineClient
-from valkey_bootstrap.runtimes.engine.connection import CONNECT_SECONDS, check_socket, engine_endpoint
+from valkey_bootstrap.runtimes.engine.connection import check_socket, engine_endpoint, first_reply_timeout
 from valkey_bootstrap.runtimes.engine.containers import (
     control_node,
     ensure_container,
@@ -97,7 +103,7 @@ class EngineRuntime:
     Args:
         image: the image for new clusters, or None for `DEFAULT_IMAGE`.
         owner: the PID of the process that owns new clusters, if any. They become orphans when it exits.
-        probe: see `runtimes.runtime_for`.
+        probe, optional: see `runtimes.runtime_for`.
     """
 
     kind = RUNTIME_KIND
@@ -110,11 +116,13 @@ class EngineRuntime:
         pull: Pull = "missing",
         owner: int | None = None,
         probe: bool = True,
+        optional: bool = False,
     ) -> None:
         self._root = resolve_state_root(root)
         self._requested_image = image
         self._pull = pull
         self._owner = owner
+        self._first_reply_timeout = first_reply_timeout(optional=optional)
         self._replaces_server = False
         self._has_removed_cluster = False
         self._server: ServerInfo | None = None
@@ -134,10 +142,9 @@ class EngineRuntime:
         """
         with self._client_lock:
             if self._client is None or self._client_pid != os.getpid():
-                with engine_errors("report its version", timeout=CONNECT_SECONDS):
-                    check_socket(CONNECT_SECONDS)
-                    client = EngineClient(timeout=CONNECT_SECONDS)
-                # The first request has a short timeout, to detect a missing engine quickly. Later ones may take longer.
+                with engine_errors("report its version", timeout=self._first_reply_timeout):
+                    check_socket(self._first_reply_timeout)
+                    client = EngineClient(timeout=self._first_reply_timeout)
                 client.timeout = API_SECONDS
                 self._client = client
                 self._client_pid = os.getpid()
@@ -145,6 +152,8 @@ class EngineRuntime:
 
     async def _call(self, function: Callable[Concatenate[APIClient, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a blocking function in a worker thread, passing the API client as its first argument."""
+        if self._client is None:
+            await in_daemon_thread(lambda: self._api)  # Ctrl-C need not wait for an engine that hangs
         return await in_thread(lambda: function(self._api, *args, **kwargs))
 
     def _image_for(self, record: Record | None) -> str:

@@ -22,6 +22,7 @@ from valkey_bootstrap.runtimes import local_ports
 from valkey_bootstrap.runtimes.engine.connection import (
     engine_endpoint,
     engine_hostname,
+    engine_permission_error,
     engine_timeout_error,
     no_engine_error,
     uses_proxy,
@@ -95,11 +96,7 @@ def unavailable_error(error: BaseException, timeout: int) -> RuntimeUnavailable:
     url = engine_endpoint()
     causes = list(_iter_causes(error))
     if _has_cause(causes, PermissionError):
-        return RuntimeUnavailable(
-            f"no permission to use the Docker Engine at {url}",
-            code="engine-permission",
-            hint=platforms.engine_permission_hint(),
-        )
+        return engine_permission_error()
     client_error = _client_side_error(url, _failure_reason(error, causes), causes)
     if client_error:
         return client_error
