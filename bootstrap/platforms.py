@@ -7,6 +7,7 @@ The checks compare `sys.platform` directly, since mypy understands no other form
 from __future__ import annotations
 
 import errno
+import locale
 import os
 import re
 import shutil
@@ -50,6 +51,25 @@ def make_signal_unblocker() -> Callable[[], object] | None:
         raise no_local_processes_error()
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     return partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, blocked) if blocked else None
+
+
+def has_collation(locale_name: str) -> bool:
+    """Return whether a locale is installed for ``LC_COLLATE``, or True if that is unknown.
+
+    `locale.setlocale` would answer that too, but by changing the locale of all threads of the application.
+    """
+    try:
+        import ctypes
+
+        libc = ctypes.CDLL(None)
+        libc.newlocale.restype = ctypes.c_void_p
+    except (ImportError, OSError, AttributeError):
+        return True
+    collate_mask = 1 << locale.LC_COLLATE if sys.platform == "linux" else 1  # LC_COLLATE_MASK in locale.h
+    handle = libc.newlocale(collate_mask, os.fsencode(locale_name), None)
+    if handle:
+        libc.freelocale(ctypes.c_void_p(handle))
+    return bool(handle)
 
 
 def reap_child(pid: int) -> bool:

@@ -418,11 +418,11 @@ def eviction_option(help_text: str = "Allow key eviction if the data exceeds max
     return _option("--allow-eviction", field="allow_eviction", is_flag=True, default=None, help=help_text)
 
 
-def timeout_option(help_text: str = "Give up after this many seconds.") -> Callable[[F], F]:
-    """Add ``--timeout``."""
+def timeout_option(help_text: str = "Give up after this many seconds.", *, default: str = "60") -> Callable[[F], F]:
+    """Add ``--timeout``. `default` describes its default in the help."""
     return click.option(
         "--timeout", type=click.FloatRange(min=0.1), default=60.0, envvar=f"{PREFIX}_TIMEOUT", metavar="SECONDS",
-        help=f"{help_text}  [default: 60]",
+        help=f"{help_text}  [default: {default}]",
     )  # fmt: skip
 
 

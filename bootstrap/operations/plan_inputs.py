@@ -9,6 +9,7 @@ from typing import Any, Unpack
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import Conflict
+from valkey_bootstrap.planning.announce_strategy import may_announce_machine_name
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan, fill_symbols
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
@@ -52,7 +53,15 @@ async def plan_existing(cluster: ManagedDeployment, **changes: Unpack[SpecFields
 
 
 async def survey(spec: ClusterSpec, runtime: Runtime, record: Record | None) -> Site:
-    return await runtime.survey(record, names=[name for name in (spec.announce_host, spec.expose) if name])
+    site = await runtime.survey(record, names=[name for name in (spec.announce_host, spec.expose) if name])
+    # Resolving the machine's own name takes seconds on some Macs, so it is done only to choose the announcement.
+    is_chosen = record is not None and record.announcement is not None
+    if is_chosen or site.engine is None or not may_announce_machine_name(spec, site.engine):
+        return site
+    from valkey_bootstrap.runtimes.addresses import resolve_hosts
+
+    resolved = await in_thread(resolve_hosts, {site.engine.machine} - site.names.keys())
+    return replace(site, names={**site.names, **resolved})
 
 
 async def prepare_resources(plan: Plan, runtime: Runtime) -> Plan:

@@ -170,19 +170,25 @@ def _auto_announcement(spec: ClusterSpec, site: Site, engine: Engine) -> Announc
         return _host_name_announcement(engine.machine, site, engine, reason)
     if spec.audience == "network":
         return Announcement("fixed-address", "chosen with --audience network", routed=False)
-    if _can_announce_machine_name(site, engine):
+    if may_announce_machine_name(spec, engine) and _is_machine_name_loopback(site, engine):
         return _host_name_announcement(engine.machine, site, engine, reason)
     return Announcement("client-address", reason)
 
 
-def _can_announce_machine_name(site: Site, engine: Engine) -> bool:
-    """Return whether both this machine and containers reach the published ports under the name of this machine."""
+def may_announce_machine_name(spec: ClusterSpec, engine: Engine) -> bool:
+    """Return whether `choose_announcement` needs the address of `Engine.machine` in `Site.names`."""
+    if spec.announce != "auto" or spec.announce_host is not None or spec.expose is not None:
+        return False
+    if engine.place == "dind":
+        return True
     # Only virtual machines forward host-gateway to this machine's loopback interface, and that of Rancher does not.
     if engine.place != "desktop" or engine.product == "rancher-desktop":
         return False
     # With `tcp://localhost:2375`, the name is `localhost`, at which each container only reaches itself.
-    if Address(engine.machine, 0).loopback:
-        return False
+    return spec.audience != "network" and not Address(engine.machine, 0).loopback
+
+
+def _is_machine_name_loopback(site: Site, engine: Engine) -> bool:
     # The name must resolve to 127.0.0.1. A LAN address would expose the ports, which only happens on explicit request.
     # WSL uses 127.0.1.1, but Windows applications resolve the name to a different address.
     resolved = site.names.get(engine.machine)

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from valkey_bootstrap import platforms
 from valkey_bootstrap.concurrency import start_in_thread
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.server_versions import MIN_SERVER_VERSION, Version, probe_optional_settings
@@ -35,7 +36,11 @@ MODULES = ("/usr/lib/valkey", "/usr/local/lib/redis/modules")
 
 def server_environment() -> dict[str, str]:
     """Return the environment of this process for a server, without the password."""
-    return {name: value for name, value in os.environ.items() if name != PASSWORD_VARIABLE}
+    environment = {name: value for name, value in os.environ.items() if name != PASSWORD_VARIABLE}
+    collation = environment.get("LC_ALL") or environment.get("LC_COLLATE") or environment.get("LANG")
+    if collation and not platforms.has_collation(collation):
+        environment["LC_ALL"] = "C"  # Valkey 8, for one, would exit
+    return environment
 
 
 def find_server(requested: str | None, *, probe: bool = True) -> ServerInfo:

@@ -11,6 +11,7 @@ from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import (
     CliContext,
     ClusterCliContext,
+    is_from_command_line,
     is_from_environment,
     raw_args,
     reject_multiple_clusters,
@@ -24,16 +25,20 @@ from valkey_bootstrap.cli.signals import RERUN_HINT
 from valkey_bootstrap.cli.suggestions import misplaced_command_error
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint
+from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.lifecycle.create_preview import CreateRequest
+
+_SECONDS_PER_NODE = 1.0
+_DEFAULT_TIMEOUT_HELP = "1 per node, and at least 60"
 
 
 @click.command(cls=GroupedCommand, short_help="Create a cluster.")
 @click.argument("words", nargs=-1, metavar="[NAME]")
 @click.option("--dry-run", is_flag=True, help="Only print and check the plan. -v adds the commands.")
 @options.spec_options(*options.CLUSTER_FLAGS)
-@options.timeout_option()
+@options.timeout_option(default=_DEFAULT_TIMEOUT_HELP)
 @click.option(
     "--survey", is_flag=True,
     help="With --dry-run: inspect this machine instead of assuming that Docker and all ports are available.",
@@ -69,7 +74,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
         api.create,
         spec,
         observer=observe_creation(ctx),
-        timeout=timeout,
+        timeout=_timeout_for(spec.nodes + spec.sentinel_count, timeout),
         retain=retain,
         login=login,
         certificates=certificates,
@@ -93,7 +98,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
 )  # fmt: skip
 @click.option("--wait", is_flag=True, help="Wait up to --timeout for servers that are not running yet.")
 @options.auth_options
-@options.timeout_option()
+@options.timeout_option(default=_DEFAULT_TIMEOUT_HELP)
 @click.option("--dry-run", is_flag=True, help="Only print the plan, without connecting. -v adds the commands.")
 @options.output_options("text", "json", "env")
 def form(
@@ -112,16 +117,25 @@ def form(
         raise UsageError("no servers specified", hint="pass the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
     ctx = CliContext(flags)
     credentials = options.pop_credentials(flags)
+    targets = parse_servers(servers, shards, replicas)
     if dry_run:
         from valkey_bootstrap.operations.lifecycle.form_external import plan_form
-        from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
-        show_plan(plan_form(parse_servers(servers, shards, replicas), replicas), ctx.output)
+        show_plan(plan_form(targets, replicas), ctx.output)
         return
     from valkey_bootstrap import api
 
-    kwargs = {"login": credentials, "observer": ctx.progress, "timeout": flags["timeout"]}
-    work = partial(api.form, *servers, replicas=replicas, shards=shards, wait=wait, **kwargs)
+    timeout = _timeout_for(len(targets), flags["timeout"])
+    work = partial(
+        api.form,
+        *servers,
+        replicas=replicas,
+        shards=shards,
+        wait=wait,
+        login=credentials,
+        observer=ctx.progress,
+        timeout=timeout,
+    )
     show_created(ctx.run(work, abort_hint=RERUN_HINT), ctx.output)
 
 
@@ -148,6 +162,13 @@ def announce(ports: tuple[int, ...], host: str | None, timeout: float, **flags: 
         lambda deployment: announce_ports(deployment, ports, ctx.progress, host=host, timeout=timeout)
     )
     show_created(Cluster(result.deployment, result), ctx.output)
+
+
+def _timeout_for(nodes: int, timeout: float) -> float:
+    """Return the timeout that the user chose, or else extend the default for a large cluster."""
+    if is_from_command_line("timeout") or is_from_environment("timeout"):
+        return timeout
+    return max(timeout, nodes * _SECONDS_PER_NODE)
 
 
 def pop_name(flags: dict[str, Any]) -> str | None:

@@ -97,7 +97,7 @@ def survey_engine(
         seed=secrets.randbelow(2**32),
         assumptions=assumptions,
         engine=_describe_engine(location, version, machine, network_subnets(networks), engine_product(info)),
-        names=addresses.resolve_hosts({*names, machine}),
+        names=addresses.resolve_hosts(names),
     )
 
 
