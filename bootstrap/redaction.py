@@ -30,6 +30,9 @@ _WITH_PASSWORD = rf"[^\s/@:]*:(?:{_NOT_PORT}[^\n@]{{0,200}}|[^\s@]{{0,200}})"
 URL_CREDENTIALS = rf"{_AFTER_SCHEME}(?!<secret-)(?:{_WITH_PASSWORD}|[^\s/@]+)(?:@\S*)?(?=@)"
 """Matches the credentials in a URL, up to the last ``@``, since users do not escape their passwords."""
 
+_QUERY_PASSWORD = r"([?&](?:ssl_)?password=)[^\s&@]{0,200}@[^\s&`'\"]*"  # noqa: S105 - a pattern
+"""Matches a password with an ``@`` in a URL's query. `URL_CREDENTIALS` would take its second half for the host."""
+
 _SECRET_PATTERNS = (
     # Each pattern captures the text before a secret, and ends with the secret.
     # Credentials before a host, but not HOST:PORT@MACHINE, IMAGE:TAG@DIGEST or an ACL rule.
@@ -56,7 +59,9 @@ def redact_result(text: str) -> str:
 
 
 def mask_url_credentials(text: str) -> str:
-    return re.sub(URL_CREDENTIALS, REDACTED, text) if "@" in text else text
+    if "@" not in text:
+        return text
+    return re.sub(URL_CREDENTIALS, REDACTED, re.sub(_QUERY_PASSWORD, rf"\1{REDACTED}", text))
 
 
 def mask_secrets(text: str) -> str:

@@ -373,6 +373,8 @@ class NodeConnection(NodeClient, StreamingClient):
     def _tls_error(self, error: Exception) -> Unreachable | None:
         if isinstance(error, ssl.SSLCertVerificationError):
             reason = mid_sentence(error.verify_message)
+            if self._credentials.has_cert_reqs_none:
+                reason += "; `ssl_cert_reqs=none` in the URL is ignored"
             return Unreachable(
                 f"{self.address} presents a certificate that fails verification: {reason}", code="certificate"
             )

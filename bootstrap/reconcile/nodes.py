@@ -130,6 +130,8 @@ class Credentials:
     key_password_file: str = ""
     check_hostname: bool = field(default=True, repr=False)
     strict: bool = field(default=True, repr=False)
+    # Whether a URL has ``ssl_cert_reqs=none``. That option is ignored, which a certificate error points out.
+    has_cert_reqs_none: bool = field(default=False, repr=False, compare=False, kw_only=True)
 
     @property
     def username(self) -> str | None:

@@ -5,6 +5,7 @@ The query parameters are those of `from_url` in redis-py and valkey-py.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from urllib.parse import parse_qs, quote, unquote, urlencode
@@ -18,6 +19,11 @@ TLS_BY_SCHEME = {"redis": False, "valkey": False, "rediss": True, "valkeys": Tru
 URL_SYNTAX = "redis://HOST:PORT/DATABASE, with any user and password before the host"
 CA_ONLY_HINT = "to verify only the CA, use the URL `rediss://HOST:PORT?ssl_check_hostname=False`"
 _DEFAULT_PORT = 6379
+
+_HOST_AND_QUERY = re.compile(
+    r"(?:^|@)(?P<host>[\w.-]+|\[[\w:.%]+\])(?::\d+)?(?:/\d*/?)?\?(?:[^@]*&)?(?:password|username|client_name|ssl_\w+)="
+)
+"""Matches an address that is followed by a query option whose value may contain an ``@``."""
 
 
 def format_url(address: Address, credentials: Credentials) -> str:
@@ -66,6 +72,8 @@ class ServerUrl:
         merged = replace(flags, user=own.user or flags.user, tls=own.tls or flags.tls)
         if not own.check_hostname:
             merged = replace(merged, check_hostname=False)
+        if own.has_cert_reqs_none:
+            merged = replace(merged, has_cert_reqs_none=True)
         if own.password:
             merged = replace(merged, password=own.password, password_file="")
         if not (flags.ca or flags.ca_file):
@@ -86,7 +94,7 @@ def parse_url(url: str) -> ServerUrl:
     scheme, _, rest = url.partition("://")
     if scheme.lower() not in TLS_BY_SCHEME:
         raise _invalid_url_error(scheme, "is not the URL of a Valkey or Redis server")
-    userinfo, _, rest = rest.rpartition("@")
+    userinfo, rest = _split_at_host(rest)
     rest, _, query = rest.partition("?")
     host, _, path = rest.partition("/")
     options = {key: values[-1] for key, values in parse_qs(query).items()}
@@ -109,8 +117,18 @@ def parse_url(url: str) -> ServerUrl:
         key=options.get("ssl_keyfile", ""),
         key_password=options.get("ssl_password"),
         check_hostname=options.get("ssl_check_hostname", "").lower() != "false",
+        has_cert_reqs_none=options.get("ssl_cert_reqs", "").lower() in ("none", "cert_none"),
     )
     return ServerUrl(f"{scheme}://{address}/{database}".removesuffix("/"), address, db_index, credentials)
+
+
+def _split_at_host(text: str) -> tuple[str, str]:
+    """Split a URL without its scheme at the ``@`` before the host. Passwords on either side may contain one, too."""
+    match = _HOST_AND_QUERY.search(text)
+    if match:
+        return text[: match.start()], text[match.start("host") :]
+    userinfo, _, rest = text.rpartition("@")
+    return userinfo, rest
 
 
 def _invalid_url_error(scheme: str, reason: str) -> UsageError:

@@ -42,7 +42,7 @@ SECTIONS = {
 INTERNAL_MEMBERS = {
     # Class -> the members that only other modules of the package need.
     "ClusterSpec": "discovery",
-    "Credentials": "flags cli_variable password_in_shell cli_flags",
+    "Credentials": "flags cli_variable password_in_shell cli_flags has_cert_reqs_none",
     "Plan": "underway layout working_directory",
     "Record": (
         "program program_of programs kept discovery upgrading with_files blank state underway empty working_directory "

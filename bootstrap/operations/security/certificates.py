@@ -20,7 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from valkey_bootstrap import clock
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.addressing import ALL_INTERFACES
+from valkey_bootstrap.planning.addressing import ALL_INTERFACES, LOOPBACK
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.nodes import not_pem_error
@@ -159,8 +159,22 @@ def check_hosts(certificate: bytes, nodes: Sequence[PlannedNode]) -> None:
         raise UsageError(
             f"the certificate is not valid for {listing(missing, 4)}, which clients connect to",
             code="certificate-names",
-            hint="use a certificate that also lists these in subjectAltName; or pass --tls alone to generate one",
+            hint=f"{_missing_hosts_hint(covered, nodes)}; or pass --tls alone to generate a certificate",
         )
+
+
+def _missing_hosts_hint(covered: frozenset[str], nodes: Sequence[PlannedNode]) -> str:
+    """Advise on a certificate that lacks hosts. One for localhost works if the containers announce 127.0.0.1."""
+    is_for_localhost = not covered.isdisjoint({"localhost", LOOPBACK})
+    is_published = all(
+        node.container and any(address.loopback for address in node.container.published) for node in nodes
+    )
+    if not (is_for_localhost and is_published):
+        return "add the missing hosts to its subjectAltName"
+    announce = f"create the cluster with --announce client-address, so that nodes announce {LOOPBACK}"
+    if LOOPBACK in covered:
+        return announce
+    return f"add IP:{LOOPBACK} to its subjectAltName, and {announce}"
 
 
 def _is_covered(host: str, covered: frozenset[str]) -> bool:
