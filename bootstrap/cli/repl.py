@@ -11,6 +11,7 @@ import sys
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from contextlib import redirect_stdout, suppress
+from functools import partial
 
 import anyio
 import click
@@ -25,6 +26,9 @@ from valkey_bootstrap.operations.connect.session import Session, SessionOptions,
 from valkey_bootstrap.planning.quoting import split_args
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Reply
+
+MAX_LINE_BYTES = 513 * 2**20
+"""Enough for the largest value that servers accept by default (`proto-max-bulk-len`), with its command and key."""
 
 _HELP = """\
 Type a server command, such as `SET greeting "hello world"` or `KEYS *`. `COMMAND DOCS SET` describes one.
@@ -94,7 +98,11 @@ def _execute(portal: BlockingPortal, session: Session, command: Sequence[bytes])
 def _piped_commands() -> Iterator[list[bytes]]:
     if sys.stdin is None:
         return
-    for number, line in enumerate(sys.stdin.buffer, 1):
+    read_line = partial(sys.stdin.buffer.readline, MAX_LINE_BYTES + 1)
+    for number, line in enumerate(iter(read_line, b""), 1):
+        if len(line) > MAX_LINE_BYTES:
+            hint = "send one command per line; for larger ones, use `valkey-bootstrap load FILE`"
+            raise UsageError(f"line {number} is longer than {MAX_LINE_BYTES // 2**20} MiB", hint=hint)
         command = _parse_line(line.removeprefix(BOM_UTF8), f"line {number}")
         if _is_exit(command):
             return

@@ -21,6 +21,12 @@ MAX_MEGABYTES = 4
 
 _MAX_BYTES = MAX_MEGABYTES * 10**6
 
+MAX_KEY_PARTS = 32
+"""The limit for a dotted TOML key. The time and memory that `tomllib` needs grow with the square of its parts."""
+
+_KEY_PART = r"""[ \t]*+(?:[\w-]++|"(?:[^"\\\n]++|\\.)*+"|'[^'\n]*+')[ \t]*+"""
+_DEEP_KEY = rf"(?m)(?:^[ \t\[]*+|[{{,])(?:{_KEY_PART}\.){{{MAX_KEY_PARTS}}}"
+
 REPEATED_SETTINGS = frozenset({"save", "client-output-buffer-limit"})
 """Settings that may appear on several lines of a server's configuration file, and accumulate."""
 
@@ -48,7 +54,9 @@ def read_text(file: Path, *, code: str) -> str:
     except OSError as error:
         raise UsageError(f"`{file}` cannot be read: {error.strerror}", code=code) from error
     if len(content) > _MAX_BYTES:
-        raise UsageError(f"`{file}` is larger than {MAX_MEGABYTES} MB: it is probably the wrong file", code=code)
+        raise UsageError(
+            f"`{file}` is larger than {MAX_MEGABYTES} MB", code=code, hint="check that it is the right file"
+        )
     encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     try:
         return io.TextIOWrapper(io.BytesIO(content), encoding).read()
@@ -78,10 +86,8 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
         The fields, and a warning for each ignored server setting.
     """
     text = read_text(file, code="bad-config")
-    import tomllib
-
     try:
-        fields = tomllib.loads(text)
+        fields = parse_toml(text)
     except RecursionError as error:
         raise UsageError(f"`{file}` is nested too deeply", code="bad-config") from error
     except ValueError as error:
@@ -90,6 +96,15 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
             return _parse_server_config(file, text)
         raise UsageError(f"`{file}` is not valid TOML: {error}", code="bad-config") from error
     return fields, ()
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Parse TOML. Raises `ValueError` if it is invalid, and `RecursionError` if it is nested too deeply."""
+    import tomllib
+
+    if re.search(_DEEP_KEY, text):
+        raise RecursionError(f"a key has more than {MAX_KEY_PARTS} parts")
+    return tomllib.loads(text)
 
 
 def _numbered_lines(text: str) -> Iterator[tuple[int, str]]:

@@ -5,19 +5,24 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from difflib import get_close_matches
 from pathlib import Path
 
 from valkey_bootstrap import platforms
-from valkey_bootstrap.config.config_file import PYPROJECT, ConfigFile, read_project_name
-from valkey_bootstrap.config.input_files import read_text
+from valkey_bootstrap.config.config_file import PYPROJECT, TABLE, ConfigFile, read_project_name
+from valkey_bootstrap.config.input_files import parse_toml, read_text
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import Project
 
 _REPOSITORY_MARKERS = (".git", ".hg", ".jj")
 _ROOT_UID = 0
 
-_TABLE_HEADER = r"""(?m)^\s*\[\s*tool\s*\.\s*["']?valkey[-_]bootstrap["']?\s*[.\]]"""
+_TABLE_HEADER = r"""(?m)^[ \t]*\[\s*tool\s*\.\s*["']?valkey[-_]bootstrap["']?\s*[.\]]"""
+_ANY_HEADER = r"(?m)^[ \t]*\[(\w[^\]\n]{0,40})\][ \t]*(?:#|$)"
+_MIN_SIMILARITY = 0.88
+"""High enough for ``tool.valkey-bootstrap-extras`` to differ, and low enough for ``valkey-bootstrap`` to match."""
+_MAX_SEARCHED_BYTES = 64 * 10**6
 
 
 def find_project_config(start: Path, warn: Callable[[str], None]) -> ConfigFile | None:
@@ -29,7 +34,7 @@ def find_project_config(start: Path, warn: Callable[[str], None]) -> ConfigFile 
 def find_named_project(warn: Callable[[str], None]) -> Project | None:
     """Return the project of the working directory, if its table has a `name`. No other field has to be valid."""
     try:
-        file = _find_project_file(Path.cwd())
+        file = _find_project_file(Path.cwd(), warn)
     except OSError:
         return None  # the working directory was deleted
     if file is None:
@@ -46,41 +51,72 @@ def find_named_project(warn: Callable[[str], None]) -> Project | None:
 
 def _is_in_project(directory: Path, file: Path) -> bool:
     """A subdirectory with its own table or repository is another project."""
-    return directory.is_relative_to(file.parent) and _find_project_file(directory) == file
+    return directory.is_relative_to(file.parent) and _find_project_file(directory, warn=lambda _: None) == file
 
 
-def _find_project_file(start: Path, warn: Callable[[str], None] | None = None) -> Path | None:
+def _find_project_file(start: Path, warn: Callable[[str], None]) -> Path | None:
     """Search `start` and its parents, up to the root of the repository."""
     for directory in (start, *start.parents):
         file = directory / PYPROJECT
-        if _has_table(file):
-            if _is_trusted(file):
-                return file
-            if warn is not None:
-                warn(f"`{file}` is ignored because it is owned by another user")
+        if _is_project_file(file, warn):
+            return file
         if any(os.path.lexists(directory / marker) for marker in _REPOSITORY_MARKERS):
             break
     return None
 
 
-def _has_table(file: Path) -> bool:
-    """Return whether a file is meant to configure this tool. Errors in any other file do not concern it."""
+def _is_project_file(file: Path, warn: Callable[[str], None]) -> bool:
+    """Return whether a file configures this tool, and warn if it was meant to. Errors in others do not concern it."""
     if not os.path.isfile(file):  # noqa: PTH113 - `Path` raises an error in a directory without permissions
         return False
     try:
         text = read_text(file, code="bad-config")
-    except UsageError:
+    except UsageError as error:
+        if _has_header_in_any_encoding(file):
+            warn(f"ignoring {TABLE}: {error.message}")
         return False
+    if not _has_table(text):
+        for header in _misspelled_headers(text):
+            warn(f"ignoring [{header}] in `{file}`: did you mean {TABLE}?")
+        if "\0" in text and _has_header_in_any_encoding(file):
+            warn(f"ignoring {TABLE}: `{file}` is not UTF-8 text")
+        return False
+    if not _is_trusted(file):
+        warn(f"`{file}` is ignored because it is owned by another user")
+        return False
+    return True
+
+
+def _has_table(text: str) -> bool:
     if "bootstrap" not in text:
         return False
-    import tomllib
-
     try:
-        tools = tomllib.loads(text).get("tool")
+        tools = parse_toml(text).get("tool")
     except (ValueError, RecursionError):
         return re.search(_TABLE_HEADER, text) is not None
-    # The misspelled name counts, so that reading the file reports it.
+    # The name with an underscore counts, so that reading the file reports it.
     return isinstance(tools, dict) and ("valkey-bootstrap" in tools or "valkey_bootstrap" in tools)
+
+
+def _has_header_in_any_encoding(file: Path) -> bool:
+    try:
+        with file.open("rb") as stream:
+            content = stream.read(_MAX_SEARCHED_BYTES)
+    except OSError:
+        return False
+    # UTF-16 and UTF-32 pad ASCII characters with null bytes.
+    text = content.replace(b"\0", b"").decode("ascii", errors="ignore")
+    return re.search(_TABLE_HEADER, text) is not None
+
+
+def _misspelled_headers(text: str) -> Iterator[str]:
+    """Yield the table headers that resemble ours, such as ``tools.valkey-bootstrap``."""
+    for match in re.finditer(_ANY_HEADER, text):
+        letters = re.sub("[^a-z]", "", match[1].lower())
+        is_similar = get_close_matches(letters, ["toolvalkeybootstrap"], cutoff=_MIN_SIMILARITY)
+        # A correct header that is not a table is part of a multi-line string.
+        if is_similar and not re.match(_TABLE_HEADER, match[0]):
+            yield match[1]
 
 
 def _is_trusted(file: Path) -> bool:

@@ -6,6 +6,7 @@ import errno
 import gzip
 import os
 import re
+import stat
 import sys
 import zlib
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE, iterdecode
@@ -93,7 +94,7 @@ def open_stream(name: str, file: IO[bytes], *, always_copy: bool = False) -> Sna
 
         # A pipe cannot be read twice, and a small file may be edited while tests run.
         if always_copy or os.fstat(file.fileno()).st_size <= _MAX_COPY_BYTES:
-            file = spool(_read_chunks(file))
+            file = spool(_read_finite_chunks(name, file))
         if _read_prefix(file).startswith(_GZIP_MAGIC):
             file = spool(_decompress_gzip(name, file))
         # PowerShell writes UTF-16.
@@ -119,6 +120,19 @@ def _read_prefix(file: IO[bytes]) -> bytes:
 
 def _read_chunks(file: IO[bytes] | gzip.GzipFile) -> Iterator[bytes]:
     return iter(partial(file.read, CHUNK_SIZE), b"")
+
+
+def _read_finite_chunks(name: str, file: IO[bytes]) -> Iterator[bytes]:
+    """Yield a stream's chunks, but refuse one such as /dev/zero, whose copy would fill the disk."""
+    first = file.read(CHUNK_SIZE)
+    hint = "pass a snapshot or a command file"
+    # /dev/null and a terminal are devices, too.
+    if len(first) == CHUNK_SIZE and stat.S_ISCHR(os.fstat(file.fileno()).st_mode):
+        raise source_error(name, "cannot be loaded: it is a device", hint)
+    if first.count(0) == CHUNK_SIZE:
+        raise source_error(name, f"cannot be loaded: it starts with {CHUNK_SIZE // 2**20} MiB of null bytes", hint)
+    yield first
+    yield from _read_chunks(file)
 
 
 def _decompress_gzip(name: str, file: IO[bytes]) -> Iterator[bytes]:
