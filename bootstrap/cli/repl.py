@@ -11,7 +11,6 @@ import sys
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from contextlib import redirect_stdout, suppress
-from functools import partial
 
 import anyio
 import click
@@ -27,7 +26,8 @@ from valkey_bootstrap.planning.quoting import split_args
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.nodes import Reply
 
-MAX_LINE_BYTES = 513 * 2**20
+_MIB = 2**20
+MAX_LINE_BYTES = 513 * _MIB
 """Enough for the largest value that servers accept by default (`proto-max-bulk-len`), with its command and key."""
 
 _HELP = """\
@@ -98,16 +98,23 @@ def _execute(portal: BlockingPortal, session: Session, command: Sequence[bytes])
 def _piped_commands() -> Iterator[list[bytes]]:
     if sys.stdin is None:
         return
-    read_line = partial(sys.stdin.buffer.readline, MAX_LINE_BYTES + 1)
-    for number, line in enumerate(iter(read_line, b""), 1):
-        if len(line) > MAX_LINE_BYTES:
-            hint = "send one command per line; for larger ones, use `valkey-bootstrap load FILE`"
-            raise UsageError(f"line {number} is longer than {MAX_LINE_BYTES // 2**20} MiB", hint=hint)
+    for number, line in enumerate(iter(_read_piped_line, b""), 1):
         command = _parse_line(line.removeprefix(BOM_UTF8), f"line {number}")
         if _is_exit(command):
             return
         if command:
             yield command
+
+
+def _read_piped_line() -> bytes:
+    """Read a line in chunks, since `readline` needs twice the memory of its result."""
+    line = bytearray()
+    while not line.endswith(b"\n") and (chunk := sys.stdin.buffer.readline(_MIB)):
+        line += chunk
+        if len(line) > MAX_LINE_BYTES:
+            hint = "send one command per line; for larger ones, use `valkey-bootstrap load FILE`"
+            raise UsageError(f"a line of the input is longer than {MAX_LINE_BYTES // _MIB} MiB", hint=hint)
+    return bytes(line)
 
 
 def _run_prompt(portal: BlockingPortal, session: Session, output: OutputOptions) -> None:

@@ -99,13 +99,18 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         if needs_containers or not await in_thread(can_be_skipped, error):
             raise
         processes = runtime_for(spec, "process", owner=owner, probe=probe)
-        skipped = await in_thread(describe_skipped_engine, error)
-        if skipped is None:
-            return RuntimeChoice(processes, f"servers run as local processes: {error.message}")
-        reason = f"servers run as local processes: {skipped.problem}"
-        if error.code == "no-engine":
-            return RuntimeChoice(processes, reason, important=owner is None)
-        return RuntimeChoice(processes, f"{reason}; for containers, {skipped.remedy}", important=True)
+        return await in_thread(_explain_fallback, processes, error, is_temporary=owner is not None)
+
+
+def _explain_fallback(processes: Runtime, error: RuntimeUnavailable, *, is_temporary: bool) -> RuntimeChoice:
+    skipped = describe_skipped_engine(error)
+    if skipped is None:
+        return RuntimeChoice(processes, f"servers run as local processes: {error.message}")
+    reason = f"servers run as local processes: {skipped.problem}"
+    if error.code == "no-engine":
+        # A persistent cluster of this name may exist in the stopped engine.
+        return RuntimeChoice(processes, reason, important=not is_temporary)
+    return RuntimeChoice(processes, f"{reason}; for containers, {skipped.remedy}", important=True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,7 +76,7 @@ def call(
                 hint = f"start it: `valkey-bootstrap start {cluster.name}`"
                 port_conflicts = {issue.node: issue.text for issue in status.agreement.doubts if issue.port_taken}
                 raise NodeFailed(
-                    f'the {cluster.discovery.noun} "{cluster.name}" is stopped',
+                    f'the {status.discovery.noun} "{cluster.name}" is stopped',
                     code="stopped",
                     hint=hint,
                     nodes=port_conflicts,

@@ -39,6 +39,8 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
 
     Without a name, it deletes the only cluster. If pyproject.toml names a cluster, only the project's clusters count.
 
+    Your own containers on a cluster's network are detached from it, and otherwise left alone.
+
     Deleting a cluster that does not exist is not an error, unless the name looks like a typo.
     """
     ctx = CliContext(flags)

@@ -99,11 +99,8 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
             finally:
                 marker.set_healthy(False)
 
-    hint = ""
-    if not _is_main_process_of_container():
-        hint = style.adapt_commands(f"stop the servers: `valkey-bootstrap stop {spec.name}`", output.state_root)
     try:
-        ctx.run(work, abort_hint=hint)
+        ctx.run(work, abort_hint=_abort_hint(spec.name, output))
     except Conflict as error:
         if error.code in ("spec-differs", "login-differs") and _is_main_process_of_container():
             # No command can run in a container that has exited.
@@ -117,6 +114,12 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
         if not tracker.in_use:
             raise
         output.print_message(f'Stopped {noun} "{spec.name}" and kept its data')
+
+
+def _abort_hint(name: str, output: OutputOptions) -> str:
+    if _is_main_process_of_container():
+        return ""
+    return style.adapt_commands(f"stop the servers: `valkey-bootstrap stop {name}`", output.state_root)
 
 
 def _is_main_process_of_container() -> bool:

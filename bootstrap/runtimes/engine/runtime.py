@@ -2,7 +2,7 @@
 
 For the cluster ``valkey`` it creates a bridge network (``valkey-net``), whose labels hold the cluster's record. For
 every node it creates a volume (``valkey0-data``) and a container (``valkey0``) with a fixed address. All of them have
-the label ``valkey-bootstrap.cluster``. Resources of other tools lack it, and are never touched.
+the label ``valkey-bootstrap.cluster``. Resources of other tools lack it, and are never removed.
 
 The SDK is blocking, so the work is done in worker threads, by functions from the other modules of this package.
 """
