@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import docker
 import pytest
@@ -26,13 +27,12 @@ from tests.support.engine.containers import ContainerRig, image_of, mapped_name
 from tests.support.network.free_ports import free_block
 from tests.support.prerequisites import find_server, require_root
 from valkey_bootstrap import blocking
+from valkey_bootstrap.runtimes.engine.connection import engine_endpoint
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker]
 
 NOBODY = 65534
 SOME = ("--nodes", 2, "--replicas", 0)
-ENGINE_TIMEOUT = 5
-"""Seconds that the command waits for an engine's first response."""
 
 
 def with_engine(command: Command, host: str, **environment: str) -> Command:
@@ -73,10 +73,7 @@ def test_auto_without_an_engine_takes_processes_and_says_so(command: Command) ->
     lonely = with_engine(command, "unix:///nonexistent", VALKEY_BOOTSTRAP_RUNTIME="auto")
     done = lonely(*SOME, "--base-port", "auto", "-v")
     assert done.returncode == 0, done.stderr
-    assert (
-        "note: servers run as local processes: cannot connect to the Docker Engine at unix:///nonexistent"
-        in done.stderr
-    )
+    assert "note: servers run as local processes: Docker is not running at DOCKER_HOST\n" in done.stderr
     assert len(command.processes()) == 2
     lonely.ok("delete")
     command.assert_nothing_left()
@@ -122,16 +119,31 @@ def nobody(tmp_path: Path, engine: docker.DockerClient) -> Iterator[Command]:
 
 
 @pytest.mark.root
-def test_an_engine_without_permission_is_not_skipped(nobody: Command) -> None:
-    for args in (("create",), ("--runtime", "docker"), ("--announce-host", "x.local"), ("--dry-run", "--survey")):
-        stderr = assert_fails_cleanly(nobody, 3, *args)
+def test_the_quick_start_works_without_permission_for_the_default_engine(nobody: Command) -> None:
+    nobody = with_engine(nobody, "")
+    done = nobody(*SOME, "--base-port", "auto")
+    assert done.returncode == 0, done.stderr
+    assert "note: servers run as local processes: no permission to use Docker; " in done.stderr
+    assert "`sudo usermod -aG docker $USER`" in done.stderr
+    assert nobody.ok("cli", "SET", "greeting", "hello") == "OK\n"
+    assert "note: no permission to use Docker: " in nobody("list").stderr
+    assert "usermod" in nobody.fails(2, "status", "other")
+    nobody.ok("delete")
+    nobody.assert_nothing_left()
+
+
+@pytest.mark.root
+def test_an_engine_without_permission_is_an_error_if_it_is_chosen_or_needed(nobody: Command) -> None:
+    for host, *args in ((engine_endpoint(), "create"), ("", "--runtime", "docker"), ("", "--announce-host", "x.local")):
+        stderr = assert_fails_cleanly(with_engine(nobody, host), 3, *args)
         assert "(engine-permission)" in stderr
         assert "`sudo usermod -aG docker $USER`" in stderr.partition("hint: ")[2]
 
 
 @pytest.mark.thorough
 @pytest.mark.root
-def test_without_permission_processes_are_managed(nobody: Command) -> None:
+def test_without_permission_for_a_chosen_engine_processes_are_managed(nobody: Command) -> None:
+    nobody = with_engine(nobody, engine_endpoint())
     nobody.ok("--runtime", "process", "--nodes", 2, "--replicas", 0, "--base-port", "auto")
     done = nobody("list")
     assert (done.returncode, "valkey " in done.stdout) == (0, True), done.stderr
@@ -149,7 +161,8 @@ def test_without_permission_processes_are_managed(nobody: Command) -> None:
     nobody.assert_nothing_left()
 
 
-def test_an_engine_that_never_responds_times_out_quickly(command: Command, tmp_path: Path) -> None:
+@pytest.mark.thorough
+def test_an_engine_that_never_responds_times_out(command: Command, tmp_path: Path) -> None:
     path = f"/tmp/vb-silent-{os.getpid()}-{os.environ.get('PYTEST_XDIST_WORKER', 'gw')}"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
@@ -167,7 +180,7 @@ def test_an_engine_that_never_responds_times_out_quickly(command: Command, tmp_p
                 outputs = [process.communicate(timeout=60) for process in asked]
         finally:
             Path(path).unlink()
-    words = f"the Docker Engine at unix://{path} did not respond within {ENGINE_TIMEOUT} s"
+    words = f"the Docker Engine at unix://{path} did not respond within 30 s"
     for process, (stdout, stderr) in zip(asked[:2], outputs[:2], strict=True):
         assert (process.returncode, stdout) == (3, "")
         assert stderr.startswith(f"error: {words} (engine-silent)\n\nhint: ")
@@ -289,15 +302,8 @@ def test_a_guest_on_our_network_is_named_and_spared(containers):
         assert f"another container is using {address}, the address of {containers.node(0)}" in stderr
         assert f"`docker network inspect {network}`" in stderr.partition("hint: ")[2]
         assert f"{containers.node(0)}-data" in containers.left(), "the failed command has not removed the cluster"
-
-        stderr = containers.error(5, "left-behind", "delete")
-        assert f"network {network} (in use by the container {guest.name})" in stderr
-        assert "try again: " in stderr.partition("hint: ")[2]
-        guest.reload()
-        assert (guest.status, containers.left()) == ("running", [network])
     finally:
         guest.remove(force=True)
-    # The network that is left is used again.
     containers.ok(*one)
     containers.ok("delete")
     containers.assert_nothing_left()
@@ -497,3 +503,35 @@ def test_deleting_while_another_client_removes_the_containers(containers: Contai
         together.wait(60)
         assert blocking.delete(containers.name, runtime="docker", state_root=str(containers.command.root))
     containers.assert_nothing_left()
+
+
+def test_delete_detaches_other_containers(containers: ContainerRig) -> None:
+    containers.ok("--nodes", 1)
+    network = containers.network_name
+    with ExitStack() as stack:
+        guests = []
+        for name in ("running", "stopped"):
+            guest = foreign_container(containers, f"app-{name}-{containers.name}", network=network)
+            stack.callback(guest.remove, force=True, v=True)
+            guest.start()
+            guests.append(guest)
+        running, stopped = guests
+        stopped.stop()
+        assert containers.stderr("delete").splitlines() == [
+            f"warning: detached the container {running.name} from {network}",
+            f"warning: detached the container {stopped.name} from {network}",
+            f'Deleted cluster "{containers.name}"',
+        ]
+        containers.assert_nothing_left()
+        running.reload()
+        stopped.reload()
+        assert (running.status, stopped.status) == ("running", "exited")
+        assert not stopped.attrs["NetworkSettings"]["Networks"]
+
+
+def test_a_local_engine_needs_no_lookup_of_this_machine(containers: ContainerRig, monkeypatch) -> None:
+    lookup = Mock(wraps=socket.getaddrinfo)
+    monkeypatch.setattr(socket, "getaddrinfo", lookup)
+    monkeypatch.setattr(socket, "gethostname", lambda: "laptop.invalid")
+    blocking.create(**containers.spec(nodes=1)).delete()
+    assert "laptop.invalid" not in [call.args[0] for call in lookup.call_args_list]

@@ -115,6 +115,14 @@ def test_other_certificates_are_still_refused(processes, tmp_path):
     processes.error(2, "certificate-names", *create, *certificate_flags(tmp_path))
 
 
+@pytest.mark.docker
+def test_the_hint_makes_a_certificate_for_localhost_work_in_containers(containers, tmp_path):
+    create = ("create", *SMALL, *certificate_flags(tmp_path, names=["localhost", "127.0.0.1"]))
+    assert "with --announce client-address" in containers.error(2, "certificate-names", *create)
+    containers.ok(*create, "--announce", "client-address")
+    assert containers.ok("cli", "SET", "key", "value") == "OK\n"
+
+
 def test_the_names_of_external_servers_are_verified_unless_the_url_says_otherwise(processes, tmp_path):
     flags = certificate_flags(tmp_path)
     url = processes.json("create", "--nodes", 1, *flags)["url"]
@@ -122,6 +130,9 @@ def test_the_names_of_external_servers_are_verified_unless_the_url_says_otherwis
     bare_url = url.partition("?")[0]
     assert "?ssl_check_hostname=False" in other.fails(5, "status", bare_url, *flags[:2])
     assert "?ssl_check_hostname=False" in processes.fails(5, "load", bare_url, "--from-tls-ca", flags[1])
+    refusal = other.fails(5, "status", f"{bare_url}?ssl_cert_reqs=none")
+    assert "`ssl_cert_reqs=none` in the URL is ignored" in refusal
+    assert "--tls-ca FILE" in refusal
     other.ok("status", url)
     assert run_client(snippet_command("glide", other.ok("export", url, "--client", "glide"))) == "value\n"
 

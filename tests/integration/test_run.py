@@ -383,3 +383,10 @@ def test_a_run_that_is_killed_leaves_an_orphan_which_alone_is_deleted(command):
     command.ok("status", "mine", "--exit-code")
     command.ok("delete", "mine")
     command.assert_nothing_left()
+
+
+def test_a_standalone_server_keeps_its_noun(command: Command) -> None:
+    flags = ("--mode", "standalone", "--name", "cache", "--port", "auto")
+    assert command("run", *flags, "true").stderr.endswith('Deleted deployment "cache"\n')
+    assert 'Deployment "cache" is ready' in command("create", *flags).stderr
+    assert command("delete", "cache").stderr == 'Deleted deployment "cache"\n'

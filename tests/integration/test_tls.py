@@ -270,6 +270,9 @@ def test_a_server_without_tls(command: Command) -> None:
     assert "it was built without TLS" in stderr
     assert "(server-no-tls)" in stderr
     assert "install a server with TLS" in stderr
+    assert stderr.count("Failed finding TLS support") == 1
+    assert "oO0Oo" not in stderr
+    assert len(stderr.splitlines()) <= 20
     command.assert_nothing_left()
 
 

@@ -1,5 +1,7 @@
 """What new users type without reading the manual."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from valkey_bootstrap import ClusterSpec, UsageError, blocking
@@ -164,3 +166,28 @@ def test_the_host_flag_of_valkey_cli_is_not_a_request_for_help(command, start):
 )
 def test_a_guessed_flag_leads_to_the_right_way(command, guess, hint):
     assert hint in command.fails(2, *guess.split()).partition("hint: ")[2]
+
+
+@pytest.mark.parametrize(("nodes", "replicas", "advised"), [(4, 2, 9), (3, 1, 6), (4, 3, 12)])
+def test_leftover_nodes_do_not_inflate_the_advice_for_failover(command, nodes, replicas, advised):
+    assert f"(use {advised} nodes, {replicas} replica" in command("--nodes", nodes, "--replicas", replicas).stderr
+    assert f"--nodes {advised} --replicas {replicas}" in command.ok("doctor")
+
+
+@pytest.mark.parametrize(
+    ("args", "variable", "seconds"),
+    [
+        (["create"], "", 60),
+        (["create", "--primaries", 100], "", 200),
+        (["create", "--nodes", 200, "--timeout", 60], "", 60),
+        (["create", "--nodes", 200], "60", 60),
+        (["form", *(f"a:{port}" for port in range(1, 71))], "", 70),
+        (["form", *(f"--shard=a:{port},b:{port}" for port in range(1, 41))], "", 80),
+    ],
+)
+def test_the_default_timeout_grows_with_the_cluster(command, monkeypatch, args, variable, seconds):
+    operation = AsyncMock(side_effect=UsageError("not run"))
+    monkeypatch.setattr(f"valkey_bootstrap.api.{args[0]}", operation)
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_TIMEOUT", variable)
+    command.fails(2, *args)
+    assert operation.call_args.kwargs["timeout"] == seconds

@@ -107,3 +107,44 @@ def test_another_cluster_does_not_take_an_absolute_socket_path(command, project,
     command.ok("create", "other")
     [record] = blocking.clusters(runtime="process")
     assert record.spec["settings"] == {"hz": "20", **kept}
+
+
+IGNORED_TABLES = {
+    "plural": (TABLE.replace("tool.", "tools.").encode(), "did you mean"),
+    "no prefix": (TABLE.replace("tool.", "").encode(), "did you mean"),
+    "typo": (TABLE.replace("bootstrap", "boostrap").encode(), "did you mean"),
+    "latin-1": (f"# caf\xe9\n{TABLE}".encode("latin-1"), "is not UTF-8 text"),
+    "no byte order mark": (TABLE.encode("utf-16-le"), "is not UTF-8 text"),
+    "large": (b"#" * 5_000_000 + f"\n{TABLE}".encode(), "is larger than 4 MB"),
+}
+
+
+@pytest.mark.parametrize(("content", "reason"), IGNORED_TABLES.values(), ids=IGNORED_TABLES)
+def test_an_ignored_table_causes_one_warning(command, project, content, reason):
+    project.write_bytes(content)
+    for args in (["--nodes", 1], ["status"]):
+        done = command(*args)
+        (warning,) = [line for line in done.stderr.splitlines() if line.startswith("warning: ignoring")]
+        assert (done.returncode, reason in warning, str(project) in warning) == (0, True, True)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"[tool.uv.sources.valkey-bootstrap]",
+        b"[tool.valkey-bootstrap-extras]",
+        b'groups = [\n  ["valkey-bootstrap"]\n]',
+        b'dependencies = ["valkey-bootstrap"]  # caf\xe9',
+    ],
+)
+def test_other_mentions_of_the_tool_cause_no_warning(command, project, content):
+    project.write_bytes(content)
+    assert "ignoring" not in command("--dry-run").stderr
+
+
+@pytest.mark.parametrize("line", ["{key} = 1", "[{key}]", "x = {{ y = 1, {key} = 1 }}"])
+def test_a_long_dotted_key_is_refused(command, project, line):
+    project.write_text(TABLE + line.format(key=" . ".join(["a", '"b.\\""', "'c'"] * 11)))
+    assert "is nested too deeply" in command.fails(2, "--dry-run")
+    project.write_text(f"text = '{'a.' * 100}'\n{TABLE}")
+    assert planned(command) == SHOP

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.prerequisites import find_server
+from valkey_bootstrap import blocking
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Host, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -47,3 +50,31 @@ def test_a_server_in_an_image_with_modules_gets_them(
 def test_valkey_7_2_does_not_say_its_name():
     assert parse_version_output("Server v=7.2.7 sha=00000000:0 malloc=libc bits=64 build=65f5") == ("valkey", (7, 2, 7))
     assert parse_version_output("Other Server v=7.2.7") is None
+
+
+@pytest.mark.parametrize(
+    ("variables", "lc_all"),
+    [
+        ({"LANG": "xx_YY.UTF-8"}, "C"),
+        ({"LANG": "POSIX", "LC_COLLATE": "xx_YY"}, "C"),
+        ({"LC_ALL": "xx_YY"}, "C"),
+        ({"LANG": "xx_YY", "LC_ALL": "POSIX"}, "POSIX"),
+        ({"LANG": "en_US.UTF-8" if sys.platform == "darwin" else "C.UTF-8", "LC_TIME": "xx_YY"}, ""),
+    ],
+)
+def test_only_a_missing_locale_is_replaced(monkeypatch, variables, lc_all):
+    for name, value in ({"LC_ALL": "", "LC_COLLATE": ""} | variables).items():
+        monkeypatch.setenv(name, value)
+    assert binaries.server_environment()["LC_ALL"] == lc_all
+
+
+@pytest.mark.servers
+def test_a_server_starts_without_the_locale(monkeypatch, tmp_path):
+    monkeypatch.setenv("LC_ALL", "xx_YY.UTF-8")
+    with (
+        blocking.cluster(
+            mode="standalone", runtime="process", server=find_server("valkey-8.1"), state_root=tmp_path
+        ) as cluster,
+        cluster.client() as client,
+    ):
+        assert client.ping()

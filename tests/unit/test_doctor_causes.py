@@ -16,6 +16,7 @@ from valkey_bootstrap.doctor.rules.exit_causes import find_exit_cause, last_log_
 from valkey_bootstrap.doctor.rules.permanent_failures import find_permanent_failures
 from valkey_bootstrap.operations.advice.doctor import plan_repairs
 from valkey_bootstrap.operations.advice.preflight import PreflightCheck
+from valkey_bootstrap.operations.observe.liveness import describe_exits
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.failure_domains import FailureDomain
@@ -829,3 +830,19 @@ def test_a_container_with_tls_announces_its_published_port() -> None:
     )
     repair = errors(evidence)["valkey1", "announced-port-differs"]
     assert "--node valkey1 CONFIG SET cluster-announce-tls-port 7000`" in repair
+
+
+def test_each_known_cause_shows_its_evidence_once() -> None:
+    def log(*lines):
+        return "\n".join(f"1:M 23 Nov 2026 10:00:00.000 {line}" for line in lines)
+
+    no_tls = log("# WARNING Memory overcommit", "* Running mode=cluster", "# Failed finding TLS support.")
+    module = log("* <json> bad argument", "# Can't load module from /x.so: server aborting")
+    unknown = log("* Running mode=cluster")
+    assert describe_exits({"a": no_tls, "b": no_tls, "c": module, "d": unknown, "e": unknown}) == {
+        "a": "Failed finding TLS support.",
+        "b": "same cause as a",
+        "c": "<json> bad argument\nCan't load module from /x.so: server aborting",
+        "d": unknown,
+        "e": unknown,
+    }

@@ -22,7 +22,7 @@ from valkey_bootstrap import blocking
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import runtime_for
-from valkey_bootstrap.runtimes.engine import deferred
+from valkey_bootstrap.runtimes.engine import connection
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 
 EMPTY = {"/_ping": "OK", "/networks": [], "/containers/json": [], "/volumes": {"Volumes": None}}
@@ -112,7 +112,7 @@ async def test_the_sdk_is_used_unless_the_engine_surely_has_nothing(path, monkey
 
 
 async def test_an_engine_that_is_missing_or_unresponsive(path, monkeypatch):
-    monkeypatch.setattr(deferred, "CONNECT_SECONDS", 0.01)
+    monkeypatch.setattr(connection, "FIRST_REPLY_SECONDS", 0.01)
     with pytest.raises(RuntimeUnavailable) as caught:
         await runtime_for(ClusterSpec(), "docker").inventory()
     assert caught.value.code == "no-engine"

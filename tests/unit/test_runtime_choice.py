@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -13,6 +14,9 @@ from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
 from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds
+from valkey_bootstrap.operations.plan_inputs import survey
+from valkey_bootstrap.planning.addressing import Announcement
+from valkey_bootstrap.planning.site import Engine, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record
@@ -89,3 +93,23 @@ async def test_a_cluster_that_is_not_found_may_be_one_of_a_stopped_engine(
     with pytest.raises(UsageError, match='there is no cluster "shop"') as caught:
         await find_cluster_or_seeds(ClusterQuery(("shop",)))
     assert caught.value.hint.startswith(hint)
+
+
+@pytest.mark.parametrize(
+    ("place", "fields", "names"),
+    [
+        ("desktop", {}, {"laptop"}),
+        ("dind", {"audience": "network"}, {"laptop"}),
+        ("desktop", {"audience": "network"}, set()),
+        ("desktop", {"announce": "client-address"}, set()),
+        ("rootless", {}, set()),
+    ],
+)
+async def test_the_machine_is_resolved_only_to_choose_an_announcement(monkeypatch, place, fields, names):
+    monkeypatch.setattr("valkey_bootstrap.runtimes.addresses.resolve_hosts", dict.fromkeys)
+    runtime = AsyncMock()
+    runtime.survey.return_value = replace(Site.assumed(), engine=Engine(place, "28.0.0", "laptop"))
+    spec = ClusterSpec(**fields)
+    assert (await survey(spec, runtime, None)).names.keys() == names
+    existing = Record("shop", "docker", {}, 6379, (), "", "", announcement=Announcement("client-address", ""))
+    assert not (await survey(spec, runtime, existing)).names

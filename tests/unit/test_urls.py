@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from valkey_bootstrap import Address, Credentials, UsageError
 from valkey_bootstrap.exports.environment import format_env_vars
 from valkey_bootstrap.reconcile.urls import format_public_url, format_url, parse_url, with_url_credentials
+from valkey_bootstrap.redaction import redact
 
 ADDRESS = Address("::1", 7000)
 
@@ -48,3 +49,17 @@ def test_a_missing_ca_file_is_named():
 
 def test_a_host_that_a_server_announces_is_safe_for_eval():
     assert list(format_env_vars({"A": "$(id):1", "B": "redis://[::1]:1"})) == ["A='$(id):1'", "B=redis://[::1]:1"]
+
+
+@pytest.mark.parametrize(
+    ("url", "password"),
+    [
+        ("redis://host:7000?password=needle@needle", "needle@needle"),
+        ("redis://app:@host:7000/0?db=0&password=needle@needle:1&username=a@b", "needle@needle:1"),
+        ("rediss://:needle@needle@host:7000?ssl_ca_certs=/openssl@3/ca.pem", "needle@needle"),
+        ("redis://app:12?x=needle@host:7000", "12?x=needle"),
+    ],
+)
+def test_an_at_sign_on_either_side_of_the_host(url, password):
+    assert (parse_url(url).address, parse_url(url).credentials.password) == (Address("host", 7000), password)
+    assert "needle" not in redact(f"use `status {url}`")

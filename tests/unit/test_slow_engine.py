@@ -1,0 +1,77 @@
+"""How long commands wait for an engine that accepts connections, but does not respond."""
+
+import select
+import socket
+from contextlib import suppress
+from tempfile import TemporaryDirectory
+
+import anyio
+import pytest
+
+from valkey_bootstrap import ClusterSpec, RuntimeUnavailable
+from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
+from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds
+from valkey_bootstrap.runtimes import choose_runtime, list_clusters
+from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.runtimes.engine import connection, deferred, sdk_errors
+from valkey_bootstrap.runtimes.process import ProcessRuntime
+
+LONG, SHORT = 0.02, 0.01
+
+
+@pytest.fixture(autouse=True)
+def engine(monkeypatch):
+    """The engine's socket. One cluster of local processes exists."""
+
+    async def inventory(_runtime, name=None):
+        return [Record("local", "process", {}, 6379, (), "", "")] if name in (None, "local") else []
+
+    monkeypatch.setattr(ProcessRuntime, "inventory", inventory)
+    with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"{directory}/engine")
+        listener.listen()
+        monkeypatch.setenv("DOCKER_HOST", f"unix://{directory}/engine")
+        yield listener
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    """The timeouts that have expired."""
+    expired = []
+
+    def record(seconds):
+        expired.append(seconds)
+        return connection.engine_timeout_error(seconds)
+
+    monkeypatch.setattr(deferred, "engine_timeout_error", record)
+    monkeypatch.setattr(sdk_errors, "engine_timeout_error", record)
+    return expired
+
+
+@pytest.mark.parametrize(
+    ("function", "argument", "expected"),
+    [
+        (choose_runtime, ClusterSpec(), [LONG]),
+        (choose_runtime, ClusterSpec(name="local"), []),
+        (choose_runtime, ClusterSpec(server="/x"), [SHORT]),
+        (list_clusters, "docker", [LONG]),
+        (list_clusters, "auto", [SHORT]),
+        (find_cluster_or_seeds, ClusterQuery(("shop",)), [LONG]),
+        (find_cluster_or_seeds, ClusterQuery(("local",)), [SHORT]),
+    ],
+)
+async def test_only_commands_that_need_the_engine_wait_long(monkeypatch, waits, function, argument, expected):
+    monkeypatch.setattr(connection, "FIRST_REPLY_SECONDS", LONG)
+    monkeypatch.setattr(connection, "OPTIONAL_REPLY_SECONDS", SHORT)
+    with suppress(RuntimeUnavailable):
+        await function(argument)
+    assert waits == expected
+
+
+@pytest.mark.parametrize(("function", "argument"), [(choose_runtime, ClusterSpec()), (list_clusters, "docker")])
+async def test_the_wait_can_be_cancelled(engine, waits, function, argument):
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(function, argument)
+        await anyio.to_thread.run_sync(select.select, [engine], [], [], 60)
+        tasks.cancel_scope.cancel()
+    assert waits == []
