@@ -100,7 +100,7 @@ def spec_options(
         ),
         _option(
             "--server", field="server", metavar="PATH",
-            help="Binary, and so version, for local processes.  [default: an installed valkey-server or redis-server]",
+            help="Server binary for local processes.  [default: an installed valkey-server or redis-server]",
         ),
         runtime_option,
         _option(

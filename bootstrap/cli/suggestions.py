@@ -114,7 +114,7 @@ def _creation_flag_hint(command: str | None, flag: str, value: str) -> str:
     if flag in _VERSION_FLAGS and command == "serve":
         return "choose the server version with `--server PATH`"
     if flag == "--shards" and command in ("create", "run", "serve", "scale", "export"):
-        return f"each shard has one primary: use `--primaries {value if value.isdecimal() else 'N'}`"
+        return f"in cluster mode, each shard has one primary: use `--primaries {value if value.isdecimal() else 'N'}`"
     if flag == "--network" and command in ("create", "run"):
         return (
             "each cluster gets its own Docker network, NAME-net; attach your container with"
@@ -132,14 +132,16 @@ def _image_for_version(flag: str, version: str) -> str:
 
 
 def _scan_hint(argv: Sequence[str]) -> str:
-    """Translate ``--scan --pattern``. The cluster and the pattern must stay, since the keys are often piped to DEL."""
+    """Translate ``--scan --pattern``. The pattern must stay, since the keys are often piped to DEL."""
     pattern = flag_value(argv, "--pattern")
-    args = [
+    other_args = [
         arg
-        for previous, arg in pairwise(["", *argv])
+        for previous, arg in pairwise(argv)
         if previous not in _SCAN_FLAGS_WITH_VALUE and arg.partition("=")[0] not in ("--scan", *_SCAN_FLAGS_WITH_VALUE)
     ]
-    return f"use {format_command_hint(*args, 'KEYS', '*' if pattern is None else pattern)}"
+    # The other arguments are not repeated: they may be valkey-cli's, and include a password.
+    placeholder = ["..."] if other_args else []
+    return f"use {format_command_hint('cli', *placeholder, 'KEYS', '*' if pattern is None else pattern)}"
 
 
 def misplaced_command_error(argv: Sequence[str], commands: Collection[str]) -> UsageError | None:

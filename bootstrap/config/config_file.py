@@ -170,6 +170,9 @@ def _project_table(file: Path, document: Mapping[str, Any]) -> dict[str, Any]:
                 # The table also applies in subdirectories.
                 table["server"] = str(file.absolute().parent / server)
             return table
+        case {"tool": {"valkey_bootstrap": _}}:
+            message = f"`{file}` has [tool.valkey_bootstrap] instead of {TABLE}"
+            raise UsageError(message, code="bad-config", hint="replace the underscore with a hyphen")
         case _:
             hint = f"add a {TABLE} table with fields such as nodes = 3"
             raise UsageError(f"`{file}` has no {TABLE} table", code="bad-config", hint=hint)

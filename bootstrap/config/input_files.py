@@ -89,7 +89,8 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
     try:
         fields = parse_toml(text)
     except RecursionError as error:
-        raise UsageError(f"`{file}` is nested too deeply", code="bad-config") from error
+        hint = f"look for deeply nested brackets, or for a dotted key with more than {MAX_KEY_PARTS} parts"
+        raise UsageError(f"`{file}` is nested too deeply", code="bad-config", hint=hint) from error
     except ValueError as error:
         first_line = next((line for _, line in _numbered_lines(text)), "")
         if _SERVER_SETTING.match(first_line):

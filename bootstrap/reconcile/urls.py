@@ -18,11 +18,12 @@ from valkey_bootstrap.reconcile.nodes import Credentials, auth_kwargs
 TLS_BY_SCHEME = {"redis": False, "valkey": False, "rediss": True, "valkeys": True}
 URL_SYNTAX = "redis://HOST:PORT/DATABASE, with any user and password before the host"
 CA_ONLY_HINT = "to verify only the CA, use the URL `rediss://HOST:PORT?ssl_check_hostname=False`"
+CERTIFICATE_HINT = (
+    f"pass its CA certificate with --tls-ca FILE, and connect to an address that its certificate covers; {CA_ONLY_HINT}"
+)
 _DEFAULT_PORT = 6379
 
-_HOST_AND_QUERY = re.compile(
-    r"(?:^|@)(?P<host>[\w.-]+|\[[\w:.%]+\])(?::\d+)?(?:/\d*/?)?\?(?:[^@]*&)?(?:password|username|client_name|ssl_\w+)="
-)
+_HOST_AND_QUERY = re.compile(r"(?:^|@)(?P<host>[^@?]*)\?(?:[^@]*&)?(?:password|username|client_name|ssl_\w+)=")
 """Matches an address that is followed by a query option whose value may contain an ``@``."""
 
 

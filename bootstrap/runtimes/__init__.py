@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap import platforms
+from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.runtimes.fallback import SkippedEngine, can_be_skipped, describe_skipped_engine
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from valkey_bootstrap.errors import RuntimeUnavailable
     from valkey_bootstrap.planning.spec import ClusterSpec, StateRoot
     from valkey_bootstrap.runtimes.base import Record, Runtime
 
@@ -69,7 +69,6 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         RuntimeUnavailable: the engine is unusable, or there is none and the options or the platform need containers.
     """
     from valkey_bootstrap.concurrency import in_thread
-    from valkey_bootstrap.errors import RuntimeUnavailable
     from valkey_bootstrap.planning.spec import container_only_field
 
     if _is_gevent_with_native_threads():
@@ -152,7 +151,6 @@ async def list_clusters(
         Conflict: `name` was passed, and the record of that cluster cannot be read.
     """
     from valkey_bootstrap.concurrency import in_thread
-    from valkey_bootstrap.errors import RuntimeUnavailable
     from valkey_bootstrap.planning.spec import ClusterSpec
 
     spec = ClusterSpec(state_root=state_root)

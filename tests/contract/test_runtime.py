@@ -421,6 +421,13 @@ async def test_a_lock_excludes_others_until_it_is_released(world: ContractWorld)
         pass
 
 
+async def test_nodes_are_never_detached(world: ContractWorld) -> None:
+    assert not await world.runtime.detach_containers(world.name)
+    plan = await world.started()
+    assert not await world.runtime.detach_containers(world.name)
+    assert await world.ask(plan, 0, "DBSIZE") == 0
+
+
 async def test_remove_leaves_nothing_and_may_be_repeated(world: ContractWorld) -> None:
     plan = await world.started()
     assert await world.runtime.remove(world.name) == ()

@@ -109,6 +109,8 @@ def test_a_certificate_without_names(rig, mode, tmp_path):
 def test_other_certificates_are_still_refused(processes, tmp_path):
     create = ("create", "--mode", "standalone")
     processes.error(2, "certificate-names", *create, *certificate_flags(tmp_path, names=["other.example"]))
+    name_only = certificate_flags(tmp_path, names=["localhost"])
+    assert "add IP:127.0.0.1 to its subjectAltName;" in processes.error(2, "certificate-names", *create, *name_only)
     server_only = certificate_flags(tmp_path, usage=[SERVER])
     assert "clientAuth" in processes.error(2, "bad-certificates", *create, *MUTUAL, *server_only)
     processes.ok(*create, "--tls")
@@ -130,9 +132,10 @@ def test_the_names_of_external_servers_are_verified_unless_the_url_says_otherwis
     bare_url = url.partition("?")[0]
     assert "?ssl_check_hostname=False" in other.fails(5, "status", bare_url, *flags[:2])
     assert "?ssl_check_hostname=False" in processes.fails(5, "load", bare_url, "--from-tls-ca", flags[1])
-    refusal = other.fails(5, "status", f"{bare_url}?ssl_cert_reqs=none")
-    assert "`ssl_cert_reqs=none` in the URL is ignored" in refusal
-    assert "--tls-ca FILE" in refusal
+    for subcommand in ("status", "form"):
+        refusal = other.fails(5, subcommand, f"{bare_url}?ssl_cert_reqs=none")
+        assert "`ssl_cert_reqs=none` in the URL is ignored" in refusal
+        assert "--tls-ca FILE" in refusal
     other.ok("status", url)
     assert run_client(snippet_command("glide", other.ok("export", url, "--client", "glide"))) == "value\n"
 

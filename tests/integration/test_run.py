@@ -65,11 +65,11 @@ from valkey_bootstrap.cli import main
 
 delete, released = module.delete_locked, pathlib.Path(sys.argv.pop(1))
 
-async def slow(runtime, name):
+async def slow(*args):
     print("deleting", file=sys.stderr, flush=True)
     while not released.exists():
         await anyio.sleep(0.02)
-    return await delete(runtime, name)
+    return await delete(*args)
 
 module.delete_locked = slow
 sys.exit(main())

@@ -160,7 +160,7 @@ def test_the_host_flag_of_valkey_cli_is_not_a_request_for_help(command, start):
         ("create shop --if-not-exists", "omit it"),
         ("cli --scan", "`valkey-bootstrap cli KEYS '*'`"),
         ("cli --scan --pattern user:* --count 9", "`valkey-bootstrap cli KEYS 'user:*'`"),
-        ("cli -c shop --pattern=user:* --scan --db 1", "`valkey-bootstrap cli -c shop --db 1 KEYS 'user:*'`"),
+        ("cli -c shop --pattern=user:* --scan -aSECRET", "`valkey-bootstrap cli ... KEYS 'user:*'`"),
         ("cli --scan --pattern=", "`valkey-bootstrap cli KEYS ''`"),
     ],
 )

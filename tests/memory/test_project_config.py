@@ -148,3 +148,8 @@ def test_a_long_dotted_key_is_refused(command, project, line):
     assert "is nested too deeply" in command.fails(2, "--dry-run")
     project.write_text(f"text = '{'a.' * 100}'\n{TABLE}")
     assert planned(command) == SHOP
+
+
+def test_an_underscore_in_the_header_is_named(command, project):
+    project.write_text("[tool.valkey_bootstrap]")
+    assert "replace the underscore with a hyphen" in command.fails(2, "--dry-run")

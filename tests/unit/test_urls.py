@@ -63,3 +63,9 @@ def test_a_host_that_a_server_announces_is_safe_for_eval():
 def test_an_at_sign_on_either_side_of_the_host(url, password):
     assert (parse_url(url).address, parse_url(url).credentials.password) == (Address("host", 7000), password)
     assert "needle" not in redact(f"use `status {url}`")
+
+
+@pytest.mark.parametrize("address", ["host:7000/x", "host:x"])
+def test_a_password_in_the_query_never_replaces_an_invalid_address(address):
+    with pytest.raises(UsageError, match="invalid host"):
+        parse_url(f"redis://{address}?password=a@b")

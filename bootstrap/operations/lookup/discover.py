@@ -27,7 +27,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     Views,
     responding_servers,
 )
-from valkey_bootstrap.reconcile.urls import CA_ONLY_HINT
+from valkey_bootstrap.reconcile.urls import CERTIFICATE_HINT
 from valkey_bootstrap.runtimes.port_probes import lookup_ips
 
 
@@ -41,11 +41,7 @@ class _ErrorAdvice(NamedTuple):
 _ADVICE: Mapping[str, _ErrorAdvice] = {
     # Keyed by the `PollFailure.code` of a node that could not be queried.
     "login": _ErrorAdvice(code="login-failed", hint="pass the password with --password-file"),
-    "certificate": _ErrorAdvice(
-        code="certificate",
-        hint="pass its CA certificate with --tls-ca FILE, and connect to an address that its certificate covers;"
-        f" {CA_ONLY_HINT}",
-    ),
+    "certificate": _ErrorAdvice(code="certificate", hint=CERTIFICATE_HINT),
     "tls": _ErrorAdvice(code="tls", hint="omit --tls, or use the server's TLS port"),
     "unreachable": _ErrorAdvice(
         code="unreachable",

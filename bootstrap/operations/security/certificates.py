@@ -165,16 +165,13 @@ def check_hosts(certificate: bytes, nodes: Sequence[PlannedNode]) -> None:
 
 def _missing_hosts_hint(covered: frozenset[str], nodes: Sequence[PlannedNode]) -> str:
     """Advise on a certificate that lacks hosts. One for localhost works if the containers announce 127.0.0.1."""
-    is_for_localhost = not covered.isdisjoint({"localhost", LOOPBACK})
-    is_published = all(
-        node.container and any(address.loopback for address in node.container.published) for node in nodes
-    )
-    if not (is_for_localhost and is_published):
-        return "add the missing hosts to its subjectAltName"
-    announce = f"create the cluster with --announce client-address, so that nodes announce {LOOPBACK}"
-    if LOOPBACK in covered:
-        return announce
-    return f"add IP:{LOOPBACK} to its subjectAltName, and {announce}"
+    steps = []
+    if "localhost" in covered and LOOPBACK not in covered:
+        steps.append(f"add IP:{LOOPBACK} to its subjectAltName")
+    published = [address for node in nodes if node.container for address in node.container.published]
+    if covered & {"localhost", LOOPBACK} and any(address.loopback for address in published):
+        steps.append(f"create the cluster with --announce client-address, so that nodes announce {LOOPBACK}")
+    return ", and ".join(steps) or "add the missing hosts to its subjectAltName"
 
 
 def _is_covered(host: str, covered: frozenset[str]) -> bool:

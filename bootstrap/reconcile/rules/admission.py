@@ -25,10 +25,10 @@ from valkey_bootstrap.reconcile.rules.views import (
 )
 
 RejectionKind = Literal[
-    "unreachable", "login", "protected", "mode", "version", "copy", "twice", "loopback", "port", "keys", "functions",
-    "slots", "peers", "shard", "clash",
+    "unreachable", "login", "protected", "certificate", "mode", "version", "copy", "twice", "loopback", "port",
+    "keys", "functions", "slots", "peers", "shard", "clash",
 ]  # fmt: skip
-"""The first three are `PollFailureCode`s. Every other poll failure maps to one of them."""
+"""The first four are `PollFailureCode`s. Every other poll failure maps to one of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,6 +191,7 @@ _POLL_FAILURE_KINDS: Mapping[PollFailureCode, RejectionKind] = {
     "login": "login",
     "forbidden": "login",
     "protected": "protected",
+    "certificate": "certificate",
 }
 
 

@@ -18,6 +18,7 @@ from valkey_bootstrap.reconcile.rules.admission import (
     is_misrouted,
 )
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.reconcile.urls import CERTIFICATE_HINT
 
 
 async def require_admissible_servers(ctx: OperationContext[D], views: Views, *, by_shards: bool) -> None:
@@ -63,7 +64,7 @@ def rejection_error(rejections: Sequence[Rejection], cluster: str = "") -> Confl
     affected = list(dict.fromkeys(rejection.node for rejection in rejections if rejection.kind == kind))
     code = _ERROR_TEMPLATES[kind].code
     hint = _rejection_hint(kind, affected, cluster)
-    if kind in ("unreachable", "login", "protected"):
+    if kind in ("unreachable", "login", "protected", "certificate"):
         return NodeFailed(message, code=code, nodes=nodes, hint=hint)
     return Conflict(message, code=code, nodes=nodes, hint=hint)
 
@@ -76,7 +77,7 @@ def _rejection_hint(kind: RejectionKind, affected: Sequence[str], cluster: str) 
         return template.hint.format(node=affected[0])
     node_flags = " ".join(f"--node {node}" for node in affected)
     restart = f"`valkey-bootstrap restart {cluster} {node_flags}`"
-    if kind == "unreachable":
+    if kind in ("unreachable", "certificate"):
         return f"restart the unresponsive nodes: {restart}"
     if kind == "login":
         return f"a restart restores users and passwords unless `ACL SAVE` overwrote them: {restart}"
@@ -107,6 +108,7 @@ _ERROR_TEMPLATES: Mapping[RejectionKind, _ErrorTemplate] = {
         "or, on a trusted network, with `protected-mode no`",
     ),
     "unreachable": _ErrorTemplate(code="unreachable", hint="start the servers, or correct the addresses"),
+    "certificate": _ErrorTemplate(code="unreachable", hint=CERTIFICATE_HINT),
     "mode": _ErrorTemplate(code="no-cluster-mode", hint="start the servers with `cluster-enabled yes`"),
     "version": _ErrorTemplate(code="server-too-old", hint="use Valkey 7.2 or newer, or Redis 7.0"),
     "clash": _ErrorTemplate(code="incompatible-servers", hint="use either Valkey or Redis on all nodes"),
