@@ -841,8 +841,10 @@ def test_each_known_cause_shows_its_evidence_once() -> None:
     unknown = log("* Running mode=cluster")
     assert describe_exits({"a": no_tls, "b": no_tls, "c": module, "d": unknown, "e": unknown}) == {
         "a": "Failed finding TLS support.",
-        "b": "same cause as a",
+        "b": "Failed finding TLS support.",
         "c": "<json> bad argument\nCan't load module from /x.so: server aborting",
         "d": unknown,
         "e": unknown,
     }
+    unbound = {name: log(f"# {name}:7000: bind: Cannot assign requested address") for name in "ab"}
+    assert describe_exits(unbound) == {"a": "a:7000: bind: Cannot assign requested address", "b": "same cause as a"}

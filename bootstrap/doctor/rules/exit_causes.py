@@ -66,8 +66,9 @@ _ERROR_LINE = re.compile(r"\d # (?!WARNING)")
 _LINE_PREFIX = r"\d+:\w \d+ \w+ \d+ [\d:.]+ "
 _ROUTINE_LINE = re.compile(
     rf"{_LINE_PREFIX}(?:[.-] |\* (?!<)|\* <lua>|# (?:WARNING|\w+ version=|Configuration loaded|{_LOADING}))"
+    "|Reading the configuration file, at line"
 )
-"""Matches notices other than those of modules, and the lines that appear at every startup."""
+"""Matches notices other than those of modules, the lines of every startup, and positions in the generated file."""
 
 _SHUTDOWN_REQUEST = re.compile("shutdown", re.IGNORECASE)
 

@@ -87,18 +87,21 @@ async def _exit_error(
 
 
 def describe_exits(logs: Mapping[str, str]) -> dict[str, str]:
-    """Return the details for each dead server: once the evidence for a known cause, or else the end of its log."""
+    """Return the details for each dead server: the evidence for a known cause, or else the end of its log.
+
+    Identical details are printed once. Other evidence for the same cause, such as with another port, is omitted.
+    """
     details = {}
     first_by_cause: dict[ExitCause, str] = {}
     for name, log in logs.items():
         cause = find_exit_cause(log)
-        lines = last_log_lines(log, EXCERPT_LINES)
-        if cause in first_by_cause:
-            lines = [f"same cause as {first_by_cause[cause]}"]
-        elif cause.name != "died":
-            first_by_cause[cause] = name
-            lines = exit_evidence(log)[-EXCERPT_LINES:] or lines
-        details[name] = "\n".join(lines)
+        if cause.name == "died":
+            details[name] = "\n".join(last_log_lines(log, EXCERPT_LINES))
+            continue
+        details[name] = "\n".join(exit_evidence(log)[-EXCERPT_LINES:]) or cause.text
+        first = first_by_cause.setdefault(cause, name)
+        if details[name] != details[first]:
+            details[name] = f"same cause as {first}"
     return details
 
 
