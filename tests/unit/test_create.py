@@ -279,7 +279,7 @@ async def test_a_server_that_dies_is_reported_with_its_log_and_all_is_removed(la
     with pytest.raises(NodeFailed, match="valkey4 stopped unexpectedly: it rejected its configuration") as caught:
         await lab.create()
     assert caught.value.code == "server-bad-setting"
-    assert caught.value.nodes == {"valkey4": DEATH.strip()}
+    assert caught.value.nodes == {"valkey4": "*** FATAL CONFIG FILE ERROR (Version 9.1.2) ***\nBad directive"}
     assert not await lab.names()
     assert not list(lab.servers)
     (finished,) = lab.fields("rollback.finished")
