@@ -535,3 +535,18 @@ def test_a_local_engine_needs_no_lookup_of_this_machine(containers: ContainerRig
     monkeypatch.setattr(socket, "gethostname", lambda: "laptop.invalid")
     blocking.create(**containers.spec(nodes=1)).delete()
     assert "laptop.invalid" not in [call.args[0] for call in lookup.call_args_list]
+
+
+def test_a_volume_that_another_container_uses_is_left_behind(containers: ContainerRig) -> None:
+    containers.ok("--nodes", 1)
+    volume = f"{containers.node(0)}-data"
+    guest = foreign_container(containers, f"app-{containers.name}", volumes=[f"{volume}:/mnt"])
+    try:
+        stderr = containers.error(5, "left-behind", "delete")
+        assert f"volume {volume} (" in stderr
+        assert "try again: " in stderr.partition("hint: ")[2]
+        assert containers.left() == [volume]
+    finally:
+        guest.remove(force=True, v=True)
+    containers.ok("delete")
+    containers.assert_nothing_left()
