@@ -1,7 +1,7 @@
 """How long commands wait for an engine that accepts connections, but does not respond."""
 
-import select
 import socket
+import threading
 from contextlib import suppress
 from tempfile import TemporaryDirectory
 
@@ -68,10 +68,30 @@ async def test_only_commands_that_need_the_engine_wait_long(monkeypatch, waits, 
     assert waits == expected
 
 
+def accept_request(listener):
+    """Return the first connection that has a request. Earlier ones only check that the socket exists."""
+    listener.settimeout(60)
+    while True:
+        client, _ = listener.accept()
+        client.settimeout(60)
+        if client.recv(1):
+            return client
+        client.close()
+
+
 @pytest.mark.parametrize(("function", "argument"), [(choose_runtime, ClusterSpec()), (list_clusters, "docker")])
 async def test_the_wait_can_be_cancelled(engine, waits, function, argument):
+    earlier_threads = set(threading.enumerate())
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(function, argument)
-        await anyio.to_thread.run_sync(select.select, [engine], [], [], 60)
+        client = await anyio.to_thread.run_sync(accept_request, engine)
         tasks.cancel_scope.cancel()
+
+    # The abandoned thread must end within this test. Later it would fail to connect, and the SDK would leak a socket.
+    abandoned = [thread for thread in set(threading.enumerate()) - earlier_threads if thread.name == "valkey-bootstrap"]
+    client.close()
+    for thread in abandoned:
+        thread.join(60)
+    assert abandoned
+    assert not any(thread.is_alive() for thread in abandoned)
     assert waits == []
