@@ -35,9 +35,15 @@ from valkey_bootstrap.planning.spec import (
     SpecFields,
 )
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, override_spec
+from valkey_bootstrap.reconcile.connections.base import DISCOVERY_KWARGS, Credentials, auth_kwargs
+from valkey_bootstrap.reconcile.connections.urls import (
+    format_url,
+    is_url,
+    refuse_database,
+    url_to_address,
+    with_url_credentials,
+)
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, require_managed, resolve_node
-from valkey_bootstrap.reconcile.nodes import DISCOVERY_KWARGS, Credentials, auth_kwargs
-from valkey_bootstrap.reconcile.urls import format_url, is_url, refuse_database, url_to_address, with_url_credentials
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import with_listed_nodes
 
@@ -370,10 +376,10 @@ class Cluster(Handle):
         arguments = self._client_arguments(audience) | options
         mode_info = self._deployment.discovery
         if mode_info.has_slots:
-            from valkey_bootstrap.reconcile.client import cluster_client
+            from valkey_bootstrap.reconcile.connections.resp import cluster_client
 
             return cluster_client(self.endpoints(audience), **arguments)
-        from valkey_bootstrap.reconcile.application_clients import primary_client
+        from valkey_bootstrap.reconcile.connections.application_clients import primary_client
 
         return cast("RedisCluster", primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 
@@ -1370,7 +1376,7 @@ def make_login(login: Login | str | None, password: str | None = None) -> Login:
 
 def make_access(login: Credentials | str | None = None, *, urls: Sequence[str] = ()) -> Access:
     """Return the `Access` with which this process connects to nodes. It includes the credentials in `urls`."""
-    from valkey_bootstrap.reconcile.client import connector
+    from valkey_bootstrap.reconcile.connections.resp import connector
 
     credentials = login if isinstance(login, Credentials) else Credentials(login)
     return Access(connector, with_url_credentials(credentials, urls))

@@ -39,7 +39,7 @@ from valkey_bootstrap.planning.spec import (
     ClusterSpec,
     RuntimeKind,  # noqa: F401
 )
-from valkey_bootstrap.reconcile.nodes import Credentials  # noqa: F401
+from valkey_bootstrap.reconcile.connections.base import Credentials  # noqa: F401
 
 if TYPE_CHECKING:
     from redis import Redis
@@ -191,10 +191,10 @@ class Cluster(Handle):
         arguments = self._client_arguments(audience) | options
         mode_info = self._deployment.discovery
         if mode_info.has_slots:
-            from valkey_bootstrap.reconcile.client import blocking_cluster_client
+            from valkey_bootstrap.reconcile.connections.resp import blocking_cluster_client
 
             return blocking_cluster_client(self.endpoints(audience), **arguments)
-        from valkey_bootstrap.reconcile.application_clients import blocking_primary_client
+        from valkey_bootstrap.reconcile.connections.application_clients import blocking_primary_client
 
         return cast("RedisCluster", blocking_primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 

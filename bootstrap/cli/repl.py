@@ -23,8 +23,8 @@ from valkey_bootstrap.errors import BootstrapError, NodeFailed, UsageError
 from valkey_bootstrap.operations.connect.routing import has_failed, match_command
 from valkey_bootstrap.operations.connect.session import Session, SessionOptions, open_session
 from valkey_bootstrap.planning.quoting import split_args
+from valkey_bootstrap.reconcile.connections.base import Reply
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import Reply
 
 _MIB = 2**20
 MAX_LINE_BYTES = 513 * _MIB

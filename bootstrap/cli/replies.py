@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from valkey_bootstrap.operations.connect.routing import match_command
-from valkey_bootstrap.reconcile.nodes import Reply, ServerError
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.redaction import escape_control_chars
 
 _TEXT_COMMANDS = {

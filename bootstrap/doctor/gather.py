@@ -14,7 +14,7 @@ from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, mo
 from valkey_bootstrap.doctor.rules.cluster.replica_sync import find_key_count_diffs
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.probe import check_health, find_key_holders
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, HealthReport
 from valkey_bootstrap.reconcile.rules.views import responding_servers

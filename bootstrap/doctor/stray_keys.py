@@ -8,7 +8,7 @@ from dataclasses import replace
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.planning.slots import expand, gaps
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 

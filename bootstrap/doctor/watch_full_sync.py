@@ -12,7 +12,7 @@ from valkey_bootstrap.doctor.query_nodes import read_node_details
 from valkey_bootstrap.doctor.rules.full_sync import is_conclusive
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers
 
 SAMPLE_INTERVAL = 1.2

@@ -11,9 +11,12 @@ from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresse
 from valkey_bootstrap.planning.modes import ModeInfo, entry_nodes
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import uses_client_certificates
-from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields, accepts_legacy_credentials
+from valkey_bootstrap.reconcile.connections._compat_credentials import (
+    LegacyCredentialFields,
+    accepts_legacy_credentials,
+)
+from valkey_bootstrap.reconcile.connections.base import Credentials
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import Credentials
 
 Remap = Mapping[Address, Address]
 """Address that a node announces -> address at which the client reaches this node."""

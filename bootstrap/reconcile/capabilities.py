@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.planning.server_versions import supports_atomic_migration
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.rules.views import NodeView
 
 _RDB_VERSION_BYTES = slice(-10, -8)

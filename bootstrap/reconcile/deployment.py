@@ -17,16 +17,16 @@ from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.server_config import NODE_TIMEOUT, default_settings, persistence_disabled
 from valkey_bootstrap.planning.spec import DEFAULT_USER, ClusterSpec
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields
-from valkey_bootstrap.reconcile.clients import Clients, open_clients
+from valkey_bootstrap.reconcile.connections._compat_credentials import LegacyCredentialFields
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
+from valkey_bootstrap.reconcile.connections.base import Connect, Connector, Credentials
+from valkey_bootstrap.reconcile.connections.membership import Membership
+from valkey_bootstrap.reconcile.connections.server_identity import verifying_connect
+from valkey_bootstrap.reconcile.connections.urls import url_to_address
 from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
 from valkey_bootstrap.reconcile.health_checkers.cluster import ClusterHealthChecker
 from valkey_bootstrap.reconcile.journal import read_entries, unrestored_settings
-from valkey_bootstrap.reconcile.membership import Membership
-from valkey_bootstrap.reconcile.nodes import Connect, Connector, Credentials
-from valkey_bootstrap.reconcile.server_identity import verifying_connect
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, fetch_run_ids
-from valkey_bootstrap.reconcile.urls import url_to_address
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_from_record
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.rules.keyspace_stats import (
     STATS_COMMANDS,
     NodeStats,

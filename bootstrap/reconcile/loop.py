@@ -11,8 +11,8 @@ import anyio
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, Command, Failover, Meet, Replicate, SetEpoch, Step
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, HealthReport, check_converged
 from valkey_bootstrap.reconcile.rules.next_steps import (

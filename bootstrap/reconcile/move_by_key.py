@@ -26,6 +26,7 @@ from valkey_bootstrap.concurrency import run_concurrently, run_shielded
 from valkey_bootstrap.errors import BootstrapError, NodeFailed
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import slots_text
+from valkey_bootstrap.reconcile.connections.base import Credentials, RawCommand, Reply, ServerError
 from valkey_bootstrap.reconcile.move_connections import (
     MigrationConnection,
     MigrationConnector,
@@ -33,7 +34,6 @@ from valkey_bootstrap.reconcile.move_connections import (
     run_setslots,
     setslot_commands,
 )
-from valkey_bootstrap.reconcile.nodes import Credentials, RawCommand, Reply, ServerError
 from valkey_bootstrap.reconcile.rules.batches import (
     MAX_BATCH_BYTES,
     MAX_BATCH_COMMANDS,

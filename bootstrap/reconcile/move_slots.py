@@ -20,11 +20,11 @@ from valkey_bootstrap.planning.moves import SlotMove, split_move
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import SlotRange, common, count, expand
 from valkey_bootstrap.reconcile.capabilities import nodes_with_atomic_migration, with_rdb_versions
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats
 from valkey_bootstrap.reconcile.move_by_job import AtomicMigrator, wait_for_jobs
-from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.rules.batches import slots_per_job
 from valkey_bootstrap.reconcile.rules.capacity import may_evict
 from valkey_bootstrap.reconcile.rules.migrations import Migration, key_migration_conflict, modules_allow_jobs

@@ -9,8 +9,8 @@ import anyio
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.planning.slots import expand, gaps
-from valkey_bootstrap.reconcile.clients import Clients, node_error_message
-from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, Views, responding_servers
 from valkey_bootstrap.reconcile.rules.writes import PROBE_TIMED_OUT, filter_refusals, is_read_only_user, write_probes
 

@@ -12,8 +12,8 @@ from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import SlotRange, covering_key
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.clients import MAX_ATTEMPTS, Clients
-from valkey_bootstrap.reconcile.nodes import Connect, Reply, ServerError, Unreachable
+from valkey_bootstrap.reconcile.connections.all_nodes import MAX_ATTEMPTS, Clients
+from valkey_bootstrap.reconcile.connections.base import Connect, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.convergence import (
     announced_address,

@@ -21,9 +21,9 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_versions import supports_atomic_migration
 from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients, node_error_message, nodes_failed_error
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message, nodes_failed_error
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.journal import Journal, JournalEntry, SettingValues, read_entries, unrestored_settings
-from valkey_bootstrap.reconcile.nodes import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.ping_interval import (
     FAST_GOSSIP,

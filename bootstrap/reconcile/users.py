@@ -8,8 +8,8 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
-from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.nodes import Reply, ServerError
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.users import AclRules, Users, acl_sync_commands, parse_acl_list
 

@@ -20,7 +20,7 @@ from valkey_bootstrap.planning.settings import normalize_value
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, count, format_ranges
 from valkey_bootstrap.planning.spec import BUS_OFFSET
-from valkey_bootstrap.reconcile.nodes import Reply
+from valkey_bootstrap.reconcile.connections.base import Reply
 from valkey_bootstrap.reconcile.rules.commands import COVERAGE, Command
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
 from valkey_bootstrap.reconcile.tuning import DEFAULTS

@@ -12,7 +12,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_versions import replicates_setslot
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import BUS_OFFSET
-from valkey_bootstrap.reconcile.nodes import (
+from valkey_bootstrap.reconcile.connections.base import (
     Connect,
     Credentials,
     NodeClient,
@@ -74,7 +74,7 @@ class FakeServers:
         self.simulation.held = looks > 0
 
     async def connect(self, address: Address) -> NodeClient:
-        """Connect to a server without credentials. This implements `valkey_bootstrap.reconcile.nodes.Connect`."""
+        """Connect to a server without credentials. This implements `Connect` of `reconcile.connections.base`."""
         return FakeClient(self, address, Credentials())
 
     def connector(self, credentials: Credentials) -> Connect:

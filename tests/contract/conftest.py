@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.contract_world import ContractWorld
 from tests.support.engine.containers import image_of, ready_engine
-from valkey_bootstrap.reconcile.client import connector
+from valkey_bootstrap.reconcile.connections.resp import connector
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 from valkey_bootstrap.runtimes.process import ProcessRuntime
 from valkey_bootstrap.testing import FakeRuntime, FakeServers

@@ -16,7 +16,7 @@ from valkey_bootstrap.operations.observe.status import read_status
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import covering_key, key_slot
-from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
+from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
 from valkey_bootstrap.reconcile.readiness import module_paths
 from valkey_bootstrap.reconcile.rules.keyspace_stats import STATS_COMMANDS, NodeStats, parse_node_stats
 from valkey_bootstrap.reconcile.rules.migrations import modules_allow_jobs

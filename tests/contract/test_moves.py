@@ -9,7 +9,7 @@ import pytest
 from tests.support.contract_world import ContractWorld, eventually
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import covering_key
-from valkey_bootstrap.reconcile.nodes import Reply
+from valkey_bootstrap.reconcile.connections.base import Reply
 from valkey_bootstrap.reconcile.rules.migrations import parse_migrations
 
 pytestmark = pytest.mark.sampled("fake", "process")

@@ -10,7 +10,7 @@ from valkey_bootstrap.operations.drivers.cluster.startup_delay import initial_fi
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import CONFIG_FILE, render_config
 from valkey_bootstrap.planning.slots import covering_key
-from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.reconcile.rules.placeholder_primary import hide_state, is_placeholder_replica, show_state
 from valkey_bootstrap.reconcile.rules.views import HIDDEN

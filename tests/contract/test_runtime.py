@@ -19,7 +19,7 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import PlannedNode, fill_symbols
 from valkey_bootstrap.planning.server_config import ACL_FILE, CONFIG_FILE, render_config
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.nodes import Unreachable
+from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.runtimes.base import ControlAction
 from valkey_bootstrap.runtimes.records import spec_differences
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, InjectedFault, StoredState, UnfinishedSet

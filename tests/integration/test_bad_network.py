@@ -27,9 +27,9 @@ from tests.support.soak.runner import assert_ready
 from tests.support.soak.scenarios import fault_free_scenario
 from tests.support.soak.worlds import ManagedWorld
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.client import connector
-from valkey_bootstrap.reconcile.clients import MAX_ATTEMPTS, open_clients
-from valkey_bootstrap.reconcile.nodes import Unreachable
+from valkey_bootstrap.reconcile.connections.all_nodes import MAX_ATTEMPTS, open_clients
+from valkey_bootstrap.reconcile.connections.base import Unreachable
+from valkey_bootstrap.reconcile.connections.resp import connector
 from valkey_bootstrap.reconcile.readiness import run_with_retries
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 

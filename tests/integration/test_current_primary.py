@@ -5,7 +5,7 @@ import psutil
 import pytest
 
 from valkey_bootstrap import blocking
-from valkey_bootstrap.reconcile import clients
+from valkey_bootstrap.reconcile.connections import all_nodes
 from valkey_bootstrap.reconcile.health_checkers.replication import ReplicationHealthChecker
 
 pytestmark = pytest.mark.servers
@@ -42,7 +42,7 @@ def test_a_former_primary_does_not_win_by_responding_first(processes, monkeypatc
     former, primary, _ = group.nodes
     group.call("REPLICAOF", "NO", "ONE", which=former.index)
     # The replica has this long to name the primary, which is then awaited beyond the grace period.
-    monkeypatch.setattr(clients, "GRACE_SECONDS", 1)
+    monkeypatch.setattr(all_nodes, "GRACE_SECONDS", 1)
     delay_polls(monkeypatch, primary, 2)
     assert group.primary == primary.name
 

@@ -18,8 +18,8 @@ from packaging.version import Version
 
 from tests.support.commands.real import Command
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.client import connector
-from valkey_bootstrap.reconcile.nodes import Credentials
+from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.resp import connector
 from valkey_bootstrap.reconcile.rules.views import PollFailure
 
 pytestmark = pytest.mark.servers

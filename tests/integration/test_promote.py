@@ -13,7 +13,7 @@ from tests.support.commands.rigs import IDLE_SETTINGS, every_mode, open_rig
 from tests.support.raw_client import ask, setting
 from tests.support.waiting import until
 from valkey_bootstrap import UsageError, blocking
-from valkey_bootstrap.reconcile.client import NodeConnection
+from valkey_bootstrap.reconcile.connections.resp import NodeConnection
 
 ROUNDS = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_ROUNDS", "2"))
 NUMBERS = itertools.count()

@@ -8,7 +8,7 @@ from tests.support.commands.rigs import open_rig
 from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap import Conflict, NodeFailed, NotConverged, UsageError, blocking
-from valkey_bootstrap.reconcile.client import NodeConnection
+from valkey_bootstrap.reconcile.connections.resp import NodeConnection
 
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("save-checks")]
 

@@ -26,7 +26,7 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Event, PhaseReporter, Reporter
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.slots import expand, key_slot
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.move_slots import finish_pending_moves, move_slots
 from valkey_bootstrap.reconcile.rules.convergence import check_converged

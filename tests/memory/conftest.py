@@ -31,7 +31,7 @@ def in_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[Serv
     def make(server: ServerInfo) -> InMemoryCli:
         cli = InMemoryCli(FakeServers(server))
         monkeypatch.setattr("valkey_bootstrap.runtimes.runtime_for", lambda *_, **__: cli.runtime)
-        monkeypatch.setattr("valkey_bootstrap.reconcile.client.connector", cli.connector)
+        monkeypatch.setattr("valkey_bootstrap.reconcile.connections.resp.connector", cli.connector)
         return cli
 
     return make

@@ -14,7 +14,7 @@ from valkey_bootstrap.operations.drivers.cluster.bootstrap import (
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.rules.next_steps import MAX_MESH_NODES, Goal, early_replicate_steps, next_steps
 from valkey_bootstrap.reconcile.rules.views import STOPPED

@@ -13,7 +13,7 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.reconcile.nodes import Reply, Unreachable
+from valkey_bootstrap.reconcile.connections.base import Reply, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.testing import FAKE_SERVER, FakeClient
 from valkey_bootstrap.testing.simulation import Job, slot_of
@@ -167,7 +167,9 @@ def test_a_change_continues_more_slowly_if_servers_respond_late(
 ) -> None:
     filled(command)
     # The loop polls all six nodes. The five that stay are polled alone before that.
-    monkeypatch.setattr("valkey_bootstrap.reconcile.clients.median", lambda taken: 9.0 if len(taken) == 6 else 0.0)
+    monkeypatch.setattr(
+        "valkey_bootstrap.reconcile.connections.all_nodes.median", lambda taken: 9.0 if len(taken) == 6 else 0.0
+    )
     stderr = command("remove-node", "valkey5", "--fewer-replicas", "--progress", "json").stderr
     assert "the servers are overloaded (the last responses took 9.00 s)" in stderr
 

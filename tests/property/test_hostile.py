@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from tests.support import hostile_input as hostile
 from tests.support.hypothesis_examples import examples
 from tests.support.paths import PROJECT
-from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.connections.base import ServerError
 
 quick = examples(150)
 

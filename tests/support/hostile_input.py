@@ -24,7 +24,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import server_from_tag
 from valkey_bootstrap.planning.slots import SLOTS
 from valkey_bootstrap.planning.spec_parsing import parse_spec
-from valkey_bootstrap.reconcile.nodes import parse_poll
+from valkey_bootstrap.reconcile.connections.base import parse_poll
 from valkey_bootstrap.reconcile.rules.convergence import check_converged, layout_mismatches
 from valkey_bootstrap.reconcile.rules.views import NodeView, make_view
 from valkey_bootstrap.runtimes.addresses import find_in_hosts_file

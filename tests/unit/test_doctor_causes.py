@@ -24,8 +24,8 @@ from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.reconcile.connections.base import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
-from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.runtimes.server_state import ProbeOutcome, ProbeResult, Server
 from valkey_bootstrap.testing.simulation import Simulation, healthy_views

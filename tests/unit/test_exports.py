@@ -25,9 +25,9 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses, local_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.modes import ModeInfo
-from valkey_bootstrap.reconcile.client import connector
+from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.resp import connector
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
-from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.testing.simulation import healthy_views
 
 PYTHON: tuple[Client, ...] = ("redis-py", "valkey-py", "glide")

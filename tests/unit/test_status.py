@@ -12,7 +12,7 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.client import connector
+from valkey_bootstrap.reconcile.connections.resp import connector
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.testing.simulation import healthy_views

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from valkey_bootstrap import Address, Credentials, UsageError
 from valkey_bootstrap.exports.environment import format_env_vars
-from valkey_bootstrap.reconcile.urls import format_public_url, format_url, parse_url, with_url_credentials
+from valkey_bootstrap.reconcile.connections.urls import format_public_url, format_url, parse_url, with_url_credentials
 from valkey_bootstrap.redaction import redact
 
 ADDRESS = Address("::1", 7000)

@@ -15,7 +15,7 @@ from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import parse_version
-from valkey_bootstrap.reconcile.nodes import ServerError, parse_poll
+from valkey_bootstrap.reconcile.connections.base import ServerError, parse_poll
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
     PollFailure,

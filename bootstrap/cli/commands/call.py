@@ -15,7 +15,7 @@ from valkey_bootstrap.cli.suggestions import ClientCommand, misplaced_options_er
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import is_address, misplaced_cluster_error
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.reconcile.urls import refuse_database
+from valkey_bootstrap.reconcile.connections.urls import refuse_database
 from valkey_bootstrap.redaction import mask_command
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from valkey_bootstrap.cli.context import ClusterCliContext, Exit, is_existing_cl
 from valkey_bootstrap.cli.suggestions import ClientCommand, misplaced_options_error
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.lookup.cluster_query import is_address
-from valkey_bootstrap.reconcile.urls import parse_url
+from valkey_bootstrap.reconcile.connections.urls import parse_url
 
 _NEVER_CLUSTER_NAMES = {"cluster", "sentinel"}
 """Server commands that are also likely names of clusters. As the first argument, they mean the command."""

@@ -25,7 +25,7 @@ from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.exports.environment import OPTIONAL_VARIABLES
 from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
 from valkey_bootstrap.planning.spec import RuntimeKind, StateRoot
-from valkey_bootstrap.reconcile.urls import format_url
+from valkey_bootstrap.reconcile.connections.urls import format_url
 
 if TYPE_CHECKING:
     from anyio.abc import Process

@@ -22,9 +22,9 @@ from valkey_bootstrap.operations.nodes.binary_compat import check_binary
 from valkey_bootstrap.operations.observe.runtime_facts import initial_evidence, with_runtime_facts
 from valkey_bootstrap.operations.observe.status import mark_stopped
 from valkey_bootstrap.operations.plan_inputs import plan_existing
-from valkey_bootstrap.reconcile.clients import Clients, open_clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, find_interrupted_command
-from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 from valkey_bootstrap.reconcile.users import read_users
 

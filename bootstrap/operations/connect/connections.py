@@ -8,8 +8,7 @@ from contextlib import contextmanager
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.connect import routing
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import (
+from valkey_bootstrap.reconcile.connections.base import (
     CLIENT_CERTIFICATE_HINT,
     NEEDS_CLIENT_CERTIFICATE,
     NodeClient,
@@ -19,6 +18,7 @@ from valkey_bootstrap.reconcile.nodes import (
     StreamingClient,
     Unreachable,
 )
+from valkey_bootstrap.reconcile.deployment import Deployment
 
 
 class Connections:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.reconcile.nodes import Reply, ServerError
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 
 _ALL_PRIMARIES = {
     "DBSIZE", "FLUSHALL", "FLUSHDB", "KEYS", "MONITOR", "SCRIPT FLUSH", "SCRIPT LOAD",

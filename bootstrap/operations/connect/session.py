@@ -21,8 +21,8 @@ from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import Reply, ServerError, Unreachable
 
 MAX_REDIRECTIONS = 16
 

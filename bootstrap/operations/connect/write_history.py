@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.operations.connect.routing import match_command
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.nodes import Reply, ServerError
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 
 LIST_WRITE_COMMANDS = b"COMMAND LIST FILTERBY ACLCAT write".split()
 

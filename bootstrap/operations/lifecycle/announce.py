@@ -20,7 +20,7 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import client_port_setting, client_settings
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import (
     Deployment,
     require_managed,

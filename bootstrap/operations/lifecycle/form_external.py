@@ -27,7 +27,7 @@ from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients, open_clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
 from valkey_bootstrap.reconcile.rules.admission import Rejection, check_can_form
 from valkey_bootstrap.reconcile.rules.shards import with_current_slots

@@ -26,13 +26,13 @@ from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import (
     Deployment,
     ManagedDeployment,
     require_managed,
 )
-from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_ANY_SERVER, CLEAR_PRIMARY, Command
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, responding_servers

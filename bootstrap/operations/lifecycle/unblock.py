@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, Views, responding_servers

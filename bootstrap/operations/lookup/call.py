@@ -12,9 +12,9 @@ from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
 from valkey_bootstrap.operations.observe.status import NodeStatus, describe_nodes
 from valkey_bootstrap.planning.plan import Node, Role
 from valkey_bootstrap.planning.slots import expand, key_slot
-from valkey_bootstrap.reconcile.clients import Clients, node_error_message
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, escape_reply
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
-from valkey_bootstrap.reconcile.nodes import Reply, ServerError, escape_reply
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 

@@ -14,7 +14,7 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import node_name, sentinel_name
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.urls import is_url
+from valkey_bootstrap.reconcile.connections.urls import is_url
 from valkey_bootstrap.redaction import REDACTED, mask_command_line
 
 OPTIONAL_NODE_COMMANDS = {

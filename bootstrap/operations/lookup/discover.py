@@ -14,10 +14,11 @@ from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import BUS_OFFSET
-from valkey_bootstrap.reconcile.clients import open_clients
+from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
+from valkey_bootstrap.reconcile.connections.base import CLIENT_CERTIFICATE_HINT, NEEDS_CLIENT_CERTIFICATE, Unreachable
+from valkey_bootstrap.reconcile.connections.membership import Membership, mismatched_addresses
+from valkey_bootstrap.reconcile.connections.urls import CERTIFICATE_HINT
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
-from valkey_bootstrap.reconcile.membership import Membership, mismatched_addresses
-from valkey_bootstrap.reconcile.nodes import CLIENT_CERTIFICATE_HINT, NEEDS_CLIENT_CERTIFICATE, Unreachable
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
     Peer,
@@ -27,7 +28,6 @@ from valkey_bootstrap.reconcile.rules.views import (
     Views,
     responding_servers,
 )
-from valkey_bootstrap.reconcile.urls import CERTIFICATE_HINT
 from valkey_bootstrap.runtimes.port_probes import lookup_ips
 
 

@@ -16,11 +16,11 @@ from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import MAX_ATTEMPTS, open_clients
+from valkey_bootstrap.reconcile.connections.all_nodes import MAX_ATTEMPTS, open_clients
+from valkey_bootstrap.reconcile.connections.base import Credentials, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
 from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
 from valkey_bootstrap.reconcile.health_checkers.replication import ReplicationHealthChecker
-from valkey_bootstrap.reconcile.nodes import Credentials, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import as_map, mode_of, parse_info
 

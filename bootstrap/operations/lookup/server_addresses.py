@@ -9,7 +9,7 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import split_addresses
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.failure_domains import FailureDomain
-from valkey_bootstrap.reconcile.urls import url_to_address
+from valkey_bootstrap.reconcile.connections.urls import url_to_address
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,9 +48,9 @@ from valkey_bootstrap.planning.settings import (
     unquoted_value,
 )
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
-from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_servers
 from valkey_bootstrap.reconcile.tuning import read_settings

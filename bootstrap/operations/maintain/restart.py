@@ -27,7 +27,7 @@ from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import NODES_FILE, persistence_disabled
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover

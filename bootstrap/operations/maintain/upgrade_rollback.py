@@ -12,7 +12,7 @@ from valkey_bootstrap.planning.server_config import aof_enabled, empty_data_file
 from valkey_bootstrap.planning.server_versions import can_read_rdb, can_transfer_keys
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.reconcile.capabilities import with_rdb_versions
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.slot_claims import is_owned_elsewhere
 from valkey_bootstrap.reconcile.rules.views import parse_info, responding_servers

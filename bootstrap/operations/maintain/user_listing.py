@@ -12,7 +12,7 @@ from valkey_bootstrap.operations.nodes.unsaved_users import (
     compare_users_per_node,
     saved_users,
 )
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.users import AclRules
 

@@ -9,7 +9,7 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.tuning import read_settings
 
 _MIN_REPLICAS = "min-replicas-to-write"

@@ -17,8 +17,8 @@ from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.ports import without_time_wait
 from valkey_bootstrap.planning.server_config import has_shared_socket_path
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
 from valkey_bootstrap.runtimes.base import Runtime
 
 LISTEN_SECONDS = 10.0

@@ -13,9 +13,9 @@ from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.nodes.wait_progress import notify_if_slow
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
-from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.views import parse_info
 
 WRITE_SECONDS = 300.0

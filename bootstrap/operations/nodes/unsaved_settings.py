@@ -25,9 +25,9 @@ from valkey_bootstrap.planning.settings import (
     unquoted_value,
 )
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
-from valkey_bootstrap.reconcile.nodes import ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import COVERAGE, config_set
 from valkey_bootstrap.reconcile.rules.ping_interval import confirmed_leftovers
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, responding_servers

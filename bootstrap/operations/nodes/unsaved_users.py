@@ -14,7 +14,7 @@ from valkey_bootstrap.operations.security.protection import configured_users
 from valkey_bootstrap.planning.server_config import ACL_FILE
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.placeholder_primary import hides_state
 from valkey_bootstrap.reconcile.rules.users import AclRules, Users, differing_users

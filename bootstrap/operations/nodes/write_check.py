@@ -9,7 +9,7 @@ import anyio
 
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.context import D, OperationContext
-from valkey_bootstrap.reconcile.clients import MAX_ATTEMPTS
+from valkey_bootstrap.reconcile.connections.all_nodes import MAX_ATTEMPTS
 from valkey_bootstrap.reconcile.probe import probe_writes
 from valkey_bootstrap.reconcile.rules.views import Views
 

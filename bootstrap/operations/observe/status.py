@@ -21,11 +21,15 @@ from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
 from valkey_bootstrap.planning.slots import SlotRange, common
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile._compat_credentials import LegacyCredentialFields, accepts_legacy_credentials
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections._compat_credentials import (
+    LegacyCredentialFields,
+    accepts_legacy_credentials,
+)
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.urls import format_public_url
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, find_interrupted_command
 from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
-from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, summarize
@@ -41,7 +45,6 @@ from valkey_bootstrap.reconcile.rules.views import (
     responding_servers,
 )
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
-from valkey_bootstrap.reconcile.urls import format_public_url
 
 if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.loop import ReconcileLoop

@@ -20,10 +20,10 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.runtime_facts import initial_evidence, with_engine_facts, with_runtime_facts
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import Credentials
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import diagnosis_interval
-from valkey_bootstrap.reconcile.nodes import Credentials
 from valkey_bootstrap.reconcile.rules.convergence import check_converged, summarize
 from valkey_bootstrap.reconcile.rules.placeholder_primary import is_unformed
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views

@@ -14,9 +14,9 @@ from valkey_bootstrap.errors import NotConverged, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped
 from valkey_bootstrap.operations.state.cluster_state import read_state
+from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import diagnosis_interval, poll_seconds
-from valkey_bootstrap.reconcile.nodes import Unreachable
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector

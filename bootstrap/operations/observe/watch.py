@@ -19,9 +19,9 @@ from valkey_bootstrap.operations.observe.status import Status, make_status, mark
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.planning.server_versions import supports_atomic_migration
 from valkey_bootstrap.planning.slots import expand
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import Reply
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import Reply
 from valkey_bootstrap.reconcile.probe import probe_writes
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.history import History, Incident

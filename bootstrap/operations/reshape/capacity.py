@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.settings import format_set_command, normalize_settings
 from valkey_bootstrap.planning.slots import common, expand
 from valkey_bootstrap.planning.text import MEGABYTE, megabytes, plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats
 from valkey_bootstrap.reconcile.rules.capacity import KeyCounts, Overflow, find_overflows

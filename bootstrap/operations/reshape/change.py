@@ -48,7 +48,7 @@ from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.scaling import Change
 from valkey_bootstrap.reconcile.capabilities import with_rdb_versions
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.move_slots import RETRY_HINT, MoveFailed, check_moves, finish_pending_moves
 from valkey_bootstrap.reconcile.rules.next_steps import Goal

@@ -18,7 +18,7 @@ from valkey_bootstrap.operations.reshape.servers import ChangeOptions
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.server_config import relies_on_snapshots
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.move_slots import move_slots

@@ -34,7 +34,7 @@ from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import next_ports
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import Views

@@ -15,9 +15,9 @@ from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.server_config import client_auth
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import open_clients
+from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
-from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views
 
 

@@ -13,7 +13,7 @@ from valkey_bootstrap.operations.state.fault_kinds import FAULT_KINDS, MEMORY_SE
 from valkey_bootstrap.operations.state.policy_table import Condition, PendingState
 from valkey_bootstrap.planning.plan import UnfinishedChange
 from valkey_bootstrap.planning.settings import format_set_command, merge_settings
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.rules.users import hash_password
 from valkey_bootstrap.reconcile.tuning import fetch_run_ids

@@ -12,7 +12,7 @@ import anyio
 from valkey_bootstrap.errors import NodeFailed, log_hint
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats
 from valkey_bootstrap.reconcile.rules.keyspace_stats import (

@@ -12,7 +12,7 @@ from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.commands import Command, config_set
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers

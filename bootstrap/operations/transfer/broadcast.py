@@ -10,9 +10,9 @@ from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.operations.transfer.script_groups import format_lines
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.settings import format_set_command
-from valkey_bootstrap.reconcile.clients import node_error_message
+from valkey_bootstrap.reconcile.connections.all_nodes import node_error_message
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.redaction import is_secret_name
 
 _NODE_LOCAL_COMMANDS = (b"ACL", b"CONFIG", b"SCRIPT")

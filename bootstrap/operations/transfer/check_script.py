@@ -14,9 +14,9 @@ from valkey_bootstrap.operations.transfer.permissions import parse_missing_rules
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import open_clients
+from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.nodes import ServerError
 
 _MAX_PROBLEMS_SHOWN = 5
 _MAX_NAME_BYTES = 40

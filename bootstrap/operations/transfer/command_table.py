@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from valkey_bootstrap.data.script import ScriptLine, safe_key_type
 from valkey_bootstrap.operations.transfer.primaries import Primaries
-from valkey_bootstrap.reconcile.nodes import Reply, ServerError
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 
 Keys = Sequence[bytes]
 """The keys of a command. The channel of a command such as `SPUBLISH` counts as one, since it has a slot."""

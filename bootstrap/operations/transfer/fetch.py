@@ -20,11 +20,11 @@ from valkey_bootstrap.operations.transfer.permissions import (
 )
 from valkey_bootstrap.operations.transfer.save import refuse_moved_slots, slot_owners, take_snapshots
 from valkey_bootstrap.operations.transfer.scan import KeyScanner
-from valkey_bootstrap.reconcile.clients import Clients, open_clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
+from valkey_bootstrap.reconcile.connections.base import NEEDS_CLIENT_CERTIFICATE, SnapshotRefused, Unreachable
+from valkey_bootstrap.reconcile.connections.urls import CA_ONLY_HINT, ServerUrl
 from valkey_bootstrap.reconcile.deployment import Access
-from valkey_bootstrap.reconcile.nodes import NEEDS_CLIENT_CERTIFICATE, SnapshotRefused, Unreachable
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
-from valkey_bootstrap.reconcile.urls import CA_ONLY_HINT, ServerUrl
 
 _PSYNC_HINT = "; with +psync +replconf, it does not need +scan +dump +pttl"
 

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.transfer.source_summary import SourceData
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.ping_interval import MIGRATION_NODE_TIMEOUT, SLOW_GOSSIP
 from valkey_bootstrap.reconcile.rules.views import responding_servers

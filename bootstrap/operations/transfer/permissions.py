@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterable, Sequence
 
 from valkey_bootstrap.errors import NodeFailed
-from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.nodes import RawCommand, Reply, ServerError
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply, ServerError
 from valkey_bootstrap.reconcile.readiness import READINESS_KEY
 
 # These commands change nothing. A server checks the permissions before it looks at the slot or at a value.

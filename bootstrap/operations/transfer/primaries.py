@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
-from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.nodes import RawCommand, Reply
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 Replies = Mapping[str, Sequence[Reply]]

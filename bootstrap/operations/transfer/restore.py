@@ -16,7 +16,7 @@ from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.operations.transfer.batches import Batch, BatchReader, SentKey, StringBatch
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.operations.transfer.verify_keys import KeyVerifier, quote_name
-from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.connections.base import ServerError
 
 _MEGABYTE = 1e6
 _SUCCESS_REPLIES = (1, b"OK")

@@ -15,7 +15,7 @@ from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.operations.transfer.command_table import Keys
 from valkey_bootstrap.operations.transfer.primaries import Primaries, Replies
 from valkey_bootstrap.planning.slots import key_slot
-from valkey_bootstrap.reconcile.nodes import RawCommand, Reply, ServerError
+from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply, ServerError
 
 _RETRYABLE_ERROR = re.compile(r"(?P<kind>MOVED|ASK) (?P<slot>\d+) |TRYAGAIN |CLUSTERDOWN ")
 """The errors that mean a command has not run, and can be retried."""

@@ -16,7 +16,7 @@ from valkey_bootstrap.operations.transfer.resume_hint import DEFAULT_REMEDY
 from valkey_bootstrap.operations.transfer.routing import Dispatcher, DispatchResult
 from valkey_bootstrap.operations.transfer.script_groups import format_lines, pipelined_groups, safe_groups
 from valkey_bootstrap.planning.slots import key_slot
-from valkey_bootstrap.reconcile.nodes import Reply
+from valkey_bootstrap.reconcile.connections.base import Reply
 
 _MAX_REASONS = 50
 _OTHER_REASONS = "for other reasons"

@@ -27,7 +27,7 @@ from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, write_pause_command
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers

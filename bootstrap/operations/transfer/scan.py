@@ -14,8 +14,8 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.operations.transfer.verify_keys import quote_name
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.nodes import RawCommand, Reply, ServerError
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply, ServerError
 from valkey_bootstrap.reconcile.rules.views import parse_info
 
 SCAN_BATCH_SIZE = 250

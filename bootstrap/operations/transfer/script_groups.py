@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from valkey_bootstrap.data.script import ANY_TYPE, ScriptLine, safe_key_type
 from valkey_bootstrap.operations.transfer.command_table import Keys
 from valkey_bootstrap.planning.slots import format_ranges, merge
-from valkey_bootstrap.reconcile.nodes import Reply
+from valkey_bootstrap.reconcile.connections.base import Reply
 
 _MISSING = b"none"
 """The reply of `TYPE` for a key that does not exist."""

@@ -7,7 +7,7 @@ import os
 from valkey_bootstrap.data.mapped_file import source_error
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.urls import TLS_BY_SCHEME, URL_SYNTAX, ServerUrl, is_url, parse_url
+from valkey_bootstrap.reconcile.connections.urls import TLS_BY_SCHEME, URL_SYNTAX, ServerUrl, is_url, parse_url
 
 STANDARD_INPUT = "-"
 

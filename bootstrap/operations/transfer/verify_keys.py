@@ -23,7 +23,7 @@ from valkey_bootstrap.operations.transfer.batches import Batch, SentKey, StringB
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.text import plural
-from valkey_bootstrap.reconcile.nodes import RawCommand, Reply
+from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers
 
 SAMPLES = 100

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 from valkey_bootstrap.planning.plan import Role
 from valkey_bootstrap.planning.slots import SlotRange
-from valkey_bootstrap.reconcile.nodes import NodeClient
+from valkey_bootstrap.reconcile.connections.base import NodeClient
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.views import View, Views

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import short_id
-from valkey_bootstrap.reconcile.clients import poll_cluster_node
+from valkey_bootstrap.reconcile.connections.all_nodes import poll_cluster_node
+from valkey_bootstrap.reconcile.connections.base import NodeClient
 from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
-from valkey_bootstrap.reconcile.nodes import NodeClient
 from valkey_bootstrap.reconcile.rules.cluster_health import (
     MIGRATION_ISSUES,
     RedundancyGap,

@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
-from valkey_bootstrap.reconcile.nodes import (
+from valkey_bootstrap.reconcile.connections.base import (
     NodeClient,
     ServerError,
     Unreachable,
     failure_from_error,
     failure_from_reply,
 )
+from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport

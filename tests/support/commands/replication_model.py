@@ -18,7 +18,7 @@ from valkey_bootstrap import BootstrapError, Cluster, NodeFailed, NotConverged
 from valkey_bootstrap.api import make_access
 from valkey_bootstrap.operations.lifecycle.create import CreateOptions
 from valkey_bootstrap.operations.serve import serve_cluster
-from valkey_bootstrap.reconcile.client import NodeConnection
+from valkey_bootstrap.reconcile.connections.resp import NodeConnection
 from valkey_bootstrap.runtimes.process import ProcessRuntime
 
 SECONDS = 40

@@ -8,8 +8,9 @@ from typing import NamedTuple
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.planning.plan import PlannedNode
-from valkey_bootstrap.reconcile.clients import open_clients
-from valkey_bootstrap.reconcile.nodes import Connect
+from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
+from valkey_bootstrap.reconcile.connections.base import Connect
+from valkey_bootstrap.reconcile.connections.urls import CERTIFICATE_HINT
 from valkey_bootstrap.reconcile.rules.admission import (
     Rejection,
     RejectionKind,
@@ -18,7 +19,6 @@ from valkey_bootstrap.reconcile.rules.admission import (
     is_misrouted,
 )
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
-from valkey_bootstrap.reconcile.urls import CERTIFICATE_HINT
 
 
 async def require_admissible_servers(ctx: OperationContext[D], views: Views, *, by_shards: bool) -> None:

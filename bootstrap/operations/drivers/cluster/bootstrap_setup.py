@@ -16,7 +16,7 @@ from valkey_bootstrap.operations.nodes.write_check import check_writes
 from valkey_bootstrap.operations.observe.polling import poll_until, still_loading
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import expand, slots_text
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.probe import find_key_holders

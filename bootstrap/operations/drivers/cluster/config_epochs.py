@@ -9,7 +9,7 @@ import anyio
 from valkey_bootstrap.errors import NotConverged
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.layout import Layout
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.commands import BumpEpoch
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, epoch_bump_steps

@@ -14,7 +14,7 @@ from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import goal_timeout_error
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.rules.commands import Step

@@ -15,8 +15,8 @@ from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_u
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.scaling import primary_after_failover
 from valkey_bootstrap.planning.server_versions import limits_manual_failovers
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.loop import run_steps
-from valkey_bootstrap.reconcile.nodes import ServerError
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, TakeOver, write_pause_command
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers

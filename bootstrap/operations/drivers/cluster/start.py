@@ -41,7 +41,7 @@ from valkey_bootstrap.operations.security.protection import server_files
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.server_config import NODES_FILE, aof_enabled
 from valkey_bootstrap.planning.text import listing, plural
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.next_steps import required_takeovers, unresponsive_replicas

@@ -20,7 +20,7 @@ from valkey_bootstrap.operations.observe.polling import ProgressCallback, ignore
 from valkey_bootstrap.operations.observe.status import Status
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, FaultTargets
 from valkey_bootstrap.planning.layout import Layout
-from valkey_bootstrap.reconcile.clients import Clients
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.views import Views

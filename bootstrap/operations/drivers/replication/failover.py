@@ -39,8 +39,8 @@ from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.clients import Clients
-from valkey_bootstrap.reconcile.nodes import Unreachable
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, write_pause_command
 from valkey_bootstrap.reconcile.rules.replication_health import current_primary
 from valkey_bootstrap.reconcile.rules.replication_views import sentinel_views, server_views

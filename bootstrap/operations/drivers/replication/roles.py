@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_address
 from valkey_bootstrap.planning.server_config import CONFIG_FILE
 from valkey_bootstrap.planning.text import listing
-from valkey_bootstrap.reconcile.nodes import ServerError
+from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, Command
 from valkey_bootstrap.reconcile.rules.replication_views import ServerView, server_views
 from valkey_bootstrap.reconcile.rules.views import Views

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.nodes import Connect, NodeClient, NotAMember, Query, Reply, ServerError
+from valkey_bootstrap.reconcile.connections.base import Connect, NodeClient, NotAMember, Query, Reply, ServerError
 from valkey_bootstrap.reconcile.rules.views import STANDALONE_SERVER, PollFailure, Views, parse_nodes
 
 

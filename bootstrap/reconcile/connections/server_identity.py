@@ -16,8 +16,8 @@ import anyio
 
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.clients import open_clients
-from valkey_bootstrap.reconcile.nodes import Connect, ForeignServer, NodeClient, Unreachable
+from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
+from valkey_bootstrap.reconcile.connections.base import Connect, ForeignServer, NodeClient, Unreachable
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, parse_info
 from valkey_bootstrap.runtimes.base import Record, Runtime
 

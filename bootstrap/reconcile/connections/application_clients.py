@@ -18,8 +18,8 @@ import redis.sentinel
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.modes import ModeInfo
-from valkey_bootstrap.reconcile.client import with_driver_info
-from valkey_bootstrap.reconcile.nodes import DISCOVERY_KWARGS
+from valkey_bootstrap.reconcile.connections.base import DISCOVERY_KWARGS
+from valkey_bootstrap.reconcile.connections.resp import with_driver_info
 
 _HostAndPort = tuple[str, int]
 

@@ -11,7 +11,7 @@ import anyio
 from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import BootstrapError, NodeFailed, log_hint
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.nodes import (
+from valkey_bootstrap.reconcile.connections.base import (
     Connect,
     NodeClient,
     RawCommand,

@@ -1,4 +1,4 @@
-"""Defines the interface to a node. `client.py` implements it for real servers, and the fakes for in-memory ones."""
+"""Defines the interface to a node. `resp.py` implements it for real servers, and the fakes for in-memory ones."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ import hiredis
 from valkey_bootstrap import platforms
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.text import mid_sentence
-from valkey_bootstrap.reconcile.nodes import (
+from valkey_bootstrap.reconcile.connections.base import (
     NEEDS_CLIENT_CERTIFICATE,
     Connect,
     Credentials,

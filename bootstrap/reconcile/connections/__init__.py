@@ -1,0 +1,1 @@
+"""Connects to nodes: credentials and URLs, the RESP connections of this package, and clients for applications."""
