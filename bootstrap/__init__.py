@@ -69,7 +69,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.planning.scaling import Change
     from valkey_bootstrap.planning.site import Site
     from valkey_bootstrap.planning.spec import ClusterSpec, SpecFields
-    from valkey_bootstrap.reconcile.connections.base import Credentials
+    from valkey_bootstrap.reconcile.connections.credentials import Credentials
     from valkey_bootstrap.runtimes.base import Record
 
     __version__: str
@@ -104,7 +104,7 @@ _EXPORTS = {
     "valkey_bootstrap.planning.scaling": "Change",
     "valkey_bootstrap.planning.site": "Site",
     "valkey_bootstrap.planning.spec": "ClusterSpec SpecFields",
-    "valkey_bootstrap.reconcile.connections.base": "Credentials",
+    "valkey_bootstrap.reconcile.connections.credentials": "Credentials",
     "valkey_bootstrap.runtimes.base": "Record",
 }
 _MODULE_BY_NAME = {name: module for module, names in _EXPORTS.items() for name in names.split()}

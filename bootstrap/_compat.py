@@ -84,7 +84,7 @@ def old_name(name: str) -> object:
 
 
 def _convert_login_arguments(old: Arguments, _others: Arguments) -> Arguments:
-    from valkey_bootstrap.reconcile.connections.base import Credentials
+    from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
     if all(value is None for value in old.values()):
         return {}

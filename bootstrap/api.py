@@ -35,7 +35,7 @@ from valkey_bootstrap.planning.spec import (
     SpecFields,
 )
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, override_spec
-from valkey_bootstrap.reconcile.connections.base import DISCOVERY_KWARGS, Credentials, auth_kwargs
+from valkey_bootstrap.reconcile.connections.credentials import DISCOVERY_KWARGS, Credentials, auth_kwargs
 from valkey_bootstrap.reconcile.connections.urls import (
     format_url,
     is_url,
@@ -372,15 +372,13 @@ class Cluster(Handle):
         Raises:
             PortTaken: `attach` found another process at the address of a node, and it is still there.
         """
+        from valkey_bootstrap.reconcile.connections.application_clients import cluster_client, primary_client
+
         self._check_port_conflicts(options)
         arguments = self._client_arguments(audience) | options
         mode_info = self._deployment.discovery
         if mode_info.has_slots:
-            from valkey_bootstrap.reconcile.connections.resp import cluster_client
-
             return cluster_client(self.endpoints(audience), **arguments)
-        from valkey_bootstrap.reconcile.connections.application_clients import primary_client
-
         return cast("RedisCluster", primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 
     async def status(self) -> Status:

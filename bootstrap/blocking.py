@@ -39,7 +39,7 @@ from valkey_bootstrap.planning.spec import (
     ClusterSpec,
     RuntimeKind,  # noqa: F401
 )
-from valkey_bootstrap.reconcile.connections.base import Credentials  # noqa: F401
+from valkey_bootstrap.reconcile.connections.credentials import Credentials  # noqa: F401
 
 if TYPE_CHECKING:
     from redis import Redis
@@ -187,15 +187,16 @@ class Cluster(Handle):
         In ``standalone`` and ``sentinel`` mode, the client is a `redis.Redis` that discovers the current primary
         whenever it connects.
         """
+        from valkey_bootstrap.reconcile.connections.application_clients import (
+            blocking_cluster_client,
+            blocking_primary_client,
+        )
+
         self._async_cluster._check_port_conflicts(options)  # noqa: SLF001 - the wrapped handle
         arguments = self._client_arguments(audience) | options
         mode_info = self._deployment.discovery
         if mode_info.has_slots:
-            from valkey_bootstrap.reconcile.connections.resp import blocking_cluster_client
-
             return blocking_cluster_client(self.endpoints(audience), **arguments)
-        from valkey_bootstrap.reconcile.connections.application_clients import blocking_primary_client
-
         return cast("RedisCluster", blocking_primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 
     def async_client(self, audience: Audience = "host", **options: Any) -> AsyncRedisCluster:

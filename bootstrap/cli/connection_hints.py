@@ -24,7 +24,7 @@ from valkey_bootstrap.planning.server_config import (
 )
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
-from valkey_bootstrap.reconcile.connections.base import Credentials, must_relax_verification
+from valkey_bootstrap.reconcile.connections.credentials import Credentials, must_relax_verification
 from valkey_bootstrap.reconcile.connections.urls import format_public_url
 
 # Printed commands read the password from its file or from the environment, and never contain it.

@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.quoting import quote_arg
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_address, sentinel_lines
 from valkey_bootstrap.planning.server_config import server_arguments
 from valkey_bootstrap.planning.slots import covering_key
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.redaction import mask_settings
 

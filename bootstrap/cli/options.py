@@ -24,7 +24,7 @@ from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, parse_spec
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.security.protection import Login
     from valkey_bootstrap.operations.security.tls_files import Certificates
-    from valkey_bootstrap.reconcile.connections.base import Credentials
+    from valkey_bootstrap.reconcile.connections.credentials import Credentials
     from valkey_bootstrap.runtimes.base import Record
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -566,7 +566,7 @@ def pop_certificates(flags: dict[str, Any]) -> Certificates | None:
 
 def pop_credentials(flags: dict[str, Any]) -> Credentials:
     """Pop the credentials and TLS settings for running servers from `flags`."""
-    from valkey_bootstrap.reconcile.connections.base import Credentials
+    from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
     password_file = flags.pop("password_file", None)
     password = read_password(password_file)
@@ -588,7 +588,7 @@ def pop_credentials(flags: dict[str, Any]) -> Credentials:
 
 def pop_source_credentials(flags: dict[str, Any]) -> Credentials:
     """Pop the credentials of `source_auth_options` from `flags`."""
-    from valkey_bootstrap.reconcile.connections.base import Credentials
+    from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
     password_file = flags.pop("from_password_file")
     ca = flags.pop("from_tls_ca")

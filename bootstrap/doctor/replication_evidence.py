@@ -10,7 +10,7 @@ from typing import ClassVar, NamedTuple
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, RepairAction, Restart, Wait
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.replication_health import (

@@ -15,7 +15,7 @@ from valkey_bootstrap.reconcile.connections._compat_credentials import (
     LegacyCredentialFields,
     accepts_legacy_credentials,
 )
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Deployment
 
 Remap = Mapping[Address, Address]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.modes import ModeInfo, entry_nodes
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.urls import format_url
 
 if TYPE_CHECKING:

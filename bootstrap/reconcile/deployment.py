@@ -19,7 +19,8 @@ from valkey_bootstrap.planning.spec import DEFAULT_USER, ClusterSpec
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections._compat_credentials import LegacyCredentialFields
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
-from valkey_bootstrap.reconcile.connections.base import Connect, Connector, Credentials
+from valkey_bootstrap.reconcile.connections.base import Connect, Connector
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.membership import Membership
 from valkey_bootstrap.reconcile.connections.server_identity import verifying_connect
 from valkey_bootstrap.reconcile.connections.urls import url_to_address

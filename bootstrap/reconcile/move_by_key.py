@@ -26,7 +26,8 @@ from valkey_bootstrap.concurrency import run_concurrently, run_shielded
 from valkey_bootstrap.errors import BootstrapError, NodeFailed
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import slots_text
-from valkey_bootstrap.reconcile.connections.base import Credentials, RawCommand, Reply, ServerError
+from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply, ServerError
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.move_connections import (
     MigrationConnection,
     MigrationConnector,

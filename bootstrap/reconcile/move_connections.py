@@ -13,14 +13,8 @@ from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_versions import replicates_setslot
 from valkey_bootstrap.reconcile.connections.all_nodes import CLOSE_SECONDS
-from valkey_bootstrap.reconcile.connections.base import (
-    Credentials,
-    NodeClient,
-    RawCommand,
-    Reply,
-    ServerError,
-    Unreachable,
-)
+from valkey_bootstrap.reconcile.connections.base import NodeClient, RawCommand, Reply, ServerError, Unreachable
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.migrations import key_migration_conflict, migration_error
 from valkey_bootstrap.reconcile.rules.views import NodeView

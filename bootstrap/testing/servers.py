@@ -14,7 +14,6 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.connections.base import (
     Connect,
-    Credentials,
     NodeClient,
     RawCommand,
     Reply,
@@ -22,6 +21,7 @@ from valkey_bootstrap.reconcile.connections.base import (
     Unreachable,
     escape_reply,
 )
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.redaction import escape_control_chars
 from valkey_bootstrap.testing.command_handlers import FAKE_SERVER, FakeServer, handle_command

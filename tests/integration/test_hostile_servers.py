@@ -18,7 +18,7 @@ from packaging.version import Version
 
 from tests.support.commands.real import Command
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.resp import connector
 from valkey_bootstrap.reconcile.rules.views import PollFailure
 

@@ -14,7 +14,8 @@ from valkey_bootstrap import UsageError
 from valkey_bootstrap.operations.security.certificates import certificate_hosts, make_ca, make_certificate
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_config import KEY_FILE
-from valkey_bootstrap.reconcile.connections.base import Credentials, Unreachable
+from valkey_bootstrap.reconcile.connections.base import Unreachable
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.testing import FakeServer, FakeServers
 
 THREE = ("--nodes", 3, "--replicas", 0)

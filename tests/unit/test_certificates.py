@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import serialization
 from tests.support.certificates import CLIENT, INTERMEDIATE, NODE, REFUSED, ROOT, SERVER, CertKeyPair
 from valkey_bootstrap import UsageError
 from valkey_bootstrap.operations.security.certificates import check_dates, check_trust, decrypt_key
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
 
 @pytest.mark.parametrize(

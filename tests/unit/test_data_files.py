@@ -21,7 +21,7 @@ from valkey_bootstrap.operations.transfer.source_summary import missing_shards, 
 from valkey_bootstrap.operations.transfer.source_urls import canonical_source, parse_remote_source
 from valkey_bootstrap.planning.quoting import split_args
 from valkey_bootstrap.planning.slots import SLOTS, key_slots
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
 TEXT = 'SET a "1 ü"\n\n# comment\nSADD b c\n'
 WORDS = [[b"SET", b"a", "1 ü".encode()], [b"SADD", b"b", b"c"]]

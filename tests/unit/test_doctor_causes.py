@@ -24,7 +24,7 @@ from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.runtimes.server_state import ProbeOutcome, ProbeResult, Server

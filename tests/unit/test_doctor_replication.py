@@ -14,7 +14,7 @@ from valkey_bootstrap.doctor.rules.permanent_failures import find_permanent_fail
 from valkey_bootstrap.operations.advice.doctor import plan_repairs
 from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.planning.addressing import local_addresses
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState
 from valkey_bootstrap.reconcile.rules.replication_health import evaluate_replication_health

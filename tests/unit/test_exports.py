@@ -25,7 +25,7 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.addressing import Address, Audience, NodeAddresses, local_addresses
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.modes import ModeInfo
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.resp import connector
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.testing.simulation import healthy_views

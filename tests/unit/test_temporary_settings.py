@@ -20,7 +20,8 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
-from valkey_bootstrap.reconcile.connections.base import Credentials, Reply, Unreachable
+from valkey_bootstrap.reconcile.connections.base import Reply, Unreachable
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, find_interrupted_command
 from valkey_bootstrap.reconcile.journal import Journal, read_entries
 from valkey_bootstrap.reconcile.rules.commands import Command

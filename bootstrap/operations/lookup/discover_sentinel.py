@@ -17,7 +17,8 @@ from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import MAX_ATTEMPTS, open_clients
-from valkey_bootstrap.reconcile.connections.base import Credentials, Reply, ServerError, Unreachable
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
 from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
 from valkey_bootstrap.reconcile.health_checkers.replication import ReplicationHealthChecker

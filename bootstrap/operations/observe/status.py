@@ -26,7 +26,7 @@ from valkey_bootstrap.reconcile.connections._compat_credentials import (
     accepts_legacy_credentials,
 )
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.urls import format_public_url
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, find_interrupted_command
 from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo

@@ -21,7 +21,7 @@ from valkey_bootstrap.operations.observe.runtime_facts import initial_evidence, 
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import diagnosis_interval
 from valkey_bootstrap.reconcile.rules.convergence import check_converged, summarize

@@ -44,7 +44,7 @@ from valkey_bootstrap.planning.server_config import (
 )
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE, ClusterSpec
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment
 from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules
 from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers

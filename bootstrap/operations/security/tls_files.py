@@ -24,7 +24,7 @@ from valkey_bootstrap.planning.server_config import (
     uses_client_certificates,
 )
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.runtimes.base import Secrets
 
 CA_KEY_FILE = "ca.key"

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap._compat_arguments import Arguments, accepts_legacy_kwargs
-from valkey_bootstrap.reconcile.connections.base import Credentials
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
 
 def _as_credentials(old: Arguments, others: Arguments) -> Arguments:

@@ -1,13 +1,13 @@
-"""Creates redis-py clients for users of servers without cluster mode.
+"""Creates redis-py clients for applications.
 
-Such a client discovers the current primary whenever it connects, from the Sentinels or else by querying the servers.
-The discovery connections are closed immediately, so that closing the client leaves none open.
+Without cluster mode, a client discovers the current primary whenever it connects, from the Sentinels or else from the
+servers. The discovery connections are closed immediately, so that closing the client leaves none open.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -15,11 +15,13 @@ import redis
 import redis.asyncio
 import redis.asyncio.sentinel
 import redis.sentinel
+from redis.asyncio.cluster import ClusterNode, RedisCluster
+from redis.cluster import ClusterNode as BlockingClusterNode
+from redis.cluster import RedisCluster as BlockingRedisCluster
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.modes import ModeInfo
-from valkey_bootstrap.reconcile.connections.base import DISCOVERY_KWARGS
-from valkey_bootstrap.reconcile.connections.resp import with_driver_info
+from valkey_bootstrap.reconcile.connections.credentials import DISCOVERY_KWARGS
 
 _HostAndPort = tuple[str, int]
 
@@ -86,16 +88,37 @@ def _address_of(node: Any) -> _HostAndPort:
     return kwargs["host"], kwargs["port"]
 
 
+def cluster_client(addresses: Iterable[Address], **options: Any) -> RedisCluster:
+    defaults: dict[str, Any] = {"startup_nodes": [ClusterNode(address.host, address.port) for address in addresses]}
+    if "driver_info" in inspect.signature(RedisCluster.__init__).parameters:
+        # Otherwise these versions of redis-py read their own version from disk, which blocks the event loop.
+        defaults["driver_info"] = None
+    return RedisCluster(**(defaults | options))
+
+
+def blocking_cluster_client(addresses: Iterable[Address], **options: Any) -> BlockingRedisCluster:
+    nodes = [BlockingClusterNode(seed.host, seed.port) for seed in addresses]  # type: ignore[no-untyped-call]
+    return BlockingRedisCluster(**_with_driver_info({"startup_nodes": nodes} | options))
+
+
+def _with_driver_info(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Add redis-py's version to a blocking client's options. Otherwise it is read from disk, for each connection."""
+    driver_info = getattr(redis, "DriverInfo", None)
+    if driver_info is None or options.keys() & {"lib_name", "lib_version"}:
+        return dict(options)
+    return {"driver_info": driver_info(lib_version=redis.__version__), **options}
+
+
 def blocking_primary_client(
     name: str, mode_info: ModeInfo, seeds: Sequence[Address], options: Mapping[str, Any]
 ) -> Any:
     """Return a `redis.Redis` for the primary. `options` are those of `connection_kwargs`, and those of the user."""
-    options = with_driver_info(options)
+    options = _with_driver_info(options)
     if mode_info.mode == "standalone" and len(seeds) == 1:
         return redis.Redis(**options)
     finder: Any = _SentinelFinder if mode_info.mode == "sentinel" else _RoleFinder
     arguments = _finder_options(seeds, options)
-    arguments["sentinel_kwargs"] = with_driver_info(arguments["sentinel_kwargs"])
+    arguments["sentinel_kwargs"] = _with_driver_info(arguments["sentinel_kwargs"])
     return finder(**arguments).master_for(mode_info.primary_name or name)
 
 

@@ -1,4 +1,4 @@
-"""Connects to nodes, and creates cluster clients for users. Only `application_clients` also imports redis-py.
+"""Implements the connection to a real server.
 
 This package sends commands to a specific node, needs error replies as values, and must see exactly what the server
 sent. It therefore speaks RESP2 over a plain stream, and hiredis parses the replies. The redis-py clients retry, follow
@@ -10,14 +10,13 @@ RESP2 replies have the same format in every server version. RESP3 begins with HE
 from __future__ import annotations
 
 import asyncio
-import inspect
 import re
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import anyio
 import hiredis
@@ -28,7 +27,6 @@ from valkey_bootstrap.planning.text import mid_sentence
 from valkey_bootstrap.reconcile.connections.base import (
     NEEDS_CLIENT_CERTIFICATE,
     Connect,
-    Credentials,
     NodeClient,
     RawCommand,
     Reply,
@@ -38,13 +36,10 @@ from valkey_bootstrap.reconcile.connections.base import (
     Unreachable,
     escape_reply,
 )
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import parse_info
 from valkey_bootstrap.redaction import escape_control_chars
-
-if TYPE_CHECKING:
-    from redis.asyncio.cluster import RedisCluster
-    from redis.cluster import RedisCluster as BlockingRedisCluster
 
 SAVE_SECONDS = 3600.0
 """Timeout for a server to write an RDB snapshot to disk."""
@@ -442,30 +437,3 @@ async def _probe_plaintext(address: Address) -> Literal["not connected", "connec
             if (await stream.receive(100)).startswith((b"+PONG", b"-")):
                 return "answered"
     return "connected" if connected else "not connected"
-
-
-def cluster_client(addresses: Iterable[Address], **options: Any) -> RedisCluster:
-    from redis.asyncio.cluster import ClusterNode, RedisCluster
-
-    defaults: dict[str, Any] = {"startup_nodes": [ClusterNode(address.host, address.port) for address in addresses]}
-    if "driver_info" in inspect.signature(RedisCluster.__init__).parameters:
-        # Otherwise these versions of redis-py read their own version from disk, which blocks the event loop.
-        defaults["driver_info"] = None
-    return RedisCluster(**(defaults | options))
-
-
-def blocking_cluster_client(addresses: Iterable[Address], **options: Any) -> BlockingRedisCluster:
-    from redis.cluster import ClusterNode, RedisCluster
-
-    nodes = [ClusterNode(seed.host, seed.port) for seed in addresses]  # type: ignore[no-untyped-call]
-    return RedisCluster(**with_driver_info({"startup_nodes": nodes} | options))
-
-
-def with_driver_info(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Add redis-py's version to a blocking client's options. Otherwise it is read from disk, for each connection."""
-    import redis
-
-    driver_info = getattr(redis, "DriverInfo", None)
-    if driver_info is None or options.keys() & {"lib_name", "lib_version"}:
-        return dict(options)
-    return {"driver_info": driver_info(lib_version=redis.__version__), **options}

@@ -13,7 +13,8 @@ from tests.support.commands.interface import CommandRunner
 from valkey_bootstrap.cli import main
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.reconcile.connections.base import Connect, Credentials, NodeClient, Reply
+from valkey_bootstrap.reconcile.connections.base import Connect, NodeClient, Reply
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.runtimes.stored_state import StoredState
 from valkey_bootstrap.testing import FakeClient, FakeRuntime, FakeServers
