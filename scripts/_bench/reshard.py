@@ -28,7 +28,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.planning.slots import key_slot
-from valkey_bootstrap.reconcile.move_slots import move_slots
+from valkey_bootstrap.reconcile.migration.move_slots import move_slots
 
 Tool = Literal["ours", "valkey-cli", "one job"]
 

@@ -28,7 +28,7 @@ from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.slots import expand, key_slot
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.move_slots import finish_pending_moves, move_slots
+from valkey_bootstrap.reconcile.migration.move_slots import finish_pending_moves, move_slots
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 
@@ -305,7 +305,7 @@ async def test_cancelled_in_the_middle(made: MigrationCluster, how: str, after: 
 CHILD = """
 import sys, anyio, valkey_bootstrap
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.reconcile.move_slots import move_slots
+from valkey_bootstrap.reconcile.migration.move_slots import move_slots
 from valkey_bootstrap.planning.moves import SlotMove
 
 async def main():

@@ -17,7 +17,7 @@ def command(in_memory):
 
 
 def test_a_slot_with_more_keys_than_one_listing_moves_completely(command, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.reconcile.move_by_key.MAX_BATCH_KEYS", 2)
+    monkeypatch.setattr("valkey_bootstrap.reconcile.migration.key_by_key.MAX_BATCH_KEYS", 2)
     simulation, keys = command.servers.simulation, {f"{{b}}{number}": "1" for number in range(5)}
     for key, value in keys.items():
         simulation.put("valkey0", key, value)

@@ -446,7 +446,7 @@ def test_a_job_is_not_cancelled_while_its_target_takes_ownership(
 ) -> None:
     """The source would accept writes again, and lose them when it learns that the target has the slots."""
     monkeypatch.setattr("valkey_bootstrap.testing.slot_moves.Job", partial(Job, state=state))
-    monkeypatch.setattr("valkey_bootstrap.reconcile.move_by_job.CANCEL_SECONDS", 2 if cancelled else 0.1)
+    monkeypatch.setattr("valkey_bootstrap.reconcile.migration.atomic.CANCEL_SECONDS", 2 if cancelled else 0.1)
     filled(command)
     assert "no slot or key has moved" in command.fails(6, "reshard", "--to", "valkey1", "--count", 10, "--timeout", 0.3)
     assert cancelled == any("CANCELSLOTMIGRATIONS" in sent for _, sent in command.servers.journal)

@@ -10,7 +10,7 @@ import pytest
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import make_progress
 from valkey_bootstrap.events import Event, Reporter
-from valkey_bootstrap.reconcile.move_by_job import JobFormatter
+from valkey_bootstrap.reconcile.migration.atomic import JobFormatter
 from valkey_bootstrap.reconcile.rules.migrations import Migration
 
 

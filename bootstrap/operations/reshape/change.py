@@ -50,7 +50,7 @@ from valkey_bootstrap.planning.scaling import Change
 from valkey_bootstrap.reconcile.capabilities import with_rdb_versions
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
-from valkey_bootstrap.reconcile.move_slots import RETRY_HINT, MoveFailed, check_moves, finish_pending_moves
+from valkey_bootstrap.reconcile.migration.move_slots import RETRY_HINT, MoveFailed, check_moves, finish_pending_moves
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import lost_nodes
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers

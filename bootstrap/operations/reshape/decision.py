@@ -18,7 +18,7 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import expand, gaps, is_partition, slots_text
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
-from valkey_bootstrap.reconcile.move_slots import same_server_hint
+from valkey_bootstrap.reconcile.migration.move_slots import same_server_hint
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthIssueKind, HealthReport, check_converged
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import (

@@ -21,7 +21,7 @@ from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
-from valkey_bootstrap.reconcile.move_slots import move_slots
+from valkey_bootstrap.reconcile.migration.move_slots import move_slots
 from valkey_bootstrap.reconcile.progress import PhaseSequence, change_phases
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import Views

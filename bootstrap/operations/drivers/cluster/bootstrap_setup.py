@@ -104,7 +104,7 @@ async def _config_override(ctx: OperationContext[D], command: str, factory: Over
 
 async def _finish_migrations(ctx: OperationContext[D], views: Views, command: str) -> Views:
     """Finish interrupted slot migrations, and return the views of the last poll."""
-    from valkey_bootstrap.reconcile.move_slots import finish_pending_moves
+    from valkey_bootstrap.reconcile.migration.move_slots import finish_pending_moves
 
     clients = ctx.clients
     reporter = ctx.reporter

@@ -28,7 +28,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import slots_text
 from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply, ServerError
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
-from valkey_bootstrap.reconcile.move_connections import (
+from valkey_bootstrap.reconcile.migration.endpoints import (
     MigrationConnection,
     MigrationConnector,
     MigrationEndpoints,

@@ -24,7 +24,7 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats
-from valkey_bootstrap.reconcile.move_by_job import AtomicMigrator, wait_for_jobs
+from valkey_bootstrap.reconcile.migration.atomic import AtomicMigrator, wait_for_jobs
 from valkey_bootstrap.reconcile.rules.batches import slots_per_job
 from valkey_bootstrap.reconcile.rules.capacity import may_evict
 from valkey_bootstrap.reconcile.rules.migrations import Migration, key_migration_conflict, modules_allow_jobs
@@ -92,8 +92,8 @@ async def move_slots(  # noqa: PLR0913 - the last five are optional
                     by_key.append(replace(move, slots=remaining))
 
         async def move_by_key(source: str) -> None:
-            from valkey_bootstrap.reconcile.move_by_key import move_keys
-            from valkey_bootstrap.reconcile.move_connections import MigrationConnector
+            from valkey_bootstrap.reconcile.migration.endpoints import MigrationConnector
+            from valkey_bootstrap.reconcile.migration.key_by_key import move_keys
 
             connector = MigrationConnector(deployment, responding_servers(views))
             for move in (move for move in by_key if move.source == source):
@@ -230,7 +230,7 @@ async def finish_pending_moves(
             views = exclude_nodes(abandoned, views)
             if not any(view.myself.open_slots for view in responding_servers(views).values()):
                 break
-            from valkey_bootstrap.reconcile.repair_slots import repair_slots, stuck_error
+            from valkey_bootstrap.reconcile.migration.repair_slots import repair_slots, stuck_error
 
             repaired, stuck = await repair_slots(deployment, clients, views, progress.add_keys)
             if stuck and attempt == REPAIR_ROUNDS - 1:

@@ -10,8 +10,8 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.move_by_key import move_keys, move_keys_to_owner
-from valkey_bootstrap.reconcile.move_connections import MigrationConnector, run_setslots, setslot_commands
+from valkey_bootstrap.reconcile.migration.endpoints import MigrationConnector, run_setslots, setslot_commands
+from valkey_bootstrap.reconcile.migration.key_by_key import move_keys, move_keys_to_owner
 from valkey_bootstrap.reconcile.rules.open_slots import (
     ClaimSlot,
     FinishMigration,

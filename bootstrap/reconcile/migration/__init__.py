@@ -1,0 +1,1 @@
+"""Moves slots between primaries, atomically or key by key, and repairs open slots."""
