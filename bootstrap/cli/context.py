@@ -38,9 +38,9 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
 from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.planning.field_values import is_cluster_name
 from valkey_bootstrap.planning.spec import RuntimeKind
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.urls import is_url, url_to_address, with_url_credentials
 from valkey_bootstrap.redaction import mask_url_credentials
+from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster

@@ -11,7 +11,7 @@ from valkey_bootstrap.cli.context import CliContext, print_json, print_lines
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.events import LEGACY_READY_FIELDS
 from valkey_bootstrap.exports.environment import deployment_env_vars, format_env_vars, hosts_line
-from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.text import plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster

@@ -14,7 +14,7 @@ from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Plan, PlannedResource
 from valkey_bootstrap.planning.sentinel_file import effective_quorum
 from valkey_bootstrap.planning.slots import SlotRange, count, format_ranges, merge
-from valkey_bootstrap.planning.text import listing, plural, short_id
+from valkey_bootstrap.text import listing, plural, short_id
 
 if TYPE_CHECKING:
     from valkey_bootstrap.events import Timeline

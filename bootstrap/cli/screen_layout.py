@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from valkey_bootstrap.cli.style import format_table
 from valkey_bootstrap.operations.observe.watch import NodeLoad, Sample
 from valkey_bootstrap.planning.slots import SLOTS, count, gaps
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import NodeStatus, Status

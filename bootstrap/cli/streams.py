@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TextIO
 from valkey_bootstrap import platforms
 from valkey_bootstrap.cli.context import Exit
 from valkey_bootstrap.errors import BootstrapError
-from valkey_bootstrap.planning.text import mid_sentence
+from valkey_bootstrap.text import mid_sentence
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

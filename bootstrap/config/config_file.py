@@ -15,7 +15,7 @@ from valkey_bootstrap.planning.field_values import is_cluster_name
 from valkey_bootstrap.planning.server_config import has_shared_socket_path
 from valkey_bootstrap.planning.spec import CONTAINER_FIELDS, ClusterSpec
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, expand_primaries, parse_spec
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.text import listing
 
 PYPROJECT = "pyproject.toml"
 TABLE = "[tool.valkey-bootstrap]"

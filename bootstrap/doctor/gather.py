@@ -13,12 +13,12 @@ from valkey_bootstrap.doctor.query_nodes import find_auth_failures, find_denied_
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, monitored_instances
 from valkey_bootstrap.doctor.rules.cluster.replica_sync import find_key_count_diffs
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.probe import check_health, find_key_holders
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, HealthReport
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.runtimes.base import ProbeOrigin
+from valkey_bootstrap.text import listing, plural
 
 SETTLE_SECONDS = 1.5
 """Seconds to wait before polling unhealthy nodes again. Transient handshakes and flags clear within this time."""

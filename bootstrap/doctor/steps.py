@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeVar
 
 from valkey_bootstrap.doctor.evidence import Finding
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.text import listing
 
 ActionT = TypeVar("ActionT")
 ActionT_co = TypeVar("ActionT_co", covariant=True)

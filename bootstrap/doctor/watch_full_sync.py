@@ -11,9 +11,9 @@ from valkey_bootstrap.doctor.evidence import Evidence, EvidenceT, SyncObservatio
 from valkey_bootstrap.doctor.query_nodes import read_node_details
 from valkey_bootstrap.doctor.rules.full_sync import is_conclusive
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.rules.views import PollFailure, responding_servers
+from valkey_bootstrap.text import plural
 
 SAMPLE_INTERVAL = 1.2
 """Seconds between two samples. A primary updates its count of saved keys once a second."""

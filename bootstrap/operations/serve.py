@@ -37,7 +37,6 @@ from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.settings import FILE_SETTINGS, canonical_name, normalize_settings, require_utf8_values
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import (
     Access,
     Deployment,
@@ -52,6 +51,7 @@ from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.daemons import reap_orphans
 from valkey_bootstrap.runtimes.records import identity_fields, spec_differences
+from valkey_bootstrap.text import plural
 
 _TOPOLOGY_FIELDS = frozenset({"nodes", "primaries", "replicas", "extra_replica_of"})
 """Fields that apply only to a new cluster: `scale` may have changed them, but a container keeps its arguments."""

@@ -41,7 +41,7 @@ from valkey_bootstrap.planning.server_config import server_modules, server_setti
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.planning.subnets import choose_network
-from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.text import plural
 
 _COORDINATOR = "--use-coordinator"
 """The module argument that makes valkey-search query all nodes."""

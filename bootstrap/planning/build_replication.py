@@ -40,7 +40,7 @@ from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports, sentinel_name
 from valkey_bootstrap.planning.subnets import Network, choose_network, infra_name
-from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.text import plural
 
 _SHARED_SETTING_PREFIX = "tls-"
 """Server settings with this prefix also apply to the Sentinels."""

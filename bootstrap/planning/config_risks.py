@@ -18,7 +18,7 @@ from valkey_bootstrap.planning.resource_usage import ResourceUsage
 from valkey_bootstrap.planning.server_config import DEFAULT_SETTINGS, aof_enabled, persistence_disabled
 from valkey_bootstrap.planning.settings import BUFFER_LIMITS, canonical_name, limits_by_class, normalize_settings
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.planning.text import MEGABYTE, listing, megabytes, plural
+from valkey_bootstrap.text import MEGABYTE, listing, megabytes, plural
 
 _MIN_SERVER_BYTES = MEGABYTE
 """No supported server needs less memory than this when it is empty."""

@@ -13,7 +13,7 @@ from math import ceil
 from typing import Literal
 
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.text import listing
 
 DomainKind = Literal["host", "zone"]
 DOMAIN_KINDS: tuple[DomainKind, ...] = ("host", "zone")

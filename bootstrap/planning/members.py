@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.placement import Placement
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.spec import ClusterSpec, node_name
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.text import listing
 
 
 def new_node(cluster: str, index: int, port: int, domain: FailureDomain) -> PlannedNode:

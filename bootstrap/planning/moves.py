@@ -9,7 +9,7 @@ from fractions import Fraction
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, count, expand, format_ranges, merge, slots_text
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.text import listing, plural
 
 REBALANCE_THRESHOLD = Fraction(2)
 """The percentage by which a primary may deviate from its share before slots move (valkey-cli's --cluster-threshold)."""

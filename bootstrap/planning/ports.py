@@ -9,7 +9,7 @@ from typing import Literal
 from valkey_bootstrap.errors import Conflict, PortTaken
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import BUS_OFFSET, MAX_DATA_PORT, MAX_PORT, ClusterSpec
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.text import listing, plural
 
 DEFAULT_BASE_PORT = 6379
 TIME_WAIT_HOLDER = "a closed connection (TIME_WAIT)"

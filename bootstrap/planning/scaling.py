@@ -18,7 +18,7 @@ from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import SlotMove, moves_to_counts, rebalance, slot_shares
 from valkey_bootstrap.planning.placement import colocation_cost, place_replicas
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, common, count, expand, gaps, union
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.text import listing, plural
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,7 +38,7 @@ from valkey_bootstrap.planning.modes import (
     ModeInfo,
 )
 from valkey_bootstrap.planning.reserved_settings import RESERVED_AT_CREATION, RESERVED_SETTINGS
-from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.text import plural
 
 MAX_NODES = 1000
 """The size limit in the cluster specification ("High performance and linear scalability up to 1000 nodes")."""

@@ -16,7 +16,6 @@ from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.server_config import NODE_TIMEOUT, default_settings, persistence_disabled
 from valkey_bootstrap.planning.spec import DEFAULT_USER, ClusterSpec
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections._compat_credentials import LegacyCredentialFields
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
 from valkey_bootstrap.reconcile.connections.base import Connect, Connector
@@ -30,6 +29,7 @@ from valkey_bootstrap.reconcile.journal import read_entries, unrestored_settings
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, fetch_run_ids
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_from_record
+from valkey_bootstrap.text import listing
 
 
 def as_member(node: Node, ip: str = "") -> PlannedNode:

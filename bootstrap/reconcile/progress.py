@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.loop import RoundCallback
 from valkey_bootstrap.reconcile.rules.commands import Failover, Meet, Replicate, SetEpoch, Step
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, HealthReport, summarize
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
+from valkey_bootstrap.text import plural
 
 
 class PhaseLabels(NamedTuple):

@@ -11,7 +11,6 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import SlotRange, covering_key
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import MAX_ATTEMPTS, Clients
 from valkey_bootstrap.reconcile.connections.base import Connect, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
@@ -19,6 +18,7 @@ from valkey_bootstrap.reconcile.rules.convergence import (
     announced_address,
 )
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, NodeView
+from valkey_bootstrap.text import listing, plural
 
 READINESS_KEY = "valkey-bootstrap:proof"
 

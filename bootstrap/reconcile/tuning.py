@@ -20,7 +20,6 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_versions import supports_atomic_migration
 from valkey_bootstrap.planning.settings import normalize_settings
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message, nodes_failed_error
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.journal import Journal, JournalEntry, SettingValues, read_entries, unrestored_settings
@@ -41,6 +40,7 @@ from valkey_bootstrap.reconcile.rules.ping_interval import (
     select_pingers,
 )
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, Views, parse_info, responding_servers
+from valkey_bootstrap.text import listing
 
 RESTORE_SECONDS = 10.0
 

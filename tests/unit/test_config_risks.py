@@ -6,7 +6,7 @@ from valkey_bootstrap.planning.config_risks import RISK_RULES, ConfigChange, fin
 from valkey_bootstrap.planning.resource_usage import ResourceUsage
 from valkey_bootstrap.planning.server_config import persistence_disabled
 from valkey_bootstrap.planning.settings import merge_settings, normalize_settings, parse_rewritten_config
-from valkey_bootstrap.planning.text import MEGABYTE
+from valkey_bootstrap.text import MEGABYTE
 
 LRU = {"maxmemory-policy": "allkeys-lru"}
 

@@ -17,8 +17,8 @@ from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.config.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import Pull
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.redaction import escape_control_chars
+from valkey_bootstrap.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster

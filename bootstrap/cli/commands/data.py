@@ -14,8 +14,8 @@ from valkey_bootstrap.cli.context import ClusterCliContext, is_existing_cluster,
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.urls import refuse_database
+from valkey_bootstrap.text import plural
 
 
 @click.command(cls=GroupedCommand, short_help="Save a backup of a cluster's data to a directory.")

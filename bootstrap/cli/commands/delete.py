@@ -19,10 +19,10 @@ from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, find_
 from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.urls import url_to_address
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.text import plural
 
 
 @click.command(cls=GroupedCommand, short_help="Delete a cluster and its data.")

@@ -16,7 +16,7 @@ from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.exports.client_access import make_client_access
 from valkey_bootstrap.exports.clients import CLIENTS, snippet_lines
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.doctor.evidence import Finding

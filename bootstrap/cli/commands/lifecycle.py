@@ -12,7 +12,7 @@ from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import missing_node_error
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster

@@ -15,7 +15,7 @@ from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import with_option
 from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.state.preview import Preview

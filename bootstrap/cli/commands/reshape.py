@@ -23,7 +23,7 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
     with_option,
 )
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, expand, format_ranges
-from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.text import plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Changing, Cluster

@@ -20,7 +20,7 @@ from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.signals import Interrupted
 from valkey_bootstrap.concurrency import first_exception
 from valkey_bootstrap.errors import Conflict, UsageError
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.cli.output import OutputOptions

@@ -23,8 +23,8 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.exports.environment import deployment_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.urls import format_public_url
+from valkey_bootstrap.text import plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import Status

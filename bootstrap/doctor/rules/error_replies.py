@@ -14,11 +14,11 @@ from valkey_bootstrap.doctor.repair_actions import (
 from valkey_bootstrap.doctor.rules.users import nodes_with_same_acl, persist_users_actions
 from valkey_bootstrap.errors import log_hint
 from valkey_bootstrap.planning.settings import normalize_settings
-from valkey_bootstrap.planning.text import MEGABYTE, listing
 from valkey_bootstrap.reconcile.rules.cluster_health import find_cluster_gaps
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.reconcile.rules.writes import PROBE_KEY, PROBE_TIMED_OUT
+from valkey_bootstrap.text import MEGABYTE, listing
 
 _USABLE_MEMORY_RATIO = 0.75
 """The fraction of a machine's or container's memory that servers may use."""

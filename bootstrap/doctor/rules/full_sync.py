@@ -11,8 +11,8 @@ from valkey_bootstrap.doctor.repair_actions import Configure, ManualAction, Repa
 from valkey_bootstrap.doctor.rules.error_replies import DISK_ADVICE
 from valkey_bootstrap.planning.server_versions import can_replicate
 from valkey_bootstrap.planning.settings import BUFFER_LIMITS, limits_by_class, normalize_value
-from valkey_bootstrap.planning.text import MEGABYTE, plural
 from valkey_bootstrap.reconcile.rules.views import responding_servers
+from valkey_bootstrap.text import MEGABYTE, plural
 
 SyncProgress = Literal["advances", "repeats", "stands", "unknown"]
 

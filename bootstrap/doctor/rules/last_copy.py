@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Iterator
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import ManualAction, RepairAction, Turn
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.views import responding_servers
+from valkey_bootstrap.text import plural
 
 _KEY_RATIO_THRESHOLD = 2
 """A replica with more than this many times its primary's keys is not merely lagging."""

@@ -9,10 +9,10 @@ from valkey_bootstrap.doctor.repair_actions import ManualAction, RepairAction, R
 from valkey_bootstrap.doctor.rules.error_replies import DISK_ADVICE
 from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA, find_exit_cause, last_log_lines
 from valkey_bootstrap.errors import log_hint
-from valkey_bootstrap.planning.text import MEGABYTE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_nodes, responding_servers
 from valkey_bootstrap.runtimes.server_state import Server
+from valkey_bootstrap.text import MEGABYTE
 
 LAST_LOG_LINES = 2
 """The number of trailing log lines shown as evidence of why a server stopped."""

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import ManualAction, RepairAction, RunCommand
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.users import AclRules, Users, inconsistent_users, representative_node
+from valkey_bootstrap.text import listing
 
 
 def check_user_consistency(evidence: Evidence) -> Iterator[Finding]:

@@ -22,11 +22,11 @@ from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.operations.advice.repair_target import DeadNode, completed_layout, find_dead_nodes
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.replica_reassignment import plan_reassignment
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.convergence import conflicting_claims
 from valkey_bootstrap.reconcile.rules.topology import complete_layout
 from valkey_bootstrap.reconcile.rules.views import responding_servers
+from valkey_bootstrap.text import listing
 
 _NO_FAILOVER = "cluster-replica-no-failover"
 

@@ -19,9 +19,9 @@ from valkey_bootstrap.operations.advice.repair_target import DeadNode
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import common, expand, slots_text
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.text import listing, plural
 
 _STALE_FACTOR = 2
 """A server with more than this many times the keys of the current owners is not treated as a stale copy of them."""

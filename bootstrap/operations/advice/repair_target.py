@@ -11,9 +11,9 @@ from valkey_bootstrap.doctor.rules.cluster.redundancy import hosts_by_node
 from valkey_bootstrap.doctor.rules.cluster.slot_owners import find_former_ids, unresponsive_peers
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, common, count, divide, gaps, union
-from valkey_bootstrap.planning.text import short_id
 from valkey_bootstrap.reconcile.rules.topology import LostNode, current_layout, freshest_replica, unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, NodeView, Peer, PollFailure, Views, responding_servers
+from valkey_bootstrap.text import short_id
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,8 +18,8 @@ from valkey_bootstrap.doctor.rules.replication.monitor_commands import (
 from valkey_bootstrap.doctor.rules.replication.sentinels import has_unknown_sentinels
 from valkey_bootstrap.doctor.steps import RequestedAction
 from valkey_bootstrap.operations.drivers.replication.roles import REPLICAOF_NOWHERE
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View
+from valkey_bootstrap.text import listing
 
 
 class ReplicationPlanner(Planner[ReplicationEvidence]):

@@ -20,9 +20,9 @@ from valkey_bootstrap.operations.lookup.call import has_shut_down
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.text import listing
 
 MAX_REDIRECTIONS = 16
 

@@ -12,8 +12,8 @@ from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_st
 from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.planning.server_config import relies_on_snapshots
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.text import listing
 
 _SYNC_SECONDS = 4.0
 

@@ -19,7 +19,6 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import client_port_setting, client_settings
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import (
     Deployment,
@@ -30,6 +29,7 @@ from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_con
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.tuning import apply_override, live_change_settings, managed_override
 from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.text import plural
 
 
 async def announce(

@@ -17,10 +17,10 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.ports import MOVED_PORTS_NOTE
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import Access, find_record
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.text import plural
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,10 +12,10 @@ from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.lookup.find import raise_engine_error, require_single_cluster
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.planning.subnets import network_name
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, require_managed
 from valkey_bootstrap.runtimes import Inventory
 from valkey_bootstrap.runtimes.base import Runtime
+from valkey_bootstrap.text import listing
 
 DELETE_SECONDS = 60.0
 """How long deleting a temporary cluster may take."""

@@ -26,13 +26,13 @@ from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.plan import Node, Plan
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
 from valkey_bootstrap.reconcile.rules.admission import Rejection, check_can_form
 from valkey_bootstrap.reconcile.rules.shards import with_current_slots
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, NodeView, PollFailure, Views, responding_servers
 from valkey_bootstrap.runtimes.port_probes import resolve
+from valkey_bootstrap.text import listing
 
 _WAIT_POLL_SECONDS = 0.25
 _HANDSHAKE_SECONDS = 2.0

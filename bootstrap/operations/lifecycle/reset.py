@@ -25,7 +25,6 @@ from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import port_taken_error
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import (
@@ -37,6 +36,7 @@ from valkey_bootstrap.reconcile.rules.commands import CLEAR_ANY_SERVER, CLEAR_PR
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views, responding_servers
 from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.text import plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.sources import Sources

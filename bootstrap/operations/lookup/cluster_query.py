@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import node_name, sentinel_name
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.urls import is_url
 from valkey_bootstrap.redaction import REDACTED, mask_command_line
+from valkey_bootstrap.text import listing
 
 OPTIONAL_NODE_COMMANDS = {
     "call", "logs", "restart", "start", "stop",

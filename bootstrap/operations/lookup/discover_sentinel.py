@@ -15,7 +15,6 @@ from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import MAX_ATTEMPTS, open_clients
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
@@ -24,6 +23,7 @@ from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
 from valkey_bootstrap.reconcile.health_checkers.replication import ReplicationHealthChecker
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import as_map, mode_of, parse_info
+from valkey_bootstrap.text import listing
 
 _IDENTITY_COMMANDS: tuple[Command, ...] = (("INFO", "server"), ("INFO", "replication"))
 

@@ -13,10 +13,10 @@ from valkey_bootstrap.operations.security.protection import open_deployment
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import StateRoot
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_node
 from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
 from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.text import listing
 
 PROBE_SECONDS = 1.0
 """How long to wait for a server to accept a connection before its address is considered free."""

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.text import listing
 
 _ANY_PORT = 0
 

@@ -27,12 +27,12 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import aof_enabled, relies_on_snapshots
 from valkey_bootstrap.planning.settings import merge_settings
 from valkey_bootstrap.planning.slots import gaps
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats, selected_databases
 from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, primary_stats
 from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.text import plural
 
 
 @dataclass(frozen=True, slots=True)

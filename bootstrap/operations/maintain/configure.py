@@ -47,7 +47,6 @@ from valkey_bootstrap.planning.settings import (
     require_utf8_values,
     unquoted_value,
 )
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
@@ -56,6 +55,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, respon
 from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.redaction import REDACTED, escape_control_chars, is_secret_name, mask_secrets
 from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
+from valkey_bootstrap.text import listing, plural
 
 _PASSWORD_SETTINGS = ("requirepass", "masterauth", "primaryauth")
 

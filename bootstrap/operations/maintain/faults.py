@@ -27,7 +27,6 @@ from valkey_bootstrap.operations.state.fault_kinds import FAULT_KINDS, FaultKind
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import ALL_SLOTS, key_slot
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE
@@ -35,6 +34,7 @@ from valkey_bootstrap.reconcile.rules.manual_failover import find_slot_owner
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_nodes, responding_servers
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState
+from valkey_bootstrap.text import listing
 
 CATCH_UP_SECONDS = 1.0
 """How long replicas get to catch up with the writes that their primary had when the fault was requested."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.readiness import READINESS_KEY
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS, AclRules
 from valkey_bootstrap.reconcile.sentinel_commands import MANAGED_SENTINEL_COMMANDS
 from valkey_bootstrap.reconcile.users import AclValidation
+from valkey_bootstrap.text import listing
 
 _REPLICATION_COMMANDS = ("PING", "REPLCONF", "PSYNC ? -1")
 _INSPECT_COMMANDS = (

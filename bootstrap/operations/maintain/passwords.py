@@ -35,12 +35,12 @@ from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.server_config import ACL_FILE
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.users import hash_password
+from valkey_bootstrap.text import listing, plural
 
 _SENTINEL_AUTH = Intent("set --sentinel-auth")
 

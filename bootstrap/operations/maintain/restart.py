@@ -26,13 +26,13 @@ from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import NODES_FILE, persistence_disabled
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, responding_nodes, responding_servers
+from valkey_bootstrap.text import listing, plural
 
 _TRANSIENT_ISSUES: tuple[HealthIssueKind, ...] = (
     "belief",

@@ -30,11 +30,11 @@ from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME, ENDPOINT_
 from valkey_bootstrap.planning.server_versions import can_read_rdb, can_transfer_keys
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import Pull
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.text import listing
 
 
 @dataclass(frozen=True, slots=True)

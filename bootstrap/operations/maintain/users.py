@@ -48,11 +48,11 @@ from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import ACL_FILE, CONFIG_FILE
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.users import AclRules, Users, inconsistent_users, representative_node
 from valkey_bootstrap.reconcile.users import sync_users, validate_rules
+from valkey_bootstrap.text import listing, plural
 
 
 def _require_managed(deployment: Deployment) -> ManagedDeployment:

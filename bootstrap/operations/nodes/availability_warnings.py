@@ -8,9 +8,9 @@ from functools import partial
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.layout import Layout
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.text import listing, plural
 
 _MIN_REPLICAS = "min-replicas-to-write"
 _NO_FAILOVER = "cluster-replica-no-failover"

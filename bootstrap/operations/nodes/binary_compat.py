@@ -25,11 +25,11 @@ from valkey_bootstrap.planning.server_versions import (
     rdb_version_of,
 )
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.capabilities import with_rdb_versions
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.text import listing
 
 
 @dataclass(frozen=True, slots=True)

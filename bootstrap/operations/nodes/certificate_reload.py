@@ -10,9 +10,9 @@ from valkey_bootstrap.operations.security.protection import credentials_from_sec
 from valkey_bootstrap.operations.security.tls_files import certificate_files
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import CA_FILE, CERTIFICATE_FILE, KEY_FILE, persistence_disabled
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
 from valkey_bootstrap.runtimes.base import Secrets
+from valkey_bootstrap.text import plural
 
 _TLS_FILES = ("tls-ca-cert-file", CA_FILE, "tls-cert-file", CERTIFICATE_FILE, "tls-key-file", KEY_FILE)
 

@@ -16,10 +16,10 @@ from valkey_bootstrap.operations.observe.liveness import check_alive, log_excerp
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.ports import without_time_wait
 from valkey_bootstrap.planning.server_config import has_shared_socket_path
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
 from valkey_bootstrap.runtimes.base import Runtime
+from valkey_bootstrap.text import listing, plural
 
 LISTEN_SECONDS = 10.0
 """How long a running server may refuse connections and still count as starting."""

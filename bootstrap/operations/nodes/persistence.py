@@ -12,11 +12,11 @@ from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.nodes.wait_progress import notify_if_slow
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.views import parse_info
+from valkey_bootstrap.text import listing
 
 WRITE_SECONDS = 300.0
 """Seconds that a server may take to write all of its keys to disk."""

@@ -20,11 +20,11 @@ from valkey_bootstrap.operations.nodes.data_files import (
 )
 from valkey_bootstrap.operations.nodes.persistence import AOF, persist_to_disk
 from valkey_bootstrap.planning.server_config import aof_enabled, relies_on_snapshots
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.views import keys_by_database, parse_info
 from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.text import listing
 
 
 async def before_start(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> None:

@@ -12,13 +12,13 @@ from valkey_bootstrap.concurrency import background_task, run_per_node
 from valkey_bootstrap.errors import BootstrapError, NodeFailed
 from valkey_bootstrap.events import HEARTBEAT_SECONDS, Reporter
 from valkey_bootstrap.operations.nodes.persistence import cannot_save_error, is_saving
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.views import parse_info
 from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.base import STOP_SECONDS, Runtime
+from valkey_bootstrap.text import listing
 
 _POLL_SECONDS = 1.0
 """The interval between checks of why a server has not exited yet."""

@@ -24,7 +24,6 @@ from valkey_bootstrap.planning.settings import (
     parse_rewritten_config,
     unquoted_value,
 )
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
@@ -33,6 +32,7 @@ from valkey_bootstrap.reconcile.rules.ping_interval import confirmed_leftovers
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, responding_servers
 from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.redaction import is_secret_name
+from valkey_bootstrap.text import listing
 
 _SIDE_EFFECT_SETTINGS = ("appendonly", "maxmemory", "repl-backlog-size")
 """Settings that must not be applied even briefly: the server would start to write files, or to free memory."""

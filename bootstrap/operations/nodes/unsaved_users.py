@@ -13,12 +13,12 @@ from valkey_bootstrap.operations.security.acl_file import render_acl_file, users
 from valkey_bootstrap.operations.security.protection import configured_users
 from valkey_bootstrap.planning.server_config import ACL_FILE
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.placeholder_primary import hides_state
 from valkey_bootstrap.reconcile.rules.users import AclRules, Users, differing_users
 from valkey_bootstrap.reconcile.users import read_node_users, validate_rules
+from valkey_bootstrap.text import listing
 
 LOST_USERS_FILE = "lost-users.acl"
 """The secret file that backs up the users as they were before the most recent loss of changes."""

@@ -13,9 +13,9 @@ from valkey_bootstrap.errors import NodeFailed, PortTaken
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import deleted_error
 from valkey_bootstrap.runtimes.base import LOG_LINES, Runtime
+from valkey_bootstrap.text import plural
 
 LIVENESS_INTERVAL = 1.0
 """The interval between liveness checks while a cluster forms."""

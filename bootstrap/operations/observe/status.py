@@ -20,7 +20,6 @@ from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
 from valkey_bootstrap.planning.slots import SlotRange, common
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections._compat_credentials import (
     LegacyCredentialFields,
     accepts_legacy_credentials,
@@ -45,6 +44,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     responding_servers,
 )
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
+from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.loop import ReconcileLoop

@@ -19,7 +19,6 @@ from valkey_bootstrap.errors import NotConverged
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.runtime_facts import initial_evidence, with_engine_facts, with_runtime_facts
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Deployment
@@ -29,6 +28,7 @@ from valkey_bootstrap.reconcile.rules.placeholder_primary import is_unformed
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import ProbeOrigin
+from valkey_bootstrap.text import listing
 
 EVIDENCE_SECONDS = 8.0
 

@@ -15,13 +15,13 @@ from valkey_bootstrap.planning.config_risks import ConfigChange, find_risks
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.settings import format_set_command, normalize_settings
 from valkey_bootstrap.planning.slots import common, expand
-from valkey_bootstrap.planning.text import MEGABYTE, megabytes, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats
 from valkey_bootstrap.reconcile.rules.capacity import KeyCounts, Overflow, find_overflows
 from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, primary_stats
 from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.text import MEGABYTE, megabytes, plural
 
 _COUNT_SECONDS = 10.0
 """Seconds that a primary may take to count the keys of all its slots."""

@@ -16,7 +16,6 @@ from valkey_bootstrap.planning.scaling import Change, PlacedLayout, diff_layouts
 from valkey_bootstrap.planning.server_versions import Release, can_replicate, format_release
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import expand, gaps, is_partition, slots_text
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
 from valkey_bootstrap.reconcile.migration.move_slots import same_server_hint
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthIssueKind, HealthReport, check_converged
@@ -31,6 +30,7 @@ from valkey_bootstrap.reconcile.rules.topology import (
     unjoined_nodes,
 )
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
+from valkey_bootstrap.text import listing
 
 _CLEARED_BY_RESUMING: frozenset[HealthIssueKind] = frozenset(
     {"unknown", "stranger", "link", "flag", "state", "belief", "open", "replication", "hidden", "address"}

@@ -17,7 +17,6 @@ from valkey_bootstrap.operations.observe.status import goal_timeout_error
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.server_config import relies_on_snapshots
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
@@ -26,6 +25,7 @@ from valkey_bootstrap.reconcile.progress import PhaseSequence, change_phases
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.tuning import PingTuner
+from valkey_bootstrap.text import plural
 
 
 async def reach_goal(

@@ -21,7 +21,7 @@ from valkey_bootstrap.planning.scaling import (
 )
 from valkey_bootstrap.planning.slots import SlotRange, expand, format_ranges
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress

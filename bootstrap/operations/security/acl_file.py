@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules, Users
+from valkey_bootstrap.text import listing
 
 _EXAMPLE = "user app on >PASSWORD ~* &* +@all"
 

@@ -14,11 +14,11 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.server_config import client_auth
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views
+from valkey_bootstrap.text import listing
 
 
 async def find_open_nodes(cluster: Deployment, views: Views) -> tuple[str, ...]:

@@ -22,8 +22,8 @@ from valkey_bootstrap import clock
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import ALL_INTERFACES, LOOPBACK
 from valkey_bootstrap.planning.plan import PlannedNode
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.credentials import not_pem_error
+from valkey_bootstrap.text import listing
 
 CA_VALIDITY_DAYS = 3650
 NODE_VALIDITY_DAYS = 397

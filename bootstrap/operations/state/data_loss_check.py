@@ -11,7 +11,6 @@ import anyio
 
 from valkey_bootstrap.errors import NodeFailed, log_hint
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats
@@ -23,6 +22,7 @@ from valkey_bootstrap.reconcile.rules.keyspace_stats import (
     may_have_deleted,
     primary_stats,
 )
+from valkey_bootstrap.text import listing, plural
 
 EVICT_SECONDS = 5.0
 """How long evictions are counted after a change. Clients may keep a server above its limit indefinitely."""

@@ -13,10 +13,10 @@ from valkey_bootstrap.operations.transfer.command_table import CommandTable
 from valkey_bootstrap.operations.transfer.permissions import parse_missing_rules, permission_error
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile
 from valkey_bootstrap.planning.slots import key_slot
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.text import listing
 
 _MAX_PROBLEMS_SHOWN = 5
 _MAX_NAME_BYTES = 40

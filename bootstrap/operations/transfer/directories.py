@@ -10,7 +10,7 @@ from typing import NamedTuple
 from valkey_bootstrap.data.file_types import COMMAND_SUFFIXES
 from valkey_bootstrap.data.mapped_file import AOF_HINT, source_error
 from valkey_bootstrap.operations.transfer.save import MANIFEST_FILE, PARTIAL_SUFFIX
-from valkey_bootstrap.planning.text import listing
+from valkey_bootstrap.text import listing
 
 SUFFIXES = (".rdb", *COMMAND_SUFFIXES)
 """The suffixes of the files to load from a directory: case-insensitive, and optionally followed by `.gz`."""

@@ -46,12 +46,12 @@ from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SlotRange, gaps
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.capabilities import with_rdb_versions
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, Views, responding_servers
 from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.text import plural
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile, SnapshotGroup
-from valkey_bootstrap.planning.text import plural
+from valkey_bootstrap.text import plural
 
 DEFAULT_REMEDY = "fix the cause"
 """The start of a hint when no specific remedy is known."""

@@ -13,10 +13,10 @@ from valkey_bootstrap.data.file_types import write_chunk
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import PhaseReporter
 from valkey_bootstrap.operations.transfer.verify_keys import quote_name
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply, ServerError
 from valkey_bootstrap.reconcile.rules.views import parse_info
+from valkey_bootstrap.text import plural
 
 SCAN_BATCH_SIZE = 250
 """How many values are requested per round trip. All of them are held in memory at the same time."""

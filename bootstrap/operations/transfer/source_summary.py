@@ -12,7 +12,7 @@ from valkey_bootstrap.data.script import Script, ScriptSummary
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.data.snapshot_summary import SnapshotSummary, scan_snapshot
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, format_ranges, gaps, merge, slots_text
-from valkey_bootstrap.planning.text import listing, plural
+from valkey_bootstrap.text import listing, plural
 
 _MIN_SHARD_SLOTS = SLOTS // 50
 """A shorter range of empty slots is not treated as a missing shard."""

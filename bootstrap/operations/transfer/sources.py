@@ -16,8 +16,8 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.transfer.directories import read_directory
 from valkey_bootstrap.operations.transfer.source_summary import SourceData, summarize_sources
 from valkey_bootstrap.operations.transfer.source_urls import canonical_source, is_standard_input, parse_remote_source
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.deployment import Access
+from valkey_bootstrap.text import plural
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ from valkey_bootstrap.operations.transfer.verify_keys import quote_name
 from valkey_bootstrap.planning.server_versions import can_read_rdb, describe_rdb_readers
 from valkey_bootstrap.planning.settings import normalize_value
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.planning.text import MEGABYTE, listing, megabytes, plural
+from valkey_bootstrap.text import MEGABYTE, listing, megabytes, plural
 
 LIMITS = {
     "cluster-databases": "1",

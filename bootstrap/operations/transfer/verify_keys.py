@@ -22,9 +22,9 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.transfer.batches import Batch, SentKey, StringBatch
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.planning.slots import key_slot
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers
+from valkey_bootstrap.text import plural
 
 SAMPLES = 100
 """How many keys have their type and expiry time checked at the end."""

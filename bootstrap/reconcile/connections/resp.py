@@ -23,7 +23,6 @@ import hiredis
 
 from valkey_bootstrap import platforms
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.text import mid_sentence
 from valkey_bootstrap.reconcile.connections.base import (
     NEEDS_CLIENT_CERTIFICATE,
     Connect,
@@ -40,6 +39,7 @@ from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import parse_info
 from valkey_bootstrap.redaction import escape_control_chars
+from valkey_bootstrap.text import mid_sentence
 
 SAVE_SECONDS = 3600.0
 """Timeout for a server to write an RDB snapshot to disk."""

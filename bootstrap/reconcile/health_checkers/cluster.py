@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.planning.text import short_id
 from valkey_bootstrap.reconcile.connections.all_nodes import poll_cluster_node
 from valkey_bootstrap.reconcile.connections.base import NodeClient
 from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
@@ -26,6 +25,7 @@ from valkey_bootstrap.reconcile.rules.convergence import (
 from valkey_bootstrap.reconcile.rules.serving import cluster_unserved_reason, slots_in_transit
 from valkey_bootstrap.reconcile.rules.topology import is_peer_at
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, responding_servers
+from valkey_bootstrap.text import short_id
 
 
 @dataclass(frozen=True, slots=True)

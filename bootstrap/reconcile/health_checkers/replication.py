@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.base import (
     NodeClient,
     ServerError,
@@ -32,6 +31,7 @@ from valkey_bootstrap.reconcile.rules.replication_views import (
     server_views,
 )
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, mode_of, parse_info
+from valkey_bootstrap.text import listing
 
 _SERVER_POLL_COMMANDS: tuple[Command, ...] = (
     ("INFO", "server", "persistence", "replication", "keyspace"),

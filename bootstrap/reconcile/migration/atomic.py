@@ -16,12 +16,12 @@ from valkey_bootstrap.concurrency import run_per_node, run_shielded
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.slots import count, union
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.migrations import Migration, find_new_job, migration_error, parse_migrations
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, parse_nodes
+from valkey_bootstrap.text import plural
 
 POLL_SECONDS = 0.005
 """The initial interval for polling a job's progress; see `_next_interval`."""

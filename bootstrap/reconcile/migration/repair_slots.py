@@ -7,7 +7,6 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import NodeFailed
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.migration.endpoints import MigrationConnector, run_setslots, setslot_commands
@@ -22,6 +21,7 @@ from valkey_bootstrap.reconcile.rules.open_slots import (
     slots_to_count,
 )
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.text import listing
 
 
 async def repair_slots(

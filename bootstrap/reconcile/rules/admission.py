@@ -10,7 +10,6 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.server_versions import MIN_SERVER_VERSION, is_bus_compatible
 from valkey_bootstrap.planning.slots import expand, format_ranges, is_partition, merge
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE, HealthReport, check_converged, has_same_counts
 from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.shards import find_shard_mismatches
@@ -23,6 +22,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     Views,
     responding_servers,
 )
+from valkey_bootstrap.text import listing, plural
 
 RejectionKind = Literal[
     "unreachable", "login", "protected", "certificate", "mode", "version", "copy", "twice", "loopback", "port",

@@ -17,7 +17,6 @@ from typing import Literal, NamedTuple
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.layout import Layout, Shard
 from valkey_bootstrap.planning.slots import SLOTS, expand, format_ranges, is_partition, slots_text
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import (
     HIDDEN,
@@ -28,6 +27,7 @@ from valkey_bootstrap.reconcile.rules.views import (
     Views,
     responding_servers,
 )
+from valkey_bootstrap.text import listing, plural
 
 HealthIssueKind = Literal[
     "silent", "mode", "identity", "unknown", "stranger", "flag", "link", "state",

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.planning.slots import expand
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_nodes
+from valkey_bootstrap.text import plural
 
 MAX_INCIDENTS = 100
 """How many incidents a history keeps."""

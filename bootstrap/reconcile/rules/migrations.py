@@ -9,8 +9,8 @@ from typing import Any
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.planning.server_versions import can_transfer_keys, format_release
 from valkey_bootstrap.planning.slots import SlotRange, union
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_range
+from valkey_bootstrap.text import listing
 
 _FINAL_STATES = frozenset({"success", "failed", "cancelled"})
 

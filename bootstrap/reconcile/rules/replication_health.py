@@ -16,7 +16,6 @@ from collections.abc import Collection, Iterator, Mapping
 
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import ALL_SLOTS
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport
 from valkey_bootstrap.reconcile.rules.replication_views import (
@@ -27,6 +26,7 @@ from valkey_bootstrap.reconcile.rules.replication_views import (
     server_views,
 )
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
+from valkey_bootstrap.text import plural
 
 
 def responding_primaries(views: Views) -> list[str]:

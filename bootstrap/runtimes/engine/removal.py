@@ -14,11 +14,11 @@ from docker.errors import APIError, NotFound
 from valkey_bootstrap import clock
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.subnets import infra_name
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.inventory import find_infra, list_containers
 from valkey_bootstrap.runtimes.engine.sdk_errors import API_SECONDS, engine_errors, engine_message, is_disk_full
 from valkey_bootstrap.runtimes.engine.sidecar import PROBE_LABEL
+from valkey_bootstrap.text import listing
 
 ENDPOINT_SECONDS = 5.0
 """Seconds that an engine may take to release the address of an exited container."""

@@ -17,7 +17,6 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, PortTa
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Container, PlannedNode
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.runtimes import local_ports
 from valkey_bootstrap.runtimes.engine.connection import (
     engine_endpoint,
@@ -27,6 +26,7 @@ from valkey_bootstrap.runtimes.engine.connection import (
     no_engine_error,
     uses_proxy,
 )
+from valkey_bootstrap.text import listing
 
 API_SECONDS = 30
 """The timeout for one engine API call. Even on a busy machine, a container starts in far less time."""

@@ -12,10 +12,10 @@ from valkey_bootstrap.doctor.repair_actions import (
     Turn,
 )
 from valkey_bootstrap.planning.slots import SLOTS, expand, slots_text
-from valkey_bootstrap.planning.text import listing, plural, short_id
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.topology import trapped_replicas, unowned_slots
 from valkey_bootstrap.reconcile.rules.views import Peer, responding_servers
+from valkey_bootstrap.text import listing, plural, short_id
 
 DEFAULT_BLACKLIST_TTL = 60
 """The default of `cluster-blacklist-ttl`: for how many seconds servers ignore a node after ``CLUSTER FORGET``."""

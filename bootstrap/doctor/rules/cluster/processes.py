@@ -24,10 +24,10 @@ from valkey_bootstrap.doctor.rules.unresponsive import (
     report_acl_denied,
 )
 from valkey_bootstrap.planning.slots import common
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, STANDALONE_SERVER, NodeView, PollFailure, responding_servers
+from valkey_bootstrap.text import listing, plural
 
 
 def recovery_actions(evidence: Evidence, name: str) -> tuple[RepairAction, ...]:

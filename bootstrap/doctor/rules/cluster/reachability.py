@@ -17,11 +17,11 @@ from valkey_bootstrap.doctor.rules.unresponsive import report_bad_certificate, r
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.planning.spec import BUS_OFFSET
-from valkey_bootstrap.planning.text import listing, mid_sentence, short_id
 from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, find_loopback_announcers
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES, Server
+from valkey_bootstrap.text import listing, mid_sentence, short_id
 
 _NODE_ID_LENGTH = 40
 

@@ -20,9 +20,9 @@ from valkey_bootstrap.doctor.repair_actions import (
 from valkey_bootstrap.doctor.rules.full_sync import last_replication_errors
 from valkey_bootstrap.doctor.rules.last_copy import check_last_copy
 from valkey_bootstrap.doctor.rules.server_health import check_replica_auth, link_failure_lines
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
+from valkey_bootstrap.text import plural
 
 _MIN_BYTES_PER_KEY = 7
 """The fewest bytes of replication stream that can add or delete a key: one argument of `DEL`."""

@@ -10,11 +10,11 @@ from valkey_bootstrap.doctor.repair_actions import (
     ReplaceDead,
 )
 from valkey_bootstrap.planning.slots import SlotRange, common, expand, merge, slots_text, union
-from valkey_bootstrap.planning.text import listing, plural, short_id
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport, conflicting_claims, uncovered_slots
 from valkey_bootstrap.reconcile.rules.open_slots import OpenSlot, parse_open_slot
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, responding_servers
+from valkey_bootstrap.text import listing, plural, short_id
 
 _MAX_STRAY_SLOTS = 10
 """The maximum number of slots per node for which one run prints a repair command."""

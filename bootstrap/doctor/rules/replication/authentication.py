@@ -8,8 +8,8 @@ from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.doctor.repair_actions import ManualAction, Wait
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, monitored_instances
 from valkey_bootstrap.doctor.rules.unresponsive import CREDENTIALS_ADVICE, all_reject_credentials
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
+from valkey_bootstrap.text import listing
 
 
 def check_credentials(evidence: ReplicationEvidence) -> Iterator[Finding]:

@@ -13,9 +13,9 @@ from valkey_bootstrap.doctor.rules.last_copy import check_last_copy
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED
 from valkey_bootstrap.doctor.rules.replication.roles import is_syncing, predict_primary
 from valkey_bootstrap.doctor.rules.replication.sentinels import failover_advice
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import PollFailure
+from valkey_bootstrap.text import plural
 
 
 def check_last_copies(evidence: ReplicationEvidence) -> Iterator[Finding]:

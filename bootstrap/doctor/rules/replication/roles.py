@@ -11,10 +11,10 @@ from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.rules.error_replies import explain_error_reply
 from valkey_bootstrap.doctor.rules.full_sync import is_sync_active, last_replication_errors, sync_progress
 from valkey_bootstrap.doctor.rules.server_health import check_replica_auth, link_failure_lines
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.rules.replication_health import syncing_replicas
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import PollFailure
+from valkey_bootstrap.text import listing, plural
 
 
 def failover_risk_level(evidence: ReplicationEvidence) -> Level:

@@ -15,10 +15,10 @@ from valkey_bootstrap.doctor.rules.replication.monitor_commands import (
 )
 from valkey_bootstrap.doctor.rules.replication.roles import failover_risk_level
 from valkey_bootstrap.planning.modes import majority
-from valkey_bootstrap.planning.text import listing, plural, short_id
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue
 from valkey_bootstrap.reconcile.rules.replication_health import check_replication_converged
 from valkey_bootstrap.reconcile.rules.replication_views import SentinelView
+from valkey_bootstrap.text import listing, plural, short_id
 
 INCOMPLETE_DISCOVERY_CAUSES = (
     "sentinel-login",

@@ -13,7 +13,6 @@ from valkey_bootstrap.operations.context import D, ManagedContext, OperationCont
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import goal_timeout_error
 from valkey_bootstrap.planning.layout import Layout
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
@@ -24,6 +23,7 @@ from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.reconcile.tuning import apply_override, live_change_settings, managed_override
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
+from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.timeout_causes import TimeoutDiagnoser

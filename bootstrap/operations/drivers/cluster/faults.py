@@ -11,13 +11,13 @@ from valkey_bootstrap.operations.drivers.cluster.config_epochs import bump_confi
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
 from valkey_bootstrap.operations.state.fault_kinds import FaultKind, FaultTargets
 from valkey_bootstrap.planning.slots import common
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.loop import run_steps
 from valkey_bootstrap.reconcile.rules.commands import TakeOver
 from valkey_bootstrap.reconcile.rules.manual_failover import find_slot_owner
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica, unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
+from valkey_bootstrap.text import listing
 
 
 def require_successor(names: Collection[str], nodes: Mapping[str, NodeView], *, by_election: bool = True) -> None:

@@ -8,9 +8,9 @@ from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.planning.settings import normalize_settings
-from valkey_bootstrap.planning.text import short_id
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, claims_from_views, replaced_primaries
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer
+from valkey_bootstrap.text import short_id
 
 
 async def refuse_former_primaries(

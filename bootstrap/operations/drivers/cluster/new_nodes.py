@@ -8,12 +8,12 @@ from functools import partial
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.users import Users, acl_sync_commands, representative_node
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.users import read_node_users, sync_users
+from valkey_bootstrap.text import listing
 
 
 async def copy_users(clients: Clients, reporter: Reporter, *, managed: bool) -> None:

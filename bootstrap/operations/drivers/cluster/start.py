@@ -40,7 +40,6 @@ from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_ports, t
 from valkey_bootstrap.operations.security.protection import server_files
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.server_config import NODES_FILE, aof_enabled
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
@@ -54,6 +53,7 @@ from valkey_bootstrap.reconcile.rules.slot_claims import (
 )
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.text import listing, plural
 
 _Launcher = Callable[[Sequence[str]], Awaitable[None]]
 

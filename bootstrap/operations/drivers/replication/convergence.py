@@ -8,10 +8,10 @@ from functools import partial
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.replication.roles import describe_unlinked_replicas
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.replication_health import current_primary
 from valkey_bootstrap.reconcile.rules.replication_views import server_views
 from valkey_bootstrap.reconcile.rules.views import Views, responding_nodes
+from valkey_bootstrap.text import listing
 
 _CHANNEL = "valkey-bootstrap:ready"
 

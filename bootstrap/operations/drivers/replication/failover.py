@@ -38,7 +38,6 @@ from valkey_bootstrap.operations.observe.status import Status, make_status, mark
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, write_pause_command
@@ -47,6 +46,7 @@ from valkey_bootstrap.reconcile.rules.replication_views import sentinel_views, s
 from valkey_bootstrap.reconcile.rules.sentinel_state import all_agree_on
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import STOPPED, PollFailure, Views, responding_nodes
+from valkey_bootstrap.text import listing
 
 _NO_ANSWER = PollFailure("does not respond", "no-answer")
 

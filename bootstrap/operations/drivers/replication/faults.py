@@ -11,11 +11,11 @@ from valkey_bootstrap.operations.drivers.replication.primary_file import load_pr
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.state.fault_kinds import FaultTargets
 from valkey_bootstrap.planning.modes import majority
-from valkey_bootstrap.planning.text import plural
 from valkey_bootstrap.reconcile.rules.replication_health import check_replication_converged, current_primary
 from valkey_bootstrap.reconcile.rules.replication_views import sentinel_views, server_views
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import Views
+from valkey_bootstrap.text import plural
 
 
 def require_successor(targets: FaultTargets, planned_sentinels: int, *, by_election: bool = True) -> None:

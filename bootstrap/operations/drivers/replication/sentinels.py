@@ -16,7 +16,6 @@ from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_u
 from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, hello_message
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.planning.text import listing
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.replication_views import SentinelView, sentinel_views
 from valkey_bootstrap.reconcile.rules.sentinel_state import are_sentinels_stable
@@ -25,6 +24,7 @@ from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.sentinel_commands import HELLO_CHANNEL, MANAGED_SENTINEL_COMMANDS, forbidden_commands
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES
+from valkey_bootstrap.text import listing
 
 _PROBE_SECONDS = 10.0
 """How long an announced host may take to resolve and to accept a connection."""

@@ -41,12 +41,12 @@ from valkey_bootstrap.operations.nodes.launch import await_listening
 from valkey_bootstrap.operations.observe.polling import still_loading
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord
 from valkey_bootstrap.planning.subnets import infra_name
-from valkey_bootstrap.planning.text import listing, plural
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.replication_views import server_views
 from valkey_bootstrap.reconcile.rules.sentinel_state import are_sentinels_stable, unsynced_replicas
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
+from valkey_bootstrap.text import listing, plural
 
 
 async def start_replication(ctx: ManagedContext, names: Collection[str], *, disposable: bool) -> int:
