@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import ast
-from pathlib import Path
 
 import valkey_bootstrap
+from tests.support.paths import PROJECT
 from valkey_bootstrap import blocking, pytest_plugin
 
-PROGRAMS = Path(__file__).parents[1] / "typing"
+PROGRAMS = PROJECT / "tests" / "typing"
 
 
 def names_in(program: str) -> set[str]:
