@@ -26,4 +26,4 @@ jobs:
           --env VALKEY_BOOTSTRAP_TESTS_IMAGE --env VALKEY_BOOTSTRAP_TESTS_REQUIRE=docker,servers
           --volume "$PWD:$PWD" --workdir "$PWD" --user root mambaorg/micromamba:2-debian12
           bash -c 'scripts/programs && scripts/engine && docker pull "$VALKEY_BOOTSTRAP_TESTS_IMAGE" &&
-          exec scripts/test tests/integration/test_servers.py -k image'
+          exec scripts/test tests/integration/compatibility/test_servers.py -k image'

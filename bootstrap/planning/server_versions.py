@@ -2,7 +2,7 @@
 
 Wherever possible, the server itself is queried: for its RDB version, its commands, and its settings if it is newer than
 the tested releases. These tables are the fallback when no server is available, as in a dry run, and cover what servers
-cannot report. `tests/integration/test_servers.py` checks them against real servers.
+cannot report. `tests/integration/compatibility/test_servers.py` checks them against real servers.
 """
 
 from __future__ import annotations

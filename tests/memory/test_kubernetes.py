@@ -1,4 +1,4 @@
-"""What `export --format kubernetes` prints and refuses. integration/test_kubernetes.py runs it."""
+"""What `export --format kubernetes` prints and refuses. integration/distribution/test_kubernetes.py runs it."""
 
 from __future__ import annotations
 

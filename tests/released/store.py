@@ -1,4 +1,4 @@
-"""Stores small clusters that a released version made, for `tests/integration/test_stored_clusters.py`.
+"""Stores small clusters that a released version made, for `tests/integration/compatibility/test_stored_clusters.py`.
 
     .venv/bin/python -m tests.released.store CHECKOUT KIND...
 

@@ -1,6 +1,6 @@
 """Compares the doctor's output with `golden/findings.md`, or writes it there.
 
-``VALKEY_BOOTSTRAP_WRITE_DOCS=1 pytest -n 0 tests/integration/test_doctor*.py`` writes the file.
+``VALKEY_BOOTSTRAP_WRITE_DOCS=1 pytest -n 0 tests/integration/health/test_doctor*.py`` writes the file.
 """
 
 from __future__ import annotations

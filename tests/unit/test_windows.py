@@ -1,4 +1,4 @@
-"""What the package decides on Windows, with a changed `sys.platform`. `integration/test_wine.py` runs it there."""
+"""What the package decides on Windows, with a changed `sys.platform`. `test_wine.py` runs it there."""
 
 import errno
 import socket

@@ -23,7 +23,7 @@ from valkey_bootstrap.planning.slots import (
 
 # SHA-256 of the lines "0-5460,5461-10922,..." for 1..77 primaries, joined by newlines, as printed by
 # valkey-cli 8.1.8 `--cluster create --cluster-replicas 0`, run once for each count against a stub
-# (tests/integration/test_slots_of_valkey_cli.py does so for a few counts).
+# (tests/integration/formation/test_slots_of_valkey_cli.py does so for a few counts).
 VALKEY_CLI_RANGES = "4756c84c12f40602c0d52f9526c5578d53d9ef5cd70af91357a24187c09b56b1"
 
 
