@@ -118,7 +118,7 @@ class Handle:
     @property
     def primary(self) -> str:
         """The node name of the current primary. It blocks like `url`. Raises `AttributeError` in cluster mode."""
-        if self.mode == "cluster":
+        if self._deployment.discovery.cluster_mode:
             raise AttributeError("a cluster has no single `primary`: see `status()`, or pass key= to a fault")
         return self._seed_node().name
 
@@ -196,7 +196,7 @@ class Handle:
 
         address = client_address(seed, audience)
         kwargs: dict[str, Any] = {"host": address.host, "port": address.port, **auth}
-        if deployment.discovery.has_slots:
+        if deployment.discovery.cluster_mode:
             kwargs |= self._remap_kwargs(audience)
         return kwargs
 
@@ -328,7 +328,7 @@ class Cluster(Handle):
         async def find() -> Node:
             return await find_seed_node(await self._current_deployment())
 
-        any_node_works = self.mode == "cluster" and not self._may_have_lost_nodes()
+        any_node_works = self._deployment.discovery.cluster_mode and not self._may_have_lost_nodes()
         if any_node_works or len(self._deployment.addresses) == 1:
             return first_running_node(self._deployment)
         return run(find)
@@ -377,7 +377,7 @@ class Cluster(Handle):
         self._check_port_conflicts(options)
         arguments = self._client_arguments(audience) | options
         mode_info = self._deployment.discovery
-        if mode_info.has_slots:
+        if mode_info.cluster_mode:
             return cluster_client(self.endpoints(audience), **arguments)
         return cast("RedisCluster", primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 
@@ -1061,7 +1061,7 @@ class ReplicationGroup(Cluster):
 
 def make_handle(deployment: Deployment, created: CreateResult | None = None) -> Cluster:
     """Return a handle of the class that suits the deployment's mode."""
-    handle_class = Cluster if deployment.discovery.has_slots else ReplicationGroup
+    handle_class = Cluster if deployment.discovery.cluster_mode else ReplicationGroup
     return handle_class(deployment, created)
 
 

@@ -195,7 +195,7 @@ class Cluster(Handle):
         self._async_cluster._check_port_conflicts(options)  # noqa: SLF001 - the wrapped handle
         arguments = self._client_arguments(audience) | options
         mode_info = self._deployment.discovery
-        if mode_info.has_slots:
+        if mode_info.cluster_mode:
             return blocking_cluster_client(self.endpoints(audience), **arguments)
         return cast("RedisCluster", blocking_primary_client(self.name, mode_info, self.endpoints(audience), arguments))
 

@@ -38,7 +38,7 @@ def _python_client(status: Status, server: NodeAddresses) -> str:
         return _python_sentinel_client(status)
     host, port = server.host.host, server.host.port
     arguments = [f'host="{host}"', f"port={port}", *_python_auth_args(credentials), *_python_tls_args(credentials)]
-    if not mode_info.has_slots:
+    if not mode_info.cluster_mode:
         return f"redis.Redis({', '.join(arguments)})"
     if not server.routed:
         # Ports are the same inside and outside of containers.
@@ -99,7 +99,7 @@ def connection_hint_lines(status: Status, plan: Plan, *, program: str, lookup_fl
     addresses = primary.addresses
     credentials = status.credentials
     # Unlike the built-in client, valkey-cli has to follow redirections to the announced addresses.
-    if shutil.which(plan.server.cli) and (addresses.routed or not status.discovery.has_slots):
+    if shutil.which(plan.server.cli) and (addresses.routed or not status.discovery.cluster_mode):
         clients = _valkey_cli_commands(status, plan, addresses.host)
     else:
         clients = _builtin_cli_commands(status, f"{program} cli -c {shlex.quote(status.name)}{lookup_flags}")
@@ -131,7 +131,7 @@ def connection_hint_lines(status: Status, plan: Plan, *, program: str, lookup_fl
 
 def _redirect_flag(plan: Plan) -> str:
     """Return the flag that makes the command-line client follow redirections, if the servers send any."""
-    return "-c " if plan.spec.discovery.has_slots else ""
+    return "-c " if plan.spec.discovery.cluster_mode else ""
 
 
 class _ClientCommands(NamedTuple):

@@ -32,7 +32,7 @@ def show_plan(plan: Plan, output: OutputOptions, *, has_acl_file: bool = False) 
     commands = []
     # A plan that creates nothing means that the cluster exists, unless it is formed from external servers.
     if output.verbose and (plan.creations or plan.runtime == "none"):
-        if plan.spec.discovery.has_slots:
+        if plan.spec.discovery.cluster_mode:
             commands = cluster_commands(plan, has_acl_file=has_acl_file)
         else:
             commands = _replication_commands(plan)

@@ -175,7 +175,7 @@ def status_rows(status: Status) -> list[str]:
 
 
 def _slots_heading(mode_info: ModeInfo) -> str:
-    return "SLOTS / PRIMARY" if mode_info.has_slots else "PRIMARY"
+    return "SLOTS / PRIMARY" if mode_info.cluster_mode else "PRIMARY"
 
 
 def _address_cell(node: AddressedNode) -> str:
@@ -268,7 +268,7 @@ def _health_table(status: Status, style: Style, verbose: int) -> list[str]:
 
 
 def _role_cell(node: NodeStatus, status: Status, *, unresponsive: bool) -> str:
-    if not status.discovery.has_slots:
+    if not status.discovery.cluster_mode:
         return node.role or "-"
     # A primary that is down and has no slots has been replaced by a promoted replica. It will rejoin as a replica.
     if unresponsive and node.role == "primary" and not node.slots:
@@ -295,7 +295,7 @@ def format_stopped(status: Status) -> str:
 def _availability_line(status: Status) -> str:
     """Describe in one line whether the cluster is available to clients."""
     if status.unserved:
-        action = "use all slots" if status.discovery.has_slots else "write"
+        action = "use all slots" if status.discovery.cluster_mode else "write"
         return f"Clients cannot {action}: {status.unserved}"
     replaced = [name for name in status.stopped if name in status.successors]
     others = [name for name in status.stopped if name not in replaced]
@@ -338,7 +338,7 @@ def format_records(records: Sequence[Record]) -> list[str]:
     for scripts.
     """
     rows: list[Sequence[str]] = [("NAME", "RUNTIME", "RUNNING", "PORTS", "SERVER", "CREATED", "MODE")]
-    only_clusters = all(record.discovery.has_slots for record in records)
+    only_clusters = all(record.discovery.cluster_mode for record in records)
     for record in records:
         running = f"{len(record.running)} of {len(record.nodes)}"
         ports = format_ranges(merge(node.port for node in record.nodes))

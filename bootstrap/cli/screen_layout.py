@@ -226,7 +226,7 @@ def _total_cells(sample: Sample) -> tuple[str, ...]:
     )
     # For a moment, two nodes may claim the same slots.
     slots = SLOTS - count(gaps(pair for node in primaries for pair in node.slots))
-    return ("total", "", str(slots) if sample.status.discovery.has_slots else "", *_metric_cells(total))
+    return ("total", "", str(slots) if sample.status.discovery.cluster_mode else "", *_metric_cells(total))
 
 
 def _metric_cells(load: NodeLoad | None) -> tuple[str, ...]:

@@ -154,7 +154,7 @@ def make_client_access(
         remap = {}
     elif remap is None:
         remap = address_map(source.nodes, audience)
-    elif remap and mode_info.has_slots:
+    elif remap and mode_info.cluster_mode:
         addresses = list(remap.values())
     return ClientAccess(
         tuple(addresses[:MAX_SEED_NODES]),

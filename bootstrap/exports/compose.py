@@ -29,7 +29,7 @@ def render_compose_file(spec: ClusterSpec, audience: Audience = "host", *, per_n
     Only the spec's name, mode, counts, ports, settings and Sentinel fields are used. The ``network`` audience means the
     other services in the file.
     """
-    if per_node and not spec.discovery.has_slots:
+    if per_node and not spec.discovery.cluster_mode:
         raise UsageError(f"--per-node is only for clusters, not for --mode {spec.mode}", code="only-for-clusters")
     spec = replace(spec, settings=_exportable(spec.settings), sentinel_settings=_exportable(spec.sentinel_settings))
     render = _render_per_node if per_node else _render_single_container
@@ -99,7 +99,7 @@ def _connect_hint(plan: Plan, host: str) -> str:
 def _env_vars(spec: ClusterSpec, plan: Plan, audience: Audience) -> dict[str, int | str]:
     """Return the environment variables of a single-container deployment, without their prefix."""
     variables: dict[str, int | str] = {}
-    if not spec.discovery.has_slots:
+    if not spec.discovery.cluster_mode:
         variables["MODE"] = spec.mode
         variables["REPLICAS"] = spec.replicas_each
     elif spec.nodes != ClusterSpec().nodes:

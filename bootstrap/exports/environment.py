@@ -67,7 +67,7 @@ def client_env_vars(
         "VALKEY_PRIMARY_NAME": mode_info.primary_name,
         "VALKEY_SENTINEL_PASSWORD_FILE": credentials.password_file if mode_info.sentinel_auth else "",
     }
-    if mode_info.has_slots:
+    if mode_info.cluster_mode:
         variables["VALKEY_CLUSTER_NODES"] = _join_addresses(nodes)
     else:
         variables["VALKEY_REPLICAS"] = _join_addresses(node for node in nodes if not node.sentinel and node is not seed)

@@ -76,7 +76,7 @@ def _address_fields(access: ClientAccess) -> dict[str, str]:
     if mode_info.mode == "standalone":
         return {"Addr": addresses[0]}
     address_slice = f"[]string{{{', '.join(addresses)}}}"
-    if mode_info.mode == "cluster":
+    if mode_info.cluster_mode:
         return {"Addrs": address_slice}
     fields = {"MasterName": string_literal(mode_info.primary_name), "SentinelAddrs": address_slice}
     if mode_info.sentinel_auth:

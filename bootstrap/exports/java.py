@@ -55,7 +55,7 @@ def _jedis_client(access: ClientAccess) -> list[str]:
     nodes = [f"new HostAndPort({string_literal(address.host)}, {address.port})" for address in access.addresses]
     opening = f"try (var client = {_JEDIS_CLIENTS[mode_info.mode]}.builder()"
     closing = ".clientConfig(config).build()) {"
-    if mode_info.mode == "cluster":
+    if mode_info.cluster_mode:
         return [f"var nodes = Set.of({', '.join(nodes)});", f"{opening}.nodes(nodes){closing}"]
     if mode_info.mode == "standalone":
         return [f"var primary = {nodes[0]};", f"{opening}.hostAndPort(primary){closing}"]
@@ -154,7 +154,7 @@ def render_lettuce(access: ClientAccess) -> list[str]:
 def _lettuce_body(access: ClientAccess) -> Iterator[str]:
     if access.credentials.user:
         yield f"var password = {_password_expr(access)};"
-    if access.discovery.has_slots:
+    if access.discovery.cluster_mode:
         client, options, target = "RedisClusterClient", "ClusterClientOptions", "nodes"
         yield "var nodes = List.of("
         yield from _argument_lines([_lettuce_uri(access, address) for address in access.addresses])
@@ -170,7 +170,7 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
     else:
         yield f"var client = {client}.create({target});"
     option_calls = ""
-    if access.discovery.has_slots:
+    if access.discovery.cluster_mode:
         yield "var refresh = ClusterTopologyRefreshOptions.builder()"
         yield f"    .enablePeriodicRefresh(Duration.ofSeconds({TOPOLOGY_REFRESH_SECONDS})).build();"
         option_calls += ".topologyRefreshOptions(refresh)"
@@ -214,8 +214,8 @@ def _lettuce_primary(access: ClientAccess) -> Iterator[str]:
 
 
 def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
-    is_cluster = access.discovery.has_slots
-    if not is_cluster:
+    cluster_mode = access.discovery.cluster_mode
+    if not cluster_mode:
         if tls_files(access):
             yield "io.lettuce.core.ClientOptions"
         yield "io.lettuce.core.RedisClient"
@@ -225,7 +225,7 @@ def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
         yield "java.io.File"
     if not access.credentials.check_hostname:
         yield "io.lettuce.core.SslVerifyMode"
-    if is_cluster:
+    if cluster_mode:
         yield "io.lettuce.core.cluster.ClusterClientOptions"
         yield "io.lettuce.core.cluster.ClusterTopologyRefreshOptions"
         yield "io.lettuce.core.cluster.RedisClusterClient"
@@ -236,7 +236,7 @@ def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
         yield "io.lettuce.core.resource.MappingSocketAddressResolver"
     if _reads_password_file(access):
         yield from _FILE_IMPORTS
-    if is_cluster:
+    if cluster_mode:
         yield "java.time.Duration"
         yield "java.util.List"
     if access.remap:

@@ -90,7 +90,7 @@ def render_manifests(spec: ClusterSpec, options: KubernetesOptions) -> str:
 
 
 def _validate_options(spec: ClusterSpec, options: KubernetesOptions) -> None:
-    if not spec.discovery.has_slots:
+    if not spec.discovery.cluster_mode:
         message = f"--format kubernetes is only for clusters, not for --mode {spec.mode}"
         raise UsageError(message, code="only-for-clusters")
     if client_auth(spec.settings) == "yes":

@@ -182,7 +182,7 @@ def _require_glide_support(access: ClientAccess) -> None:
     hint = "use another library, such as valkey-py or iovalkey"
     if access.discovery.mode == "sentinel":
         raise UsageError("GLIDE does not support Sentinel", code="no-such-client", hint=hint)
-    if access.discovery.has_slots and access.mutual_tls and not access.credentials.check_hostname:
+    if access.discovery.cluster_mode and access.mutual_tls and not access.credentials.check_hostname:
         message = "GLIDE cannot use mutual TLS with a cluster whose certificate has no subjectAltName"
         raise UsageError(message, code="no-such-client", hint=hint)
 
@@ -194,7 +194,7 @@ def render_glide(access: ClientAccess) -> list[str]:
     if not credentials.check_hostname:
         # The cluster client ignores `use_insecure_tls` if it gets a CA or a client certificate.
         access = replace(access, credentials=replace(credentials, ca="", ca_file=""))
-    client = "GlideClusterClient" if access.discovery.has_slots else "GlideClient"
+    client = "GlideClusterClient" if access.discovery.cluster_mode else "GlideClient"
     names = [client, f"{client}Configuration", "NodeAddress"]
     nodes = ", ".join(f"NodeAddress({string_literal(address.host)}, {address.port})" for address in access.addresses)
     arguments = [f"[{nodes}],"]

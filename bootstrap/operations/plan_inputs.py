@@ -89,7 +89,7 @@ def _change_command(spec: ClusterSpec, record: Record, differing: Mapping[str, t
         changeable = {key: value for key, value in spec.settings.items() if key != CLIENT_AUTH_SETTING}
         if changeable and client_auth(spec.settings) == client_auth(record.spec.get("settings", {})):
             return format_set_command(record.name, changeable)
-    if not record.discovery.has_slots:
+    if not record.discovery.cluster_mode:
         return ""
     if fields <= {"nodes", "replicas"}:
         nodes = spec.nodes if "nodes" in fields else len(record.nodes)

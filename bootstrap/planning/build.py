@@ -52,7 +52,7 @@ def build_plan(spec: ClusterSpec, site: Site, *, retained: RetainedChoices | Non
 
     For an existing cluster, the counts in `spec` must match its nodes.
     """
-    build = _build_cluster_plan if spec.mode == "cluster" else build_replication_plan
+    build = _build_cluster_plan if spec.discovery.cluster_mode else build_replication_plan
     return build(spec, site, retained)
 
 

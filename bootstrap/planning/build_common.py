@@ -114,7 +114,7 @@ def require_password_for_bind(spec: ClusterSpec) -> bool:
 
 def with_default_announce_host(spec: ClusterSpec) -> ClusterSpec:
     """Let the only node of a cluster announce the address that it is bound to, instead of an empty host."""
-    is_alone = spec.mode == "cluster" and spec.nodes == 1
+    is_alone = spec.discovery.cluster_mode and spec.nodes == 1
     if is_alone and spec.announce_host is None and spec.bind not in (None, LOOPBACK, ALL_INTERFACES):
         return replace(spec, announce_host=spec.bind)
     return spec
@@ -129,7 +129,7 @@ def bind_warnings(spec: ClusterSpec) -> tuple[str, ...]:
     host = "an announce host; in the image, VALKEY_BOOTSTRAP_ANNOUNCE_HOST"
     if spec.bind != ALL_INTERFACES:
         host = f"the announce host {spec.bind}"
-    if spec.mode == "cluster" and spec.nodes == 1:
+    if spec.discovery.cluster_mode and spec.nodes == 1:
         # Clients such as redis-py replace an empty host by the one that they connected to, which works from anywhere.
         problem = "the only node announces an empty host, which some clients, such as ioredis, cannot use"
     else:

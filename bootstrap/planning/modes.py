@@ -77,14 +77,14 @@ class ModeInfo:
         return cls(mode, primary_name or DEFAULT_PRIMARY_NAME, sentinel_auth)
 
     @property
-    def has_slots(self) -> bool:
-        """Whether keys are sharded by hash slot."""
+    def cluster_mode(self) -> bool:
+        """Whether the servers run in cluster mode, and so share the hash slots."""
         return self.mode == "cluster"
 
     @property
     def noun(self) -> str:
         """What messages call the deployment."""
-        return "cluster" if self.has_slots else "deployment"
+        return "cluster" if self.cluster_mode else "deployment"
 
     @property
     def title(self) -> str:
@@ -94,12 +94,12 @@ class ModeInfo:
     @property
     def served(self) -> str:
         """The phrase for a deployment that accepts writes to all keys."""
-        return "all slots are served" if self.has_slots else "clients can write"
+        return "all slots are served" if self.cluster_mode else "clients can write"
 
     @property
     def serving(self) -> str:
         """Like `served`, but phrased to follow the deployment's name."""
-        return "serves all slots" if self.has_slots else "accepts writes"
+        return "serves all slots" if self.cluster_mode else "accepts writes"
 
     def as_dict(self) -> dict[str, Any]:
         """Return the mode fields for the JSON form of a plan or a status."""

@@ -290,7 +290,7 @@ class ClusterSpec:
         """
         if self.replicas is not None:
             return self.replicas
-        if self.mode != "cluster":
+        if not self.discovery.cluster_mode:
             return self.nodes - 1
         return 1 if self.nodes >= _MIN_NODES_FOR_REPLICAS else 0
 
@@ -307,7 +307,7 @@ class ClusterSpec:
         invalid = {problem.field for problem in problems}
         if "mode" in invalid:
             return problems
-        rules = _CLUSTER_RULES if self.mode == "cluster" else _REPLICATION_RULES
+        rules = _CLUSTER_RULES if self.discovery.cluster_mode else _REPLICATION_RULES
         if isinstance(self.name, str) and not invalid & {"nodes", "replicas", "min_primaries", "extra_replica_of"}:
             problems += tuple(rules.topology(self))
         if not invalid & {"nodes", "base_port", "sentinels", "sentinel_port"}:

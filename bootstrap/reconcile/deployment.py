@@ -151,7 +151,7 @@ class Deployment(LegacyCredentialFields):
 
     @property
     def topology(self) -> HealthChecker:
-        if self.discovery.has_slots:
+        if self.discovery.cluster_mode:
             return ClusterHealthChecker(self.nodes, self.announced)
         from valkey_bootstrap.reconcile.health_checkers.replication import ReplicationHealthChecker
 
@@ -253,7 +253,7 @@ class ManagedDeployment(Deployment):
 
     @property
     def configured(self) -> Mapping[str, str]:
-        if not self.discovery.has_slots:
+        if not self.discovery.cluster_mode:
             return {}
         overrides = {key: value.lower() for key, value in self.spec.settings.items() if key in DEFAULTS}
         return {**DEFAULTS, "cluster-node-timeout": NODE_TIMEOUT, **overrides}
@@ -299,7 +299,7 @@ def deleted_error(cluster: str, spec: ClusterSpec | None = None) -> NodeFailed:
     """Return the error for a cluster that another command has deleted."""
     hint = "create it again"
     if spec is not None:
-        shape = f"--nodes {spec.nodes}" if spec.mode == "cluster" else f"--mode {spec.mode}"
+        shape = f"--nodes {spec.nodes}" if spec.discovery.cluster_mode else f"--mode {spec.mode}"
         hint += f": `valkey-bootstrap create {cluster} {shape} --replicas {spec.replicas_each}`"
     return NodeFailed(f'the cluster "{cluster}" was deleted in the meantime', code="removed", hint=hint)
 

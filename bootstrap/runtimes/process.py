@@ -162,7 +162,7 @@ class ProcessRuntime:
                 f'the server binary for "{record.name}" is missing: {record.server} was at {record.server_path}'
             )
             error.cli_hint = "restore it, or install another one on the PATH"
-            if record.discovery.has_slots:
+            if record.discovery.cluster_mode:
                 error.cli_hint = (
                     f"restore it, or switch to another: `valkey-bootstrap upgrade {record.name} --server PATH`"
                 )

@@ -97,7 +97,7 @@ def identity_fields(spec: ClusterSpec) -> dict[str, Any]:
 
 def _recorded_spec(spec: ClusterSpec) -> dict[str, Any]:
     """Return the `identity_fields` to store. Later fields are left out unless set, since older versions reject them."""
-    always = _FORMAT_1_SPEC_FIELDS if spec.mode == "cluster" else _FORMAT_3_SPEC_FIELDS
+    always = _FORMAT_1_SPEC_FIELDS if spec.discovery.cluster_mode else _FORMAT_3_SPEC_FIELDS
     defaults = identity_fields(ClusterSpec())
     return {
         name: value for name, value in identity_fields(spec).items() if name in always or value != defaults.get(name)
@@ -120,7 +120,7 @@ def spec_differences(
 
     Only the fields in `explicit`, which the user set, are compared; the rest are defaults. None compares all fields.
     """
-    if explicit and "primaries" in explicit and record.discovery.has_slots:
+    if explicit and "primaries" in explicit and record.discovery.cluster_mode:
         # The number of primaries is not a field: it follows from two others.
         primaries = sum(node.primary is None for node in record.nodes)
         if primaries != len(replica_counts(spec)):
@@ -283,7 +283,7 @@ def _optional_asdict(part: Network | UnfinishedChange | None) -> dict[str, Any] 
 def _format_version(record: Record) -> int:
     if record.announcement and (record.announcement.shared_namespace or record.announcement.attached):
         return FORMAT_WITH_NETWORKING
-    if not record.discovery.has_slots:
+    if not record.discovery.cluster_mode:
         return FORMAT_WITH_MODE
     if record.upgrading or record.state.misleads_older_versions:
         return FORMAT_WITH_STATE

@@ -43,7 +43,7 @@ async def _find_lost_files(
     """Return what each of these stopped servers has lost, if anything."""
     runtime, record = cluster.runtime, cluster.record
     gone = record.empty.intersection(stopped)
-    if cluster.discovery.has_slots:
+    if cluster.discovery.cluster_mode:
         nodes_files = await read_files(runtime, record.name, stopped, NODES_FILE)
         gone = gone.difference(await rebuild_lost_nodes_confs(runtime, record, nodes_files))
     data = await inspect_data(runtime, record, [name for name in stopped if name not in gone])

@@ -34,7 +34,7 @@ async def find_seed_node(deployment: Deployment) -> Node:
     async with deployment.all_clients() as clients:
         # The first answer is not enough: a former primary that was just resumed also claims the role.
         views = await clients.only(names).poll_with_grace(partial(_has_primary_responded, deployment, names))
-    if deployment.discovery.has_slots:
+    if deployment.discovery.cluster_mode:
         owners = _slot_owners(views)
         return resolve_node(owners[0], deployment.nodes) if owners else first_running_node(deployment)
     return resolve_node(await _find_primary(require_managed(deployment), views), deployment.nodes)
@@ -45,7 +45,7 @@ def _slot_owners(views: Views) -> list[str]:
 
 
 def _has_primary_responded(deployment: Deployment, polled: frozenset[str], views: Views) -> bool:
-    if deployment.discovery.has_slots:
+    if deployment.discovery.cluster_mode:
         return bool(_slot_owners(views))
     from valkey_bootstrap.reconcile.rules.replication_health import is_primary_known
 
@@ -90,7 +90,7 @@ async def _find_primary(cluster: ManagedDeployment, views: Views) -> str:
 
 async def find_only_primary(deployment: Deployment) -> str:
     """Return the name of the primary, which may be down. Raises `UsageError` unless it has all keys."""
-    if not deployment.discovery.has_slots:
+    if not deployment.discovery.cluster_mode:
         return (await find_seed_node(deployment)).name
     async with deployment.clients() as clients:
         views = await clients.poll()

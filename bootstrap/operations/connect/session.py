@@ -251,7 +251,7 @@ class Session:
     async def _primaries(self, node: Address) -> list[Address]:
         """Return the targets of a command that concerns all keys, as `node` knows them."""
         connections = self._connections
-        if self._pinned or not connections.deployment.discovery.has_slots:
+        if self._pinned or not connections.deployment.discovery.cluster_mode:
             return [node]
         slots = await connections.request(node, [b"CLUSTER", b"SLOTS"])
         if isinstance(slots, ServerError):
@@ -311,7 +311,7 @@ class Session:
     async def _continue_transaction(self, node: Address, command: Sequence[bytes]) -> Reply:
         """Send a command after `MULTI`. Only the first one may be redirected, and takes the transaction with it."""
         connections = self._connections
-        if routing.needs_all_primaries(command) and connections.deployment.discovery.has_slots and not self._pinned:
+        if routing.needs_all_primaries(command) and connections.deployment.discovery.cluster_mode and not self._pinned:
             self._output.show_note(f"In a transaction, this runs only on {connections.name_of(node)}")
         reply = await connections.request(node, command)
         redirection = routing.parse_redirection(reply)

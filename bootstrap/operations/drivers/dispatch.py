@@ -16,7 +16,7 @@ from valkey_bootstrap.reconcile.rules.views import Views
 
 def driver_for(deployment: Deployment) -> ModeDriver:
     """Return the driver for the deployment's mode. Only that one is imported."""
-    if deployment.discovery.has_slots:
+    if deployment.discovery.cluster_mode:
         from valkey_bootstrap.operations.drivers.cluster.driver import ClusterDriver
 
         return ClusterDriver()

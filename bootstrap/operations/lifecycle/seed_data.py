@@ -38,5 +38,7 @@ async def read_seed_data(
     if data.snapshots and is_untested(server):
         server = await with_rdb_version(server, runtime)
     has_modules = server.brings_modules or any(node.modules for node in plan.nodes)
-    refuse_incompatible_data(data, LoadTarget(server, plan.spec.settings, has_modules, plan.spec.discovery.has_slots))
+    refuse_incompatible_data(
+        data, LoadTarget(server, plan.spec.settings, has_modules, plan.spec.discovery.cluster_mode)
+    )
     return data

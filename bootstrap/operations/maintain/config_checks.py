@@ -100,7 +100,7 @@ async def _rewrite_data_files(cluster: ManagedDeployment, running: Clients, repo
         await persist_to_disk(AOF, cluster, running, reporter)
     # A non-cluster server without persistence keeps no RDB file after a full sync. If one were written here, the server
     # would load it at every later start.
-    elif cluster.discovery.has_slots or relies_on_snapshots(settings):
+    elif cluster.discovery.cluster_mode or relies_on_snapshots(settings):
         await persist_to_disk(RDB, cluster, running, reporter)
 
 

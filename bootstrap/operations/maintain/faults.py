@@ -103,7 +103,7 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
         targets = await _find_targets(cluster, request, clients)
         lost_primaries = targets.primaries if kind.loses_nodes else []
         # A single server is broken in order to test an outage.
-        is_single_server = not cluster.discovery.has_slots and len(cluster.addresses) == 1
+        is_single_server = not cluster.discovery.cluster_mode and len(cluster.addresses) == 1
         awaits_failover = request.promote or (request.wait and kind.loses_nodes and not is_single_server)
         kind.check_targets(targets, ctx.state.is_memory_full)
         if awaits_failover and lost_primaries:
@@ -149,7 +149,7 @@ def _refuse_ambiguous_target(cluster: ManagedDeployment, request: FaultRequest, 
         is_valid = has_key and not has_nodes
         hint = "pass --key KEY"
     else:
-        has_one_primary = not cluster.discovery.has_slots or any(view.slots == ALL_SLOTS for view in nodes.values())
+        has_one_primary = not cluster.discovery.cluster_mode or any(view.slots == ALL_SLOTS for view in nodes.values())
         is_valid = (has_key or has_nodes or has_one_primary) and not (has_key and has_nodes)
         hint = f"pass --key KEY, or specify nodes: {listing(cluster.names, 12)}"
     if not is_valid:

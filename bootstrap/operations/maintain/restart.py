@@ -89,7 +89,7 @@ def refuse_unhealthy(
     With `allow_transient`, transient health issues are tolerated: `RollingRestart.run` waits for them to clear.
     """
     report = cluster.topology.check_converged(views)
-    if not cluster.discovery.has_slots:
+    if not cluster.discovery.cluster_mode:
         # At any moment, a Sentinel may be waiting for a pong, or a replica may be writing its files.
         allow_transient = allow_transient or report.only("hidden", "files")
     unresponsive = views.keys() - responding_nodes(views).keys()
@@ -146,7 +146,7 @@ def lone_primaries(plan: Plan, names: Collection[str], views: Views) -> list[str
     with_data = [name for name in lone if name not in nodes or nodes[name].keys or nodes[name].functions]
     if with_data and persistence_disabled(plan.spec.settings):
         hint = f"discard the keys: `valkey-bootstrap stop {plan.name}`, then `valkey-bootstrap start {plan.name}`"
-        if plan.spec.discovery.has_slots:
+        if plan.spec.discovery.cluster_mode:
             add_replica = f"valkey-bootstrap add-node -c {plan.name} --replica-of {with_data[0]}"
             hint = f"add a replica first: `{add_replica}`; or {hint}"
         raise Conflict(
@@ -163,7 +163,7 @@ def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[Pre
     lone = lone_primaries(plan, names, views)
 
     def describe(name: str) -> str:
-        if name in lone and not plan.spec.discovery.has_slots:
+        if name in lone and not plan.spec.discovery.cluster_mode:
             return "restarts in place: it has no replica, so clients wait until it has loaded its data"
         if name in lone:
             return "restarts in place: it has no replica, so its slots are unavailable for 2 s plus the data load time"
@@ -192,7 +192,7 @@ class RollingRestart:
 
     @property
     def _data_noun(self) -> str:
-        return "slots" if self.ctx.deployment.discovery.has_slots else "keys"
+        return "slots" if self.ctx.deployment.discovery.cluster_mode else "keys"
 
     async def check(self, names: Collection[str], views: Views) -> None:
         """Report what would be lost or missing, such as keys, a password or a certificate, before any server stops."""

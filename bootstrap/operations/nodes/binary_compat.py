@@ -189,7 +189,7 @@ def unreadable_error(binary: ServerInfo, unreadable: Mapping[str, str], record: 
     flag, placeholder = ("--server", "PATH") if record.network is None else ("--image", "IMAGE")
     upgrade = f"valkey-bootstrap upgrade {record.name} {flag}"
     hint = f"specify a compatible server: `{upgrade} {placeholder}`"
-    if not record.discovery.has_slots:
+    if not record.discovery.cluster_mode:
         # Only clusters can be upgraded.
         needed = "a compatible server" if writer.is_same(binary) else writer
         hint = f"reinstall {needed} as {record.server_path}"

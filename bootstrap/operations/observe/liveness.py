@@ -124,7 +124,7 @@ def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
         server_flag = "--server"
         free_space = "free up disk space, or choose another directory with --state-root"
     use_writer = f"put the server binary that wrote them back at {plan.server.path}"
-    if plan.spec.mode == "cluster":
+    if plan.spec.discovery.cluster_mode:
         use_writer = f"specify the server that wrote them: `valkey-bootstrap upgrade {plan.name} {server_flag} ...`"
     hints = {
         "no-tls": use_tls,

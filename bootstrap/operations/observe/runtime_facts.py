@@ -16,7 +16,7 @@ from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 
 def initial_evidence(deployment: Deployment) -> Evidence:
     """Return the evidence that is available before any node is queried."""
-    evidence = Evidence() if deployment.discovery.has_slots else _initial_replication_evidence(deployment)
+    evidence = Evidence() if deployment.discovery.cluster_mode else _initial_replication_evidence(deployment)
     return replace(
         evidence,
         nodes={node.name: node.addresses for node in deployment.nodes},

@@ -142,7 +142,7 @@ class Status(LegacyCredentialFields):
     def primary(self) -> NodeStatus | None:
         """The primary of a standalone or Sentinel deployment. None in cluster mode, or if no primary responds."""
         layout = self.agreement.layout
-        if self.discovery.has_slots or layout is None:
+        if self.discovery.cluster_mode or layout is None:
             return None
         return next(node for node in self.nodes if node.name == layout.shards[0].primary)
 
@@ -153,7 +153,7 @@ class Status(LegacyCredentialFields):
         It names the first node that responds. Without cluster mode it names the primary, and is None if that is down.
         """
         seed = self.primary
-        if self.discovery.has_slots:
+        if self.discovery.cluster_mode:
             unresponsive = {issue.node for issue in self.agreement.of("silent")}
             seed = min(self.nodes, key=lambda node: node.name in unresponsive, default=None)
         return format_public_url(seed.addresses.host, self.credentials) if seed else None
@@ -260,7 +260,7 @@ async def interrupted_formation(deployment: Deployment, clients: Clients, views:
     The signs are nodes that have never met, or that still have temporary settings. `views` come from the last poll.
     """
     interruption = await find_interrupted_command(deployment, clients)
-    if not deployment.discovery.has_slots:
+    if not deployment.discovery.cluster_mode:
         # Outside cluster mode, there is no MEET and there are no temporary settings.
         return interruption.command if interruption.recorded else ""
     if interruption.recorded or (deployment.runtime is not None and is_unformed(views)):

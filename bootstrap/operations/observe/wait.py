@@ -105,7 +105,7 @@ def _format_cause(finding: Finding) -> str:
 def _timeout_error(last: _HealthPoll, findings: Sequence[Finding], *, timeout: float, serving: bool) -> NotConverged:
     """Return the timeout error: what was missing in the last poll, and the diagnosed causes."""
     state = "clients cannot write to all slots" if serving else "the cluster is not healthy"
-    if serving and last.status is not None and not last.status.discovery.has_slots:
+    if serving and last.status is not None and not last.status.discovery.cluster_mode:
         state = "clients cannot write"
     message = f"{state} after {timeout:g} s: {last.missing}"
     nodes = dict(last.nodes)

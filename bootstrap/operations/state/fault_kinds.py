@@ -117,7 +117,7 @@ class Freeze(FaultKind):
     def check_targets(self, targets: FaultTargets, is_memory_full: Callable[[str], bool]) -> None:
         full = [name for name in targets.names if is_memory_full(name)]
         # It stays frozen during `undo`, so its memory limit could not be restored.
-        if full and not self.cluster.discovery.has_slots:
+        if full and not self.cluster.discovery.cluster_mode:
             hint = f"use `kill`, or first run {self.cluster.command('heal')}"
             raise UsageError(
                 f"{listing(full)} cannot be frozen during `fill-memory`", code="fault-impossible", hint=hint

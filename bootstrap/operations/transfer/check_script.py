@@ -40,10 +40,10 @@ class _ProblemList:
         )
 
 
-async def check_script(commands: CommandFile, table: CommandTable, *, allow_unknown: bool, has_slots: bool) -> None:
+async def check_script(commands: CommandFile, table: CommandTable, *, allow_unknown: bool, cluster_mode: bool) -> None:
     """Raise `NodeFailed` for lines that a server would reject regardless of its data.
 
-    `allow_unknown` accepts unknown commands, for servers that gain commands during the load. If `has_slots` is false, a
+    `allow_unknown` accepts unknown commands, for servers that gain commands during the load. Without `cluster_mode`, a
     command may combine any keys.
     """
     problems = _ProblemList()
@@ -53,7 +53,7 @@ async def check_script(commands: CommandFile, table: CommandTable, *, allow_unkn
         remaining = commands.script.lines()
         while lines := await in_thread(read_line_batch, remaining):
             _check_syntax(lines, table, problems, allow_unknown=allow_unknown)
-            if has_slots:
+            if cluster_mode:
                 await _check_slots([line for line in lines if _needs_line_check(line, table)], table, problems)
     if problems.first_lines:
         message = f"`{commands.name}`, {problems.describe()}; nothing was loaded"

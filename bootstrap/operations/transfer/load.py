@@ -193,7 +193,7 @@ async def load_data(cluster: Deployment, data: SourceData, reporter: Reporter, o
         loader = _DataLoader(cluster, primaries, await _read_command_table(primaries, data), reporter, options)
         if options.emptied is None:
             await loader.check(data)
-        if has_large_values(data) and cluster.discovery.has_slots:
+        if has_large_values(data) and cluster.discovery.cluster_mode:
             await stack.enter_async_context(without_failovers(cluster, clients, reporter))
         await loader.load(data)
         if loader.result.evicted:
@@ -270,7 +270,7 @@ class _DataLoader:
         used = {name for commands in data.scripts for name in commands.summary.commands}
         for commands in data.scripts:
             await check_script(
-                commands, self.table, allow_unknown=b"MODULE" in used, has_slots=self.cluster.discovery.has_slots
+                commands, self.table, allow_unknown=b"MODULE" in used, cluster_mode=self.cluster.discovery.cluster_mode
             )
         # ACL commands in a script may change the permissions.
         if b"ACL" not in used:

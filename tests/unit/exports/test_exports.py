@@ -124,7 +124,7 @@ def test_everything_that_is_needed_and_nothing_else(client: Client, kind: str) -
         assert str(address.port) in text
         assert address.host in text
     assert '"default"' not in text
-    assert ("Cluster" in text) == access.discovery.has_slots
+    assert ("Cluster" in text) == access.discovery.cluster_mode
     assert ('"queue"' in text) == (access.discovery.mode == "sentinel")
     # One write, one read, and no connection that is left behind.
     assert len(re.findall(r'\b[sS]et\((?:ctx, )?"key", "value"', text)) == 1
