@@ -216,7 +216,7 @@ class Evidence:
         nodes = responding_servers(self.views)
         if primary not in nodes:
             return (primary,)
-        return (primary, *(name for name, view in nodes.items() if view.myself.primary == nodes[primary].id))
+        return (primary, *(name for name, view in nodes.items() if view.primary == nodes[primary].id))
 
     def repair_command(self, *flags: str) -> str:
         """Return the command line that repairs a cluster whose servers are all running, in backticks.

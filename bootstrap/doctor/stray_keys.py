@@ -19,7 +19,7 @@ async def with_stray_keys(clients: Clients, evidence: Evidence) -> Evidence:
     if not report.only("hidden"):
         return evidence
     nodes = responding_servers(evidence.views)
-    primaries = [name for name, view in nodes.items() if view.keys and view.myself.role == "primary"]
+    primaries = [name for name, view in nodes.items() if view.keys and view.role == "primary"]
     results, _ = await run_per_node(primaries, lambda name: _count_stray_keys(name, nodes[name], clients))
     stray_keys = {name: slots for name, slots in results.items() if slots}
     if not stray_keys:
@@ -33,14 +33,14 @@ async def with_stray_keys(clients: Clients, evidence: Evidence) -> Evidence:
 async def _count_stray_keys(name: str, view: NodeView, clients: Clients) -> dict[int, int]:
     """Return slot -> key count. Foreign slots are counted only if the node's own do not account for all its keys."""
     [before] = await clients.run(name, ("DBSIZE",))
-    own = await _count_keys_in_slots(name, expand(view.myself.slots), clients)
+    own = await _count_keys_in_slots(name, expand(view.slots), clients)
     [after] = await clients.run(name, ("DBSIZE",))
     if not (isinstance(before, int) and isinstance(after, int)):
         return {}
     unaccounted = min(before, after) - sum(own.values())
     if unaccounted <= 0:
         return {}
-    foreign = await _count_keys_in_slots(name, expand(gaps(view.myself.slots)), clients)
+    foreign = await _count_keys_in_slots(name, expand(gaps(view.slots)), clients)
     # Keys of a range that this node is importing already show up in their slots, but `DBSIZE` excludes them.
     if sum(foreign.values()) > unaccounted + abs(after - before):
         return {}

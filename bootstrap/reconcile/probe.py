@@ -73,8 +73,8 @@ async def probe_writes(clients: Clients, views: Views, monitor_user: str = "") -
 async def find_key_holders(clients: Clients, views: Views) -> dict[int, str]:
     """Return the primaries that have keys in slots that no node claims: slot -> node name."""
     nodes = responding_servers(views)
-    unclaimed = sorted(expand(gaps(pair for view in nodes.values() for pair in view.myself.slots)))
-    primaries = [name for name, view in nodes.items() if unclaimed and view.keys and view.myself.role == "primary"]
+    unclaimed = sorted(expand(gaps(pair for view in nodes.values() for pair in view.slots)))
+    primaries = [name for name, view in nodes.items() if unclaimed and view.keys and view.role == "primary"]
 
     async def slots_with_keys(name: str) -> list[int]:
         replies = await clients.run(name, *(("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in unclaimed))

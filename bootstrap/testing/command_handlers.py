@@ -361,7 +361,7 @@ class _Commands(_HandlerBase):
         return self._simulation.wait(self._name)
 
     def flushall(self, _mode: str = "") -> Reply:
-        if self._view().myself.role == "replica":
+        if self._view().role == "replica":
             raise Refused("READONLY You can't write against a read only replica.")
         self._check_replicas()
         self._simulation.flush(self._name)
@@ -658,7 +658,7 @@ def _server_info(server: FakeServer) -> dict[str, object]:
 
 
 def _replication_info(view: NodeView) -> dict[str, object]:
-    if view.myself.role == "primary":
+    if view.role == "primary":
         ports = [peer.address.port for peer in view.peers.values() if peer.primary == view.id]
         attached = {f"slave{index}": f"ip=127.0.0.1,port={port},state=online" for index, port in enumerate(ports)}
         return {"role": "master", **attached, "master_repl_offset": view.offset}

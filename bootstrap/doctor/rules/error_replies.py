@@ -88,7 +88,7 @@ def _report_too_few_in_sync(evidence: Evidence, name: str) -> Finding:
 def _min_replica_count(evidence: Evidence) -> int:
     """Return the lowest replica count of any primary with slots, including unresponsive replicas."""
     nodes = responding_servers(evidence.views).values()
-    owners = [view for view in nodes if view.myself.slots]
+    owners = [view for view in nodes if view.slots]
     return min((sum(peer.primary == view.id for peer in view.peers.values()) for view in owners), default=0)
 
 
@@ -178,7 +178,7 @@ def _count_replicas_in_sync(evidence: Evidence, name: str) -> int:
         return int(count)
     nodes = responding_servers(evidence.views)
     ids = [view.id for node, view in nodes.items() if node == name]
-    return sum(view.myself.primary in ids and view.link == "up" for view in nodes.values())
+    return sum(view.primary in ids and view.link == "up" for view in nodes.values())
 
 
 def _has_memory_capacity(evidence: Evidence, name: str, required: int) -> bool:

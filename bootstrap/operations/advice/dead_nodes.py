@@ -90,7 +90,7 @@ class DeadNodePlanner:
         """Add a `remove-node` step if possible, and return whether it was added."""
         nodes = responding_servers(self.views).values()
         # `remove-node` would give the slots to primaries that already own some, leaving an empty server unused.
-        has_spare = any(view.myself.role == "primary" and not view.myself.slots for view in nodes)
+        has_spare = any(view.role == "primary" and not view.slots for view in nodes)
         if has_spare or not all(node.name for node in dead):
             return False
         request = RemoveNodes(tuple(node.name for node in dead), lose_data=any(node.loses_keys for node in dead))
@@ -146,7 +146,7 @@ class DeadNodePlanner:
     def _reset_orphans(self, node: DeadNode) -> None:
         """Reset a dead node's replicas. A replica refuses to forget its primary, even one without slots."""
         for name, view in responding_servers(self.views).items():
-            if view.myself.primary == node.id:
+            if view.primary == node.id:
                 reset = self.evidence.call_command("CLUSTER RESET SOFT", nodes=[name])
                 self.steps.append(
                     f"reset {name}, which still replicates {node.label}, to discard its stale keys: {reset}"
@@ -185,7 +185,7 @@ class DeadNodePlanner:
     def _add_flush_step(self, name: str) -> None:
         nodes = responding_servers(self.views)
         server = nodes.pop(name)
-        owners = [node for node, view in nodes.items() if common(view.myself.slots, server.myself.slots)]
+        owners = [node for node, view in nodes.items() if common(view.slots, server.slots)]
         owned = sum(nodes[node].key_count for node in owners)
         keys = plural(server.key_count, "key")
         if server.key_count > _STALE_FACTOR * owned:

@@ -29,7 +29,7 @@ def after_takeover(views: Views, dead_id: str, replica: str) -> Views:
         peers = {node_id: update_peer(peer) for node_id, peer in view.peers.items()}
         if view.id == successor:
             return replace(view, peers=peers, link="")
-        if view.myself.primary == dead_id:
+        if view.primary == dead_id:
             return replace(view, peers=peers, link="up")
         return replace(view, peers=peers)
 

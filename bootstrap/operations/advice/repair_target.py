@@ -100,7 +100,7 @@ def _is_gone(evidence: Evidence, name: str) -> bool:
 
 
 def _choose_successor(node_id: str, nodes: Mapping[str, NodeView], returning: Mapping[str, Peer]) -> str:
-    replicas = [name for name, view in nodes.items() if view.myself.primary == node_id]
+    replicas = [name for name, view in nodes.items() if view.primary == node_id]
     if replicas:
         return freshest_replica(replicas, nodes)
     return next((name for name, peer in returning.items() if peer.primary == node_id), "")

@@ -29,7 +29,7 @@ async def kill_without_saving(
     if aof_enabled(cluster.spec.settings):
         return
     nodes = await with_rdb_versions(responding_servers(await clients.only(names).poll_with_retries()), clients)
-    newer = [name for name, view in nodes.items() if view.myself.slots and not can_transfer_keys(view, old)]
+    newer = [name for name, view in nodes.items() if view.slots and not can_transfer_keys(view, old)]
     replies, _ = await run_per_node(newer, lambda name: clients.run(name, ("INFO", "persistence")))
     for name, [reply] in replies.items():
         if parse_info(str(reply)).get("rdb_changes_since_last_save") != "0":

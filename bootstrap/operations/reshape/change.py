@@ -248,7 +248,7 @@ async def _stabilize(
     refuse_early_removal(inputs, lost_nodes(lost, views), views)
     responding = clients.only(responding_servers(views))
     finished_moves = False
-    has_open_slots = any(view.myself.open_slots for view in responding_servers(views).values())
+    has_open_slots = any(view.open_slots for view in responding_servers(views).values())
     async with AsyncExitStack() as stack:
         if has_open_slots:
             override = await servers.config_override(responding)

@@ -149,9 +149,7 @@ def refuse_older_replicas(inputs: ChangeInputs, goal: Layout, nodes: Mapping[str
             if replica is None or primary is None or can_replicate(replica, primary):
                 continue
             # Within its own shard, a replica continues with a partial resync.
-            if primary_view and (primary_view.myself.primary or primary_view.id) == (
-                replica.myself.primary or replica.id
-            ):
+            if primary_view and (primary_view.primary or primary_view.id) == (replica.primary or replica.id):
                 continue
             manual_hint = f"run {name} with {format_release(primary)} first"
             message = f"{name} runs {replica.server}, which cannot read the keys of its new primary {shard.primary}"
@@ -318,7 +316,7 @@ def refuse_early_removal(inputs: ChangeInputs, dead: Mapping[str, LostNode], vie
     """Raise `Conflict` if a replica has the keys of a dead, leaving primary, but has not been promoted yet."""
     nodes = responding_servers(views)
     for name, lost in dead.items():
-        replicas = [replica for replica, view in nodes.items() if view.myself.primary == lost.id]
+        replicas = [replica for replica, view in nodes.items() if view.primary == lost.id]
         if not (lost.slots and replicas):
             continue
         best = freshest_replica(replicas, nodes)

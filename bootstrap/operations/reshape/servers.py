@@ -111,7 +111,7 @@ class ExternalServers:
         new = self._new
         new_names = {node.name for node in new}
         members = [view for name, view in responding_servers(views).items() if name not in new_names]
-        functions = {name for view in members if view.myself.slots for name in view.functions}
+        functions = {name for view in members if view.slots for name in view.functions}
         suspected = (*check_loopback(new, self.inputs.nodes), *check_announced_ports(new, views))
         # This only polls the addresses that the new servers announce. They are not members yet.
         connect = replace(self.inputs.cluster.access, membership=None).connect

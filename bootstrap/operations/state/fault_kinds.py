@@ -232,7 +232,7 @@ class HoldSlot(FaultKind):
 
     async def inject(self, targets: FaultTargets) -> None:
         source = targets.names[0]
-        others = [name for name, view in targets.all_views.items() if view.myself.slots and name != source]
+        others = [name for name, view in targets.all_views.items() if view.slots and name != source]
         if not others:
             raise UsageError("a slot migration requires at least two primaries", code="fault-impossible")
         destination = others[0]
@@ -244,7 +244,7 @@ class HoldSlot(FaultKind):
     async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         del fault
         views = await self.clients.only(running).poll()
-        return [name for name, view in responding_servers(views).items() if not view.myself.open_slots]
+        return [name for name, view in responding_servers(views).items() if not view.open_slots]
 
     async def undo(self, fault: InjectedFault) -> None:
         """Do nothing: forming the cluster finishes the migration."""

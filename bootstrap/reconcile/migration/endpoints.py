@@ -113,7 +113,7 @@ class MigrationConnector:
     async def open_pool(self, name: str, concurrency: int = 1) -> AsyncIterator[list[MigrationConnection]]:
         """Open the connections that share the SETSLOTs for a node."""
         view = self._nodes[name]
-        has_replicas = any(other.myself.primary == view.id for other in self._nodes.values())
+        has_replicas = any(other.primary == view.id for other in self._nodes.values())
         size = POOL_SIZE // concurrency if has_replicas and replicates_setslot(view.flavor, view.version) else 1
         async with AsyncExitStack() as stack:
             yield [await stack.enter_async_context(self._connect(name)) for _ in range(size)]

@@ -136,7 +136,7 @@ async def _move_by_jobs(
         if "Failed to process command" not in error.nodes.get(move.source, ""):
             raise
         source = _require_views(await clients.poll_with_retries(), [move.source])[move.source]
-        return common(move.slots, source.myself.slots)
+        return common(move.slots, source.slots)
     return ()
 
 
@@ -145,7 +145,7 @@ async def _slots_in_job(clients: Clients, move: SlotMove, source: NodeView) -> i
     used_memory = parse_info(str(reply)).get("used_memory", "")
     # If the server does not report how much memory it uses, all slots go in one job.
     used_bytes = int(used_memory) if used_memory.isdecimal() else 0
-    return slots_per_job(move.count, count(source.myself.slots), used_bytes)
+    return slots_per_job(move.count, count(source.slots), used_bytes)
 
 
 async def check_moves(clients: Clients, views: Views, moves: Sequence[SlotMove], cluster: Deployment) -> None:
@@ -228,7 +228,7 @@ async def finish_pending_moves(
             if waited or attempt > 0:
                 views = await clients.poll()
             views = exclude_nodes(abandoned, views)
-            if not any(view.myself.open_slots for view in responding_servers(views).values()):
+            if not any(view.open_slots for view in responding_servers(views).values()):
                 break
             from valkey_bootstrap.reconcile.migration.repair_slots import repair_slots, stuck_error
 

@@ -95,7 +95,7 @@ def is_same_cluster(views: Views, *, growing: bool = False) -> bool:
     known = {peer.id for view in used.values() for peer in view.peers.values() if not peer.handshake}
     joined = any(used.keys() <= view.peers.keys() for view in used.values())
     if growing:
-        return joined and (len(used) > 1 or any(is_partition(view.myself.slots) for view in used.values()))
+        return joined and (len(used) > 1 or any(is_partition(view.slots) for view in used.values()))
     return joined and len(used) > 1 and len(ids - known) <= len(known - ids)
 
 
@@ -176,8 +176,8 @@ def check_can_join(
             continue
         if view.keys:
             rejections.append(_keys_rejection(name, view))
-        if view.myself.slots:
-            rejections.append(Rejection(name, "slots", f"owns slots {format_ranges(view.myself.slots)}"))
+        if view.slots:
+            rejections.append(Rejection(name, "slots", f"owns slots {format_ranges(view.slots)}"))
         foreign = [library for library in view.functions if library not in functions]
         if foreign:
             rejections.append(Rejection(name, "functions", f"has function libraries: {listing(foreign)}"))
@@ -241,7 +241,7 @@ def _check_empty(node: PlannedNode, views: Views, *, managed: bool) -> Iterator[
         return
     if view.functions:
         yield Rejection(node.name, "functions", f"has function libraries: {listing(view.functions)}")
-    foreign = expand(view.myself.slots) - expand(node.slots)
+    foreign = expand(view.slots) - expand(node.slots)
     if foreign:
         yield Rejection(node.name, "slots", f"already owns slots {format_ranges(merge(foreign))}")
 

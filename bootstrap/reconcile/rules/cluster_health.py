@@ -62,7 +62,7 @@ def _is_persistent(issue: HealthIssue, nodes: Mapping[str, NodeView], before: Ma
     if not {issue.node, issue.about or issue.node} <= before.keys():
         return False
     if issue.kind == "open":
-        return not set(nodes[issue.node].myself.open_slots).isdisjoint(before[issue.node].myself.open_slots)
+        return not set(nodes[issue.node].open_slots).isdisjoint(before[issue.node].open_slots)
     return not _disagreements(issue, nodes).isdisjoint(_disagreements(issue, before))
 
 
@@ -84,14 +84,14 @@ def syncing_cluster_replicas(views: Views) -> dict[str, str]:
     names = {view.id: name for name, view in nodes.items()}
     # A primary lists its replicas by address, which NAT may rewrite, and ports alone are not unique. Subtract the ports
     # of the replicas that are already in sync.
-    synced = Counter((view.myself.primary, view.myself.address.port) for view in nodes.values() if view.link == "up")
+    synced = Counter((view.primary, view.myself.address.port) for view in nodes.values() if view.link == "up")
     syncing = {}
     for name, view in nodes.items():
-        primary = names.get(view.myself.primary or "")
+        primary = names.get(view.primary or "")
         if view.link != "down" or not primary:
             continue
         port = view.myself.address.port
-        if nodes[primary].attached.count(port) > synced[view.myself.primary, port]:
+        if nodes[primary].attached.count(port) > synced[view.primary, port]:
             syncing[name] = primary
     return syncing
 

@@ -100,8 +100,8 @@ def check_converged(views: Views, announced: Mapping[str, Address] | None = None
     issues = [*_check_responding(views), *_check_unique_ids(nodes)]
     names = {view.id: name for name, view in nodes.items()}
     # CLUSTER SLOTS lists the primaries that own slots, and their replicas.
-    serving = {view.id for view in nodes.values() if view.myself.slots}
-    replicas = [view.id for view in nodes.values() if view.myself.primary in serving]
+    serving = {view.id for view in nodes.values() if view.slots}
+    replicas = [view.id for view in nodes.values() if view.primary in serving]
     # Identical lines about a node share one object across all views (see `parse_nodes`), so a correct line is compared
     # only once.
     verified: set[int] = set()
@@ -307,9 +307,9 @@ def _check_own_state(name: str, view: NodeView) -> Iterator[HealthIssue]:
         yield HealthIssue(name, "forbidden", FORBIDDEN_STATE)
     elif view.state != "ok":
         yield HealthIssue(name, "state", f"cluster_state is {view.state}")
-    if view.myself.open_slots:
-        yield HealthIssue(name, "open", f"has open slots {listing(view.myself.open_slots, 3)}")
-    if view.myself.role == "replica" and view.link != "up":
+    if view.open_slots:
+        yield HealthIssue(name, "open", f"has open slots {listing(view.open_slots, 3)}")
+    if view.role == "replica" and view.link != "up":
         yield HealthIssue(name, "replication", "replication link is down")
 
 
@@ -341,7 +341,7 @@ def check_coverage(
     nodes: Mapping[str, NodeView], before: Mapping[str, NodeView] | None = None
 ) -> Iterator[HealthIssue]:
     """Find slots that are claimed by no node, or by several. See `uncovered_slots` for the arguments."""
-    if is_partition(sorted(pair for view in nodes.values() for pair in view.myself.slots)):
+    if is_partition(sorted(pair for view in nodes.values() for pair in view.slots)):
         return
     for (first, second), slots in conflicting_claims(nodes, before).items():
         yield HealthIssue("", "coverage", f"{first} and {second} both claim {slots_text(slots)}")
@@ -357,7 +357,7 @@ def uncovered_slots(nodes: Mapping[str, NodeView], before: Mapping[str, NodeView
     """
     if not nodes:
         return frozenset()
-    claimed = expand({pair for view in nodes.values() for pair in view.myself.slots})
+    claimed = expand({pair for view in nodes.values() for pair in view.slots})
     missing = frozenset(range(SLOTS)) - claimed
     if before:
         return missing & uncovered_slots(before)
@@ -371,7 +371,7 @@ def conflicting_claims(
     owners: dict[int, str] = {}
     conflicts: dict[tuple[str, str], set[int]] = {}
     for name, view in nodes.items():
-        for slot in expand(view.myself.slots):
+        for slot in expand(view.slots):
             other = owners.setdefault(slot, name)
             if other != name:
                 conflicts.setdefault((other, name), set()).add(slot)

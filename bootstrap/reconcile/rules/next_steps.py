@@ -111,7 +111,7 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
         return NextSteps(waiting_for=f"{unresponsive[0]} does not respond")
 
     # A leaving node that still owns slots must know the new nodes, so that it can send them its keys.
-    sources = [node for node in goal.leaving if node.name in nodes and nodes[node.name].myself.slots]
+    sources = [node for node in goal.leaving if node.name in nodes and nodes[node.name].slots]
     connected = [*goal.members, *sources]
     layout = complete_layout(goal.members, members, goal.holders) if goal.layout is None else goal.layout
     slots = tuple(_assign_unowned_slots(goal, layout, {node.name: nodes[node.name] for node in connected}, nodes))
@@ -192,7 +192,7 @@ def required_takeovers(empty: Sequence[PlannedNode], views: Views) -> dict[str, 
     nodes = responding_servers(views)
     takeovers = {}
     for name, lost in _unreplaced_primaries(empty, views).items():
-        replicas = [replica for replica, view in nodes.items() if view.myself.primary == lost.id]
+        replicas = [replica for replica, view in nodes.items() if view.primary == lost.id]
         if replicas:
             takeovers[name] = TakeOver(freshest_replica(replicas, nodes))
     return takeovers
@@ -269,7 +269,7 @@ def _assign_unowned_slots(
     has_keys = any(view.keys for view in nodes.values())
     for shard in layout.shards:
         slots = common(shard.slots, free)
-        if not slots or nodes[shard.primary].myself.role != "primary":
+        if not slots or nodes[shard.primary].role != "primary":
             continue
         if has_keys and nodes[shard.primary].epoch < _highest_epoch(nodes):
             yield BumpEpoch(shard.primary)
@@ -304,7 +304,7 @@ def _update_imported_slot_owners(nodes: Mapping[str, NodeView]) -> Iterator[SetS
         if open_slot.direction != "importing":
             continue
         slot = ((open_slot.slot, open_slot.slot),)
-        owners = [view for view in nodes.values() if common(view.myself.slots, slot)]
+        owners = [view for view in nodes.values() if common(view.slots, slot)]
         if len(owners) != 1:
             continue
         shown = nodes[open_slot.node].peers.get(owners[0].id)
@@ -395,15 +395,15 @@ def _forget_stale_ids(goal: Goal, nodes: Mapping[str, NodeView], known: Mapping[
             # An id without an address, or at a port of a member, belonged to a member. Other ids are kept.
             was_member = "noaddr" in peer.flags or peer.address.port in ports
             # A replica refuses to forget its primary.
-            needed = peer.id == view.myself.primary or peer.slots or peer.handshake
+            needed = peer.id == view.primary or peer.slots or peer.handshake
             if dead and was_member and not needed:
                 yield Forget(name, peer.id)
 
 
 def _advance_offsets(members: Mapping[str, NodeView]) -> Iterator[AdvanceOffset]:
-    replicated_ids = {view.myself.primary for view in members.values() if view.link == "up"}
+    replicated_ids = {view.primary for view in members.values() if view.link == "up"}
     for name, view in members.items():
-        if view.offset == 0 and view.id in replicated_ids and view.myself.role == "primary":
+        if view.offset == 0 and view.id in replicated_ids and view.role == "primary":
             yield AdvanceOffset(name)
 
 
@@ -419,15 +419,15 @@ def _promotion_steps(layout: Layout, nodes: Mapping[str, NodeView], absent: Mapp
     resets: list[Step] = []
     for candidate in sorted(shard.primary for shard in layout.shards):
         view = nodes[candidate]
-        if view.myself.role == "primary":
+        if view.role == "primary":
             continue
-        primary_id = view.myself.primary or ""
+        primary_id = view.primary or ""
         if primary_id in absent.values() and primary_id not in names:
             return _force_promotion(candidate, primary_id, nodes)
         if primary_id in owners - names.keys():
             return NextSteps(waiting_for=f"the primary of {candidate} does not respond")
         primary = names.get(primary_id, "")
-        if primary and nodes[primary].myself.role == "replica":
+        if primary and nodes[primary].role == "replica":
             # The two were polled at different stages of a failover. `candidate` may now own slots and keys.
             return NextSteps(waiting_for=f"{candidate} replicates {primary}, which is a replica itself")
         shard = shards.get(primary)
@@ -479,14 +479,14 @@ def _forget_dead_owners(
             return NextSteps(waiting_for=f"not every node has noticed that {name} is gone")
     ids = {lost.id for lost in dead.values()}
     # A replica refuses to forget its primary, so members are reassigned first. Leaving replicas keep their primary.
-    orphans = {name for name, view in members.items() if view.myself.primary in ids}
+    orphans = {name for name, view in members.items() if view.primary in ids}
     changes = _replicate_steps(layout, nodes, abandoned=ids)
     steps = tuple(step for step in changes if step.node in orphans)
     if steps:
         return NextSteps(steps)
     if orphans:
         return NextSteps(waiting_for=f"{min(orphans)} still replicates a node that is gone")
-    eligible = {name: view for name, view in nodes.items() if view.myself.primary not in ids}
+    eligible = {name: view for name, view in nodes.items() if view.primary not in ids}
     return NextSteps(
         tuple(Forget(name, lost) for name, view in eligible.items() for lost in sorted(ids & view.peers.keys()))
     )
@@ -508,19 +508,19 @@ def _replicate_steps(
         primary_name = primary_of[name]
         primary = nodes[primary_name]
         known = view.peers.get(primary.id)
-        current = view.peers.get(view.myself.primary or "")
-        ready = known is not None and known.role == primary.myself.role == "primary"
+        current = view.peers.get(view.primary or "")
+        ready = known is not None and known.role == primary.role == "primary"
         if not ready or current is known:
             continue
         if current is None:
-            eligible = not view.myself.slots and not view.keys
+            eligible = not view.slots and not view.keys
         else:
             # It may have the last copy of a dead primary's keys.
             last_copy = bool(current.slots) and current.id not in ids and current.id not in abandoned
             eligible = not (only_empty or last_copy)
         if eligible:
             steps.append(Replicate(name, primary_name, primary.id))
-            if view.myself.role == "primary" and view.epoch > primary.epoch:
+            if view.role == "primary" and view.epoch > primary.epoch:
                 epoch_bumps[primary_name] = BumpEpoch(primary_name)
     # The other nodes know the replica's own epoch, and would ignore that it replicates a primary with a lower one.
     return (*epoch_bumps.values(), *(step for step in steps if step.primary not in epoch_bumps))

@@ -124,9 +124,9 @@ def find_open_slots(views: Views) -> tuple[OpenSlot, ...]:
     for view in nodes.values():
         if view.link == "down":
             continue
-        primary = names.get(view.myself.primary or view.id)
+        primary = names.get(view.primary or view.id)
         if primary:
-            reported += [(primary, text) for text in view.myself.open_slots]
+            reported += [(primary, text) for text in view.open_slots]
     return tuple(parse_open_slot(primary, text) for primary, text in dict.fromkeys(reported))
 
 
@@ -257,9 +257,9 @@ class _SlotOwnership:
             seen_ids.add(node_id)
             name = self._names[node_id]
             view: NodeView = self.nodes[name]
-            if view.myself.role == "primary":
+            if view.role == "primary":
                 return name
-            node_id = view.myself.primary or ""
+            node_id = view.primary or ""
         return None
 
     def unresponsive_suffix(self) -> str:

@@ -163,6 +163,4 @@ def nodes_awaiting_timeout(views: Views, report: HealthReport) -> tuple[str, ...
     if report.of("belief"):
         return ()
     not_ok = {issue.node for issue in report.of("state")}
-    return tuple(
-        name for name, view in responding_servers(views).items() if name in not_ok and view.myself.role == "primary"
-    )
+    return tuple(name for name, view in responding_servers(views).items() if name in not_ok and view.role == "primary")

@@ -82,7 +82,7 @@ def is_placeholder_replica(view: NodeView) -> bool:
     """Return whether a server is in its initial state: it knows only itself and the placeholder, and has no data."""
     return (
         view.peers.keys() == {view.id, PLACEHOLDER}
-        and view.myself.primary == PLACEHOLDER
+        and view.primary == PLACEHOLDER
         and not (view.keys or view.functions)
     )
 

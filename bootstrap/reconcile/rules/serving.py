@@ -24,7 +24,7 @@ def cluster_unserved_reason(views: Views, refused: Mapping[str, str], before: Vi
         name, reason = next(iter(refused.items()))
         return f"{name} rejects writes: {reason}"
     responding = responding_servers(views)
-    nodes = [view for view in responding.values() if view.myself.role == "primary" and view.state == "ok"]
+    nodes = [view for view in responding.values() if view.role == "primary" and view.state == "ok"]
     # A node whose address has changed reports ok for a while, and redirects clients to the others' old addresses.
     # The owner of all slots redirects no client.
     serving = [view.myself for view in nodes if view.links or view.alone or view.slots == ALL_SLOTS]
@@ -33,7 +33,7 @@ def cluster_unserved_reason(views: Views, refused: Mapping[str, str], before: Vi
         unserved_slots -= slots_in_transit(responding) - uncovered_slots(responding_servers(before))
     if unserved_slots:
         return f"no primary accepts writes for {slots_text(unserved_slots)}"
-    unreachable = [name for name in nodes_without_hostname(responding) if responding[name].myself.slots]
+    unreachable = [name for name in nodes_without_hostname(responding) if responding[name].slots]
     if unreachable:
         return f"clients of {unreachable[0]} are sent to the host `{UNKNOWN_HOST}`"
     return ""

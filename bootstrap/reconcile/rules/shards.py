@@ -33,7 +33,7 @@ def with_current_slots(plan: Plan, views: Views) -> Plan:
 def _current_slots(shard: Shard, nodes: Mapping[str, NodeView]) -> tuple[SlotRange, ...]:
     """Return the slots that the nodes of a planned shard own, or show as those of their primary."""
     views = [nodes[name] for name in shard.nodes if name in nodes]
-    primaries = [view.peers.get(view.myself.primary or view.id) for view in views]
+    primaries = [view.peers.get(view.primary or view.id) for view in views]
     return union(pair for primary in primaries if primary for pair in primary.slots)
 
 
@@ -44,9 +44,9 @@ def find_shard_mismatches(plan: Plan, views: Views) -> Iterator[tuple[str, str]]
     for shard in plan.layout.shards:
         present = [name for name in shard.nodes if name in nodes]
         for name in present:
-            primary = names.get(nodes[name].myself.primary or "", name)
+            primary = names.get(nodes[name].primary or "", name)
             if primary not in shard.nodes:
                 yield name, f"is a replica of {primary}, which is in another shard"
-        owners = [name for name in present if nodes[name].myself.slots]
+        owners = [name for name in present if nodes[name].slots]
         for name in owners[1:]:
             yield name, f"has slots of its own, but is in the same shard as {owners[0]}"

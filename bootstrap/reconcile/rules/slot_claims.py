@@ -95,7 +95,7 @@ def cluster_shards(claims: Mapping[str, SlotClaim], responding: Collection[str])
 
 def is_owned_elsewhere(claim: SlotClaim | None, nodes: Mapping[str, NodeView]) -> bool:
     """Return whether other nodes own the slots of a claim, and therefore have its keys."""
-    unowned = gaps(pair for view in nodes.values() for pair in view.myself.slots)
+    unowned = gaps(pair for view in nodes.values() for pair in view.slots)
     return claim is not None and not common(claim.slots, unowned)
 
 
@@ -119,5 +119,5 @@ def epoch_bump_steps(
     if can_bump:
         return tuple(map(BumpEpoch, can_bump))
     # A node that has the highest epoch cannot raise it. So another one has to exceed it first.
-    others = sorted((name for name in nodes if name not in outranked), key=lambda name: nodes[name].myself.role)
+    others = sorted((name for name in nodes if name not in outranked), key=lambda name: nodes[name].role)
     return tuple(map(BumpEpoch, others[:1]))

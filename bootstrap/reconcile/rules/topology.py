@@ -71,7 +71,7 @@ def complete_layout(
             continue
         planned_primary = planned.get(node.primary or node.name, node)
         primary = next(
-            (name for name, view in nodes.items() if common(view.myself.slots, planned_primary.slots)), node.primary
+            (name for name, view in nodes.items() if common(view.slots, planned_primary.slots)), node.primary
         )
         if primary in slots and primary != node.name:
             slots.pop(node.name, None)
@@ -93,7 +93,7 @@ def _new_owners(
         return assignments
     names = {view.id: name for name, view in nodes.items()}
     for node in members:
-        primary = names.get(nodes[node.name].myself.primary or "", node.name)
+        primary = names.get(nodes[node.name].primary or "", node.name)
         assignments.setdefault(primary, []).extend(common(node.slots, free))
     return assignments
 
@@ -107,7 +107,7 @@ def dropped_slots(nodes: Mapping[str, NodeView], holders: Mapping[int, str]) -> 
     free = unclaimed_slots(nodes)
     if not free:
         return {}
-    primaries = {view.id: name for name, view in nodes.items() if view.myself.role == "primary"}
+    primaries = {view.id: name for name, view in nodes.items() if view.role == "primary"}
     assignments: dict[str, set[int]] = {}
     for slot, owners in _shown_owners(nodes, free).items():
         # An unresponsive owner may come back with its data.
@@ -138,7 +138,7 @@ def trapped_replicas(nodes: Mapping[str, NodeView]) -> Iterator[TrappedReplica]:
     """
     names = {view.id: name for name, view in nodes.items()}
     for replica, own in nodes.items():
-        primary = names.get(own.myself.primary or "")
+        primary = names.get(own.primary or "")
         if primary is None:
             continue
         for observer, view in nodes.items():
@@ -149,7 +149,7 @@ def trapped_replicas(nodes: Mapping[str, NodeView]) -> Iterator[TrappedReplica]:
 
 def unclaimed_slots(nodes: Mapping[str, NodeView]) -> tuple[SlotRange, ...]:
     """Return the slots that none of these nodes claims for itself."""
-    return gaps(pair for view in nodes.values() for pair in view.myself.slots)
+    return gaps(pair for view in nodes.values() for pair in view.slots)
 
 
 def unowned_slots(nodes: Mapping[str, NodeView]) -> tuple[SlotRange, ...]:
@@ -162,7 +162,7 @@ def unowned_slots(nodes: Mapping[str, NodeView]) -> tuple[SlotRange, ...]:
 
 def is_orphan(view: NodeView, nodes: Mapping[str, NodeView]) -> bool:
     """Return whether a replica's primary is dead and owns no slots, so that the replica can never be promoted."""
-    primary = view.peers.get(view.myself.primary or "")
+    primary = view.peers.get(view.primary or "")
     if primary is None or primary.slots or not primary.faults:
         return False
     return all(primary.id != other.id for other in nodes.values())
@@ -220,7 +220,7 @@ def known_node_ids(leaving: Sequence[PlannedNode], views: Views) -> dict[str, st
     leaving_names = {node.name for node in leaving}
     known = {peer.id: peer for name, view in nodes.items() if name not in leaving_names for peer in view.peers.values()}
     # A leaving node with slots must forget a dead one, too. Before that, no other node can get the dead node's slots.
-    owners = (view for name, view in nodes.items() if name in leaving_names and view.myself.slots)
+    owners = (view for name, view in nodes.items() if name in leaving_names and view.slots)
     peers = known | {peer.id: peer for view in owners for peer in view.peers.values()}
     responding_ids = {view.id for view in nodes.values()}
     unresponsive = [peer for peer in peers.values() if peer.id not in responding_ids]
@@ -256,8 +256,8 @@ def unjoined_nodes(nodes: Sequence[PlannedNode], views: Views) -> list[PlannedNo
     """
     running = responding_servers(views)
     names = {view.id: name for name, view in running.items()}
-    if any(view.myself.slots for view in running.values()):
-        empty = {name for name, view in running.items() if view.myself.role == "primary" and not view.myself.slots}
+    if any(view.slots for view in running.values()):
+        empty = {name for name, view in running.items() if view.role == "primary" and not view.slots}
     else:
         empty = {name for name, view in running.items() if view.blank}
     unjoined = {node.name: node for node in nodes if node.name not in running or node.name in empty}

@@ -60,7 +60,7 @@ def check_foreign_nodes(evidence: Evidence) -> Iterator[Finding]:
     ids = {view.id for view in nodes.values()}
     # `check_slots` and `check_replication_links` report dead nodes that own slots or still have replicas.
     referenced_ids = {peer.id for view in nodes.values() for peer in view.peers.values() if peer.slots}
-    referenced_ids |= {view.myself.primary or "" for view in nodes.values()}
+    referenced_ids |= {view.primary or "" for view in nodes.values()}
     joined: dict[str, Peer] = {}
     for name, view in nodes.items():
         for peer in view.peers.values():

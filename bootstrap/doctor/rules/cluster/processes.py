@@ -70,7 +70,7 @@ def check_deleted_directories(evidence: Evidence) -> Iterator[Finding]:
         return
     nodes = responding_servers(evidence.views)
     replicas = [node for node, view in nodes.items() if view.link == "up" and node not in without_dir]
-    replicated_ids = {nodes[node].myself.primary for node in replicas}
+    replicated_ids = {nodes[node].primary for node in replicas}
     # A replica's keys are safe if its primary responds or still has its files.
     stopped = {name for name, server in evidence.servers.items() if server.state in ("stopped", "paused")}
     peers = [peer for view in nodes.values() for peer in view.peers.values()]
@@ -78,9 +78,7 @@ def check_deleted_directories(evidence: Evidence) -> Iterator[Finding]:
         peer.id for peer in peers if evidence.unresponsive_name(peer) in stopped
     }
     unsaved = [
-        node
-        for node in without_dir
-        if nodes[node].myself.primary not in safe_ids and nodes[node].id not in replicated_ids
+        node for node in without_dir if nodes[node].primary not in safe_ids and nodes[node].id not in replicated_ids
     ]
     for name in without_dir:
         yield _report_deleted_directory(evidence, name, unsaved)
@@ -97,7 +95,7 @@ def _report_deleted_directory(evidence: Evidence, name: str, unsaved: Sequence[s
     if unsaved:
         reason = "any cluster change makes these servers exit"
         return finding(f"leave it running until the keys on {listing(unsaved)} are saved: {reason}")
-    if node.link == "down" and any(view.id == node.myself.primary for view in nodes.values()):
+    if node.link == "down" and any(view.id == node.primary for view in nodes.values()):
         return finding("restore its replication link before you shut it down")
     # Before a primary exits, it waits for its replicas to catch up.
     shutdown = evidence.call_command("SHUTDOWN NOSAVE", nodes=[name])
@@ -114,7 +112,7 @@ def _rescue_advice(evidence: Evidence, name: str) -> str:
     if not unclaimed_slots(nodes):
         return f"save the keys {deadline}: {evidence.cluster_command('save', f'{evidence.cluster}-rescued')}"
     # Case 2: a replica refuses SYNC while it has no primary, so there is no command to print.
-    if nodes[name].myself.role != "primary":
+    if nodes[name].role != "primary":
         return f"save its keys {deadline}"
     # Case 3: only this server's RDB snapshot can be fetched.
     address = evidence.nodes[name].control

@@ -36,7 +36,7 @@ def check_connectivity(evidence: Evidence, report: HealthReport) -> tuple[Findin
     unreachable = {node for _, node in attribute_link_issues(report.of("link", "unknown"))}
     # A node that flags another as failing is itself working. Whether a node responds to this tool is irrelevant here.
     unreachable |= {issue.about for issue in report.of("flag")}
-    primary_ids = {nodes[issue.node].myself.primary for issue in report.of("replication")}
+    primary_ids = {nodes[issue.node].primary for issue in report.of("replication")}
     unreplicated = {name for name, view in nodes.items() if view.id in primary_ids}
     return tuple(
         _ProbeAnalyzer(evidence, {name: nodes[name].id for name in nodes}, unreachable, unreplicated).findings()

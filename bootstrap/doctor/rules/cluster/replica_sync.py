@@ -48,7 +48,7 @@ def find_key_count_diffs(views: Views) -> dict[str, KeyCountDiff]:
     names = {view.id: name for name, view in nodes.items()}
     diffs = {}
     for name, replica in nodes.items():
-        primary = names.get(replica.myself.primary or "")
+        primary = names.get(replica.primary or "")
         if primary is None or replica.link != "up":
             continue
         keys = _count_unexplained_keys(replica, nodes[primary])
@@ -139,7 +139,7 @@ def check_replication_links(evidence: Evidence, report: HealthReport, stuck: Col
     for name in _find_unlinked_replicas(evidence, report):
         if name in stuck:
             continue
-        primary = names.get(nodes[name].myself.primary or "", "")
+        primary = names.get(nodes[name].primary or "", "")
         auth_finding = check_replica_auth(evidence, name, primary, link_failure_lines(evidence, name))
         if auth_finding:
             yield auth_finding
@@ -163,7 +163,7 @@ def _is_explained_elsewhere(evidence: Evidence, replica: str, primary: str) -> b
     """Return whether the primary is unresponsive or unreachable from its replica. Other rules report both."""
     nodes = responding_servers(evidence.views)
     if not primary:
-        lost_primary = nodes[replica].peers.get(nodes[replica].myself.primary or "")
+        lost_primary = nodes[replica].peers.get(nodes[replica].primary or "")
         return len(nodes) < len(evidence.views) or (lost_primary is not None and bool(lost_primary.slots))
     probes = [
         probe for probe in evidence.probes if (probe.node, probe.port) == (primary, "data") and probe.among_servers

@@ -84,8 +84,8 @@ def check_failover_disabled(evidence: Evidence) -> Iterator[Finding]:
     replicas: dict[str, set[str]] = {}
     nodes = responding_servers(evidence.views)
     for name, view in nodes.items():
-        if view.myself.primary:
-            replicas.setdefault(view.myself.primary, set()).add(name)
+        if view.primary:
+            replicas.setdefault(view.primary, set()).add(name)
     names = {view.id: name for name, view in nodes.items()}
     unprotected = [primary for primary, shard_replicas in replicas.items() if shard_replicas <= disabled]
     primary_names = sorted(names.get(primary, short_id(primary)) for primary in unprotected)

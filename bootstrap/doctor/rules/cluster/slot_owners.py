@@ -84,7 +84,7 @@ def find_former_ids(nodes: Mapping[str, NodeView]) -> dict[str, Peer]:
         if not (view.alone and view.keys):
             continue
         for old in displaced.values():
-            if common(view.myself.slots, _slots_of_shard(old, nodes)) == view.myself.slots:
+            if common(view.slots, _slots_of_shard(old, nodes)) == view.slots:
                 former_peers[name] = old
     return former_peers
 
@@ -154,8 +154,8 @@ def _check_open_slots(evidence: Evidence, reporters: Collection[str]) -> Iterato
     nodes = responding_servers(evidence.views)
     names = {view.id: name for name, view in nodes.items()}
     # A replica mirrors the open slots of its primary.
-    sources = [name for name in reporters if names.get(nodes[name].myself.primary or "") not in reporters]
-    open_slots = [parse_open_slot(name, marker) for name in sources for marker in nodes[name].myself.open_slots]
+    sources = [name for name in reporters if names.get(nodes[name].primary or "") not in reporters]
+    open_slots = [parse_open_slot(name, marker) for name in sources for marker in nodes[name].open_slots]
     migrating = {(entry.slot, entry.node) for entry in open_slots if entry.direction == "migrating"}
     reported = [
         entry
@@ -183,9 +183,7 @@ def _describe_open_slot(open_slot: OpenSlot, names: Mapping[str, str]) -> str:
 def _report_stray_keys(evidence: Evidence, name: str) -> Finding:
     """Report keys in slots owned by other primaries, as left by `CLUSTER SETSLOT STABLE` during a migration."""
     counts = evidence.stray_keys[name]
-    owners = {
-        slot: view.id for view in responding_servers(evidence.views).values() for slot in expand(view.myself.slots)
-    }
+    owners = {slot: view.id for view in responding_servers(evidence.views).values() for slot in expand(view.slots)}
     chosen = sorted(counts)[:_MAX_STRAY_SLOTS]
     calls = [evidence.call_command(f"CLUSTER SETSLOT {slot} IMPORTING {owners[slot]}", nodes=[name]) for slot in chosen]
     repair = f"mark {slots_text(chosen)} as importing: {', '.join(calls)}"

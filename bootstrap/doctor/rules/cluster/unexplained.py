@@ -51,7 +51,7 @@ def report_unexplained_issues(evidence: Evidence, report: HealthReport, findings
     errors = [finding for finding in findings if finding.level == "error"]
     # A node that does not know a primary cannot show the roles of its replicas correctly.
     unknown = {nodes[finding.node].id for finding in errors if finding.cause == "unknown"}
-    faulty = {error.node for error in errors} | {name for name, view in nodes.items() if view.myself.primary in unknown}
+    faulty = {error.node for error in errors} | {name for name, view in nodes.items() if view.primary in unknown}
     faulty_addresses = {addresses.meet for name, addresses in evidence.nodes.items() if name in faulty}
     down = {name: view for name, view in evidence.views.items() if isinstance(view, PollFailure)}
     link_findings = list(_check_disconnected_nodes(evidence, report, faulty, "link" if down else "flag"))
@@ -67,7 +67,7 @@ def report_unexplained_issues(evidence: Evidence, report: HealthReport, findings
             return bool(errors or link_findings)
         if issue.kind == "belief":
             # The issue may concern a slot that moved to an unresponsive node, or one that already has a finding.
-            return bool(down or (has_slot_errors and nodes[issue.about].myself.slots))
+            return bool(down or (has_slot_errors and nodes[issue.about].slots))
         return issue.peer is not None and issue.peer.handshake and issue.peer.address in faulty_addresses
 
     return [

@@ -109,4 +109,4 @@ def _is_unused(view: View) -> bool:
 def _has_only_epoch_and_slots(node: PlannedNode, view: View) -> bool:
     if not isinstance(view, NodeView) or view.keys or not view.alone:
         return False
-    return view.role == "primary" and view.epoch == node.epoch and view.myself.slots == node.slots
+    return view.role == "primary" and view.epoch == node.epoch and view.slots == node.slots

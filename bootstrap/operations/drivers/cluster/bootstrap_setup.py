@@ -65,7 +65,7 @@ async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards
                 )
                 await bootstrap_cluster(loop, goal, before)
                 views = await _open_to_clients(ctx, loop, goal)
-    if any(view.myself.open_slots for view in responding_servers(views).values()):
+    if any(view.open_slots for view in responding_servers(views).values()):
         views = await _finish_migrations(ctx, views, command)
     servers = responding_servers(before).values()
     return FormResult(
@@ -141,8 +141,7 @@ async def wait_until_loaded(clients: Clients, views: Views, seconds: float = mat
 def _is_serving(views: Views) -> bool:
     """Return whether clients may be using the cluster: a primary that holds keys accepts commands for them."""
     return any(
-        view.keys and view.state == "ok" and view.myself.role == "primary"
-        for view in responding_servers(views).values()
+        view.keys and view.state == "ok" and view.role == "primary" for view in responding_servers(views).values()
     )
 
 

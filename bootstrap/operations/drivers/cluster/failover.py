@@ -119,7 +119,7 @@ def find_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[s
         [members[name] for name, code in failures.items() if code in ("unreachable", *TIMEOUT_CODES)], views
     )
     if node in nodes:
-        primary = nodes[node].myself.primary
+        primary = nodes[node].primary
     elif node in lost:
         primary = lost[node].id
     else:
@@ -129,7 +129,7 @@ def find_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[s
     if any(member.slots for member in dead.values()):
         # Without this primary, the cluster state is not ok and its replicas are disconnected. Slot coverage by the
         # other primaries is checked below.
-        orphans = {name for name, view in nodes.items() if view.myself.primary == primary}
+        orphans = {name for name, view in nodes.items() if view.primary == primary}
         issues = tuple(
             issue
             for issue in issues

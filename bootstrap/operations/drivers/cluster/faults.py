@@ -24,9 +24,9 @@ def require_successor(names: Collection[str], nodes: Mapping[str, NodeView], *, 
     """Raise `Conflict` unless each primary among the named nodes has a replica that can be promoted."""
     hint = "to make its slots temporarily unavailable, add --no-wait"
     survivors = [view for name, view in nodes.items() if name not in names]
-    replicated_ids = {view.myself.primary for view in survivors if view.link == "up"}
+    replicated_ids = {view.primary for view in survivors if view.link == "up"}
     for name in names:
-        if nodes[name].myself.slots and nodes[name].id not in replicated_ids:
+        if nodes[name].slots and nodes[name].id not in replicated_ids:
             raise Conflict(f"{name} has no replica that could take over", code="no-successor", hint=hint)
     if not by_election:
         return
@@ -35,7 +35,7 @@ def require_successor(names: Collection[str], nodes: Mapping[str, NodeView], *, 
     # faults, which count towards the total but cannot vote.
     witness = survivors[0]
     primaries = sum(bool(peer.slots) for peer in witness.peers.values())
-    voters = sum(bool(view.myself.slots) for view in survivors)
+    voters = sum(bool(view.slots) for view in survivors)
     if voters <= primaries / 2:
         votes = f"an election needs a majority of primaries, but only {voters} of {primaries} would be left"
         hint = f"to skip the election, use `kill` or `freeze` with --promote; or {hint}"
@@ -115,5 +115,5 @@ def _describe_stale_owner(lost_ids: Mapping[str, str], views: Views) -> str:
 
 def _find_successor(primary: NodeView, survivors: Mapping[str, NodeView]) -> str:
     """Return the node that now owns the slots of a lost primary."""
-    first_slot, _ = primary.myself.slots[0]
+    first_slot, _ = primary.slots[0]
     return find_slot_owner(first_slot, survivors)

@@ -24,7 +24,7 @@ async def copy_users(clients: Clients, reporter: Reporter, *, managed: bool) -> 
     """
     nodes = responding_servers(await clients.poll_with_retries())
     new_nodes = [name for name, view in nodes.items() if view.blank]
-    owners = [name for name, view in nodes.items() if view.myself.slots]
+    owners = [name for name, view in nodes.items() if view.slots]
     if not new_nodes or not owners:
         return
     # Primaries come first so that they break ties: theirs are the users that clients use.
@@ -67,10 +67,8 @@ async def copy_functions(clients: Clients, views: Views, targets: Collection[str
     in sync by now. Otherwise a primary with `min-replicas-to-write` would refuse the libraries.
     """
     nodes = responding_servers(views)
-    owners = [name for name, view in nodes.items() if view.myself.slots]
-    empty_nodes = [
-        name for name in targets if name in nodes and not (nodes[name].myself.slots or nodes[name].functions)
-    ]
+    owners = [name for name, view in nodes.items() if view.slots]
+    empty_nodes = [name for name in targets if name in nodes and not (nodes[name].slots or nodes[name].functions)]
     if not owners or not empty_nodes:
         return
     source = max(owners, key=lambda name: len(nodes[name].functions))
