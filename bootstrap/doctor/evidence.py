@@ -18,7 +18,13 @@ from valkey_bootstrap.reconcile.rules.cluster_health import evaluate_cluster_hea
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged
 from valkey_bootstrap.reconcile.rules.topology import is_peer_at
 from valkey_bootstrap.reconcile.rules.users import Users
-from valkey_bootstrap.reconcile.rules.views import Peer, Views, responding_nodes, responding_servers
+from valkey_bootstrap.reconcile.rules.views import (
+    Peer,
+    Views,
+    cluster_views,
+    responding_nodes,
+    responding_servers,
+)
 from valkey_bootstrap.redaction import redact
 from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES, ProbeOutcome, ProbeResult, Server
 
@@ -233,7 +239,7 @@ class Evidence:
 
     def meet_address(self, node: str) -> str:
         """Return the `CLUSTER MEET` address of an external server. Its name is the address that the user passed."""
-        view = responding_servers(self.views).get(node)
+        view = cluster_views(self.views).get(node)
         # Containers cannot reach each other through the ports published on this machine.
         hosts = self.current_addresses(node)
         if view is None or not hosts:

@@ -39,7 +39,7 @@ from valkey_bootstrap.reconcile.rules.convergence import (
 )
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View, Views
+from valkey_bootstrap.reconcile.rules.views import ClusterView, Peer, PollFailure, View, Views
 
 MAX_ROUNDS = 20
 """The maximum number of rounds that `settle` runs. Formation takes four, for any number of nodes."""
@@ -452,7 +452,7 @@ class Simulation:
         if not node.up:
             return PollFailure("cannot be reached: connection refused")
         myself = node.myself()
-        return NodeView(
+        return ClusterView(
             id=node.id,
             flavor=self.server.flavor,
             version=self.server.version,

@@ -21,7 +21,7 @@ from valkey_bootstrap.reconcile.readiness import module_paths
 from valkey_bootstrap.reconcile.rules.keyspace_stats import STATS_COMMANDS, NodeStats, parse_node_stats
 from valkey_bootstrap.reconcile.rules.migrations import modules_allow_jobs
 from valkey_bootstrap.reconcile.rules.users import hash_password
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View
+from valkey_bootstrap.reconcile.rules.views import ClusterView, Peer, PollFailure, View
 from valkey_bootstrap.testing import FakeRuntime
 
 # Containers differ in their addresses alone.
@@ -95,7 +95,7 @@ async def test_an_authentication_failure_has_its_own_code(world: ContractWorld, 
         assert view.reason.startswith("rejects the credentials")
         async with world.client(where, "right") as other:
             assert await other.run(("PING",)) == ["PONG"]
-            assert isinstance(await other.poll(), NodeView)
+            assert isinstance(await other.poll(), ClusterView)
             assert await other.run(("CONFIG", "SET", "requirepass", "")) == ["OK"]
         if password is None:
             assert await client.run(("PING",)) == ["PONG"], "no late reply to the poll"
@@ -213,7 +213,7 @@ async def test_a_blank_node_looks_the_same(world: ContractWorld) -> None:
         connected=True,
         epoch=0,
     )
-    assert view == NodeView(
+    assert view == ClusterView(
         id=view.id, flavor="valkey", version=plan.server.version, peers={view.id: myself}, run_id=view.run_id
     )
     assert view.blank
@@ -400,7 +400,7 @@ async def test_a_formed_cluster_looks_the_same_from_every_node(world: ContractWo
             )
             for planned_node in plan.nodes
         }
-        expected = NodeView(
+        expected = ClusterView(
             id=ids[node.name],
             flavor="valkey",
             version=plan.server.version,
@@ -554,7 +554,7 @@ async def test_a_user_has_several_passwords_until_one_is_required(world: Contrac
         passwords = []
         for password in ("old", "new", "third"):
             async with world.client(where, password) as client:
-                if isinstance(await client.poll(), NodeView):
+                if isinstance(await client.poll(), ClusterView):
                     passwords.append(password)
         return passwords
 

@@ -10,7 +10,7 @@ from valkey_bootstrap.planning.layout import Shard, make_layout
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import slot_ranges
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, responding_servers
+from valkey_bootstrap.reconcile.rules.views import ClusterView, Peer, PollFailure, responding_servers
 
 LOW, HIGH = ((pair,) for pair in slot_ranges(2))
 EMPTY = ()
@@ -61,7 +61,7 @@ class ClusterViews(dict):
             peers[peer.id] = peer
         listed = {peer.id: peer.address for peer in peers.values() if peer.slots or peer.primary}
         for name, own in zip(roles, peers.values(), strict=True):
-            view = NodeView(own.id, "valkey", (9, 1, 0), state="ok", epoch=own.epoch, peers=peers, listed=listed)
+            view = ClusterView(own.id, "valkey", (9, 1, 0), state="ok", epoch=own.epoch, peers=peers, listed=listed)
             self[name] = replace(view, link="up" if own.primary else "", offset=1)
 
     def change(self, name, **fields):

@@ -6,8 +6,8 @@ from collections.abc import Collection, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME
-from valkey_bootstrap.reconcile.rules.replication_views import ServerView
-from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_servers
+from valkey_bootstrap.reconcile.rules.replication_views import server_views
+from valkey_bootstrap.reconcile.rules.views import PollFailure, cluster_views, responding_servers
 
 PERMANENT_CAUSES = frozenset({
     "replica-login", "replica-forbidden", "password-differs", "login-refused", "acl-forbidden", "no-cluster-mode",
@@ -46,6 +46,8 @@ def find_permanent_failures(
 def _find_disconnected_nodes(evidence: Evidence, awaited: Collection[str]) -> set[str]:
     """Return the nodes that are missing a connection to a peer. As in findings, "" stands for the whole cluster."""
     nodes = responding_servers(evidence.views)
+    ports = {name: view.port for name, view in server_views(nodes).items()}
+    ports |= {name: view.myself.address.port for name, view in cluster_views(nodes).items()}
     unlinked = evidence.unlinked_replicas
     disconnected: set[str] = set()
     for issue in evidence.check_converged().of("unknown", "link", "flag", "replication", "silent", "mode", "sentinel"):
@@ -53,10 +55,6 @@ def _find_disconnected_nodes(evidence: Evidence, awaited: Collection[str]) -> se
             continue
         primary = unlinked.get(issue.node, "") if issue.kind == "replication" else ""
         # A replica that is attached to its primary is just syncing, which can take a long time.
-        if not primary or _port_of(nodes[issue.node]) not in nodes[primary].attached:
+        if not primary or ports[issue.node] not in nodes[primary].attached:
             disconnected |= {issue.node, issue.about or primary}
     return disconnected
-
-
-def _port_of(view: NodeView) -> int:
-    return view.port if isinstance(view, ServerView) else view.myself.address.port

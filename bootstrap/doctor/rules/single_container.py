@@ -13,7 +13,7 @@ from valkey_bootstrap.doctor.evidence import Evidence, Finding, PortProbe
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.slots import format_ranges, merge
 from valkey_bootstrap.planning.spec import BUS_OFFSET
-from valkey_bootstrap.reconcile.rules.views import responding_servers
+from valkey_bootstrap.reconcile.rules.views import cluster_views, responding_servers
 
 _PEER_ADDRESS_SETTINGS = (
     "cluster-announce-ip", "cluster-announce-port", "cluster-announce-tls-port", "cluster-announce-bus-port",
@@ -91,7 +91,7 @@ def _client_addresses(evidence: Evidence) -> set[Address]:
 
 
 def _find_cause(evidence: Evidence) -> Finding:
-    nodes = responding_servers(evidence.views)
+    nodes = cluster_views(evidence.views)
     reached_at = {name: evidence.nodes[name].control for name in nodes}
     # The announced data ports may differ from those that the servers listen on, but the bus ports do not.
     bus_ports = {peer.bus_port for view in nodes.values() for peer in view.peers.values() if peer.bus_port}

@@ -20,7 +20,7 @@ from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import common, expand, slots_text
 from valkey_bootstrap.reconcile.rules.commands import Meet
-from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import Views, cluster_views, responding_servers
 from valkey_bootstrap.text import listing, plural
 
 _STALE_FACTOR = 2
@@ -173,7 +173,7 @@ class DeadNodePlanner:
                 self._add_flush_step(name)
 
     def _add_meet_step(self, name: str) -> None:
-        nodes = responding_servers(self.views)
+        nodes = cluster_views(self.views)
         member = max((node for node in nodes if node != name), key=lambda node: len(nodes[node].peers))
         address = Address(self.evidence.nodes[name].meet.host, nodes[name].myself.address.port)
         meet = self.evidence.call_command(

@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import (
+    NodeView,
+    Peer,
+    View,
+    Views,
+    cluster_views,
+    responding_servers,
+)
 
 
 def after_takeover(views: Views, dead_id: str, replica: str) -> Views:
@@ -45,14 +52,14 @@ def after_forget(views: Views, ids: Collection[str]) -> Views:
 
 def after_reset(views: Views, name: str) -> Views:
     """Return the views in which the node has no keys, slots, primary or peers."""
-    view = responding_servers(views)[name]
+    view = cluster_views(views)[name]
     myself = replace(view.myself, flags=frozenset({"myself", "master"}), primary=None, slots=(), open_slots=())
     return {**views, name: replace(view, peers={view.id: myself}, keys={}, link="")}
 
 
 def after_meet(views: Views, member: str, name: str) -> Views:
     """Return the views in which `member` knows the node `name`."""
-    nodes = responding_servers(views)
+    nodes = cluster_views(views)
     peer = replace(nodes[name].myself, flags=nodes[name].myself.flags - {"myself"})
     return {**views, member: replace(nodes[member], peers={**nodes[member].peers, peer.id: peer})}
 

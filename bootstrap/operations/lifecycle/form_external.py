@@ -30,7 +30,14 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clien
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
 from valkey_bootstrap.reconcile.rules.admission import Rejection, check_can_form
 from valkey_bootstrap.reconcile.rules.shards import with_current_slots
-from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, NodeView, PollFailure, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import (
+    TIMEOUT_CODES,
+    ClusterView,
+    NodeView,
+    PollFailure,
+    Views,
+    responding_servers,
+)
 from valkey_bootstrap.runtimes.port_probes import resolve
 from valkey_bootstrap.text import listing
 
@@ -233,8 +240,8 @@ def _members(
         bus_port = 0
         if isinstance(view, NodeView):
             zone = zone or view.zone
-            if view.cluster_mode:
-                bus_port = view.myself.bus_port
+        if isinstance(view, ClusterView):
+            bus_port = view.myself.bus_port
         addresses = external_addresses(target.address, ips.get(name, ""), bus_port)
         members.append((addresses, replace(target.failure_domain, zone=zone)))
     return members

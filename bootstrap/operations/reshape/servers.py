@@ -34,7 +34,7 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clien
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import ClusterView, NodeView, Views, cluster_views, responding_servers
 from valkey_bootstrap.reconcile.tuning import ConfigOverride, external_override, live_change_settings, read_journals
 
 if TYPE_CHECKING:
@@ -210,13 +210,13 @@ def _servers_to_add(deployment: Deployment, request: Request) -> dict[str, Serve
     return {str(target.address): target for target in request.servers}
 
 
-async def _poll_with_targets(deployment: Deployment, targets: Mapping[str, ServerAddress]) -> dict[str, NodeView]:
+async def _poll_with_targets(deployment: Deployment, targets: Mapping[str, ServerAddress]) -> dict[str, ClusterView]:
     """Return the views of the responding members and targets. Without targets, no server is queried."""
     addresses: dict[str, Address] = {}
     if targets:
         addresses = {**deployment.addresses, **{name: target.address for name, target in targets.items()}}
     async with open_clients(deployment.access.connect, addresses) as clients:
-        return responding_servers(await clients.poll_with_retries())
+        return cluster_views(await clients.poll_with_retries())
 
 
 def _names_in_cluster(
@@ -237,7 +237,7 @@ def _names_in_cluster(
     return names
 
 
-def _new_server(index: int, target: ServerAddress, ip: str, view: NodeView | None) -> Node:
+def _new_server(index: int, target: ServerAddress, ip: str, view: ClusterView | None) -> Node:
     bus_port = view.myself.bus_port if view else None
     addresses = external_addresses(target.address, ip, bus_port)
     # The host of a discovered node is its IP address, too, so nodes of the same machine are recognised.

@@ -201,7 +201,6 @@ def parse_poll(replies: Sequence[Reply]) -> View:
             id="",
             flavor=flavor_of(info),
             version=version_of(info),
-            cluster_mode=False,
             link=info.get("master_link_status", ""),
             attached=tuple(attached_ports(info)),
             keys=_readable_key_counts(info),

@@ -24,7 +24,14 @@ from valkey_bootstrap.reconcile.rules.convergence import (
 )
 from valkey_bootstrap.reconcile.rules.serving import cluster_unserved_reason, slots_in_transit
 from valkey_bootstrap.reconcile.rules.topology import is_peer_at
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import (
+    ClusterView,
+    Peer,
+    View,
+    Views,
+    cluster_views,
+    responding_servers,
+)
 from valkey_bootstrap.text import short_id
 
 
@@ -55,7 +62,7 @@ class ClusterHealthChecker:
         return cluster_unserved_reason(views, refusals, before)
 
     def roles(self, views: Views) -> Mapping[str, RoleInfo]:
-        responding = responding_servers(views)
+        responding = cluster_views(views)
         peers = {name: view.myself for name, view in responding.items()}
         names_by_id = {view.id: name for name, view in responding.items()}
         for node in self.nodes:
@@ -80,7 +87,7 @@ def _role_info(peer: Peer, names_by_id: Mapping[str, str]) -> RoleInfo:
     return RoleInfo(peer.id, peer.role, peer.slots, primary)
 
 
-def _find_peer_entry(node: Node, nodes: dict[str, NodeView]) -> Peer | None:
+def _find_peer_entry(node: Node, nodes: dict[str, ClusterView]) -> Peer | None:
     """Return what another node reports about an unresponsive node."""
     peers = (peer for view in nodes.values() for peer in view.peers.values())
     return next((peer for peer in peers if is_peer_at(peer, node.addresses)), None)

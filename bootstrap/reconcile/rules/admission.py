@@ -15,11 +15,13 @@ from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.shards import find_shard_mismatches
 from valkey_bootstrap.reconcile.rules.views import (
     HIDDEN,
+    ClusterView,
     NodeView,
     Peer,
     PollFailure,
     PollFailureCode,
     Views,
+    cluster_views,
     responding_servers,
 )
 from valkey_bootstrap.text import listing, plural
@@ -119,7 +121,7 @@ def check_announced_ports(servers: Sequence[PlannedNode], views: Views) -> Itera
     Other nodes and clients connect to the announced port. `is_misrouted` checks whether it is forwarded to the server.
     A single-node cluster is exempt.
     """
-    nodes = responding_servers(views)
+    nodes = cluster_views(views)
     if len(views) <= 1:
         return
     for server in servers:
@@ -132,19 +134,17 @@ def check_announced_ports(servers: Sequence[PlannedNode], views: Views) -> Itera
             )
 
 
-def announced_endpoints(server: PlannedNode, view: NodeView) -> set[Address]:
+def announced_endpoints(server: PlannedNode, view: ClusterView) -> set[Address]:
     """Return the addresses that other nodes and clients will use to reach a server."""
     own = view.myself
     hosts = {own.address.host or server.addresses.meet.host, own.hostname} - {""}
     return {Address(host, own.address.port) for host in hosts}
 
 
-def is_misrouted(server: PlannedNode, view: NodeView, probes: Views) -> bool:
+def is_misrouted(server: PlannedNode, view: ClusterView, probes: Views) -> bool:
     """Return whether a server's announced port fails to reach it. `probes` are polls of its `announced_endpoints`."""
     addresses = announced_endpoints(server, view)
-    ids = {
-        probe.id for probe in responding_servers({str(address): probes[str(address)] for address in addresses}).values()
-    }
+    ids = {probe.id for probe in cluster_views({str(address): probes[str(address)] for address in addresses}).values()}
 
     # Case 1: a server responds. It has to be this one.
     if ids:

@@ -19,7 +19,7 @@ from valkey_bootstrap.reconcile.rules.convergence import (
     check_converged,
     check_coverage,
 )
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import ClusterView, Views, cluster_views
 
 MIGRATION_ISSUES: tuple[HealthIssueKind, ...] = ("belief", "coverage", "open")
 """The issues that appear while slots migrate between primaries. They are only a problem if they persist."""
@@ -47,15 +47,15 @@ def evaluate_cluster_health(
         if issue.kind != "hidden" and not (issue.kind == "replication" and issue.node in new_replicas)
     ]
     if before:
-        nodes = responding_servers(views)
-        earlier = responding_servers(before)
+        nodes = cluster_views(views)
+        earlier = cluster_views(before)
         issues = [issue for issue in issues if issue.kind != "coverage" and _is_persistent(issue, nodes, earlier)]
         issues += check_coverage(nodes, earlier)
     issues += (HealthIssue(name, "refusal", f"rejects writes: {reason}") for name, reason in (refusals or {}).items())
     return HealthReport(report.layout, tuple(issues))
 
 
-def _is_persistent(issue: HealthIssue, nodes: Mapping[str, NodeView], before: Mapping[str, NodeView]) -> bool:
+def _is_persistent(issue: HealthIssue, nodes: Mapping[str, ClusterView], before: Mapping[str, ClusterView]) -> bool:
     """Return whether an issue counts: one that slot migration can cause must also appear in the earlier poll."""
     if issue.kind not in MIGRATION_ISSUES:
         return True
@@ -66,7 +66,7 @@ def _is_persistent(issue: HealthIssue, nodes: Mapping[str, NodeView], before: Ma
     return not _disagreements(issue, nodes).isdisjoint(_disagreements(issue, before))
 
 
-def _disagreements(issue: HealthIssue, nodes: Mapping[str, NodeView]) -> frozenset[int | str]:
+def _disagreements(issue: HealthIssue, nodes: Mapping[str, ClusterView]) -> frozenset[int | str]:
     """Return the slots on which the two nodes of an issue disagree, and "role" if they disagree on the role."""
     own = nodes[issue.about].myself
     peer = nodes[issue.node].peers.get(own.id)
@@ -80,7 +80,7 @@ def _disagreements(issue: HealthIssue, nodes: Mapping[str, NodeView]) -> frozens
 
 def syncing_cluster_replicas(views: Views) -> dict[str, str]:
     """Return the replicas that are connected to their primary but still syncing: replica -> primary."""
-    nodes = responding_servers(views)
+    nodes = cluster_views(views)
     names = {view.id: name for name, view in nodes.items()}
     # A primary lists its replicas by address, which NAT may rewrite, and ports alone are not unique. Subtract the ports
     # of the replicas that are already in sync.

@@ -21,11 +21,12 @@ from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import (
     HIDDEN,
     UNKNOWN_HOST,
+    ClusterView,
     NodeView,
     Peer,
     PollFailure,
     Views,
-    responding_servers,
+    cluster_views,
 )
 from valkey_bootstrap.text import listing, plural
 
@@ -96,7 +97,7 @@ def check_converged(views: Views, announced: Mapping[str, Address] | None = None
 
     `announced` maps each node to the address that clients should be redirected to, if known.
     """
-    nodes = responding_servers(views)
+    nodes = cluster_views(views)
     issues = [*_check_responding(views), *_check_unique_ids(nodes)]
     names = {view.id: name for name, view in nodes.items()}
     # CLUSTER SLOTS lists the primaries that own slots, and their replicas.
@@ -286,7 +287,7 @@ def _check_membership(name: str, view: NodeView, names: Mapping[str, str], *, co
 
 
 def _check_peer_roles(
-    name: str, view: NodeView, names: Mapping[str, str], nodes: Mapping[str, NodeView], verified: set[int]
+    name: str, view: ClusterView, names: Mapping[str, str], nodes: Mapping[str, ClusterView], verified: set[int]
 ) -> Iterator[HealthIssue]:
     for peer in view.peers.values():
         if id(peer) in verified:

@@ -58,7 +58,7 @@ from valkey_bootstrap.reconcile.rules.topology import (
     unclaimed_slots,
     unowned_slots,
 )
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, cluster_views, responding_servers
 
 MAX_MESH_NODES = 48
 """Up to this many nodes, every node meets every other one, so that none has to learn of another node from gossip.
@@ -101,7 +101,7 @@ class NextSteps:
 
 def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one for each case
     """Return what to do next, from what members and leaving nodes reported. The first case that applies decides."""
-    responding = responding_servers(views)
+    responding = cluster_views(views)
     nodes = without_placeholder(responding)
     members = {node.name: nodes[node.name] for node in goal.members if node.name in nodes}
 
@@ -225,7 +225,7 @@ def early_replicate_steps(goal: Goal, views: Views) -> tuple[Replicate, ...]:
 
     A replica can be attached as soon as it knows its primary, while other handshakes are still in progress.
     """
-    nodes = responding_servers(views)
+    nodes = cluster_views(views)
     peers = {view.id: view.myself for view in nodes.values()}
     met = {name: replace(view, peers={**peers, **view.peers}) for name, view in nodes.items()}
     return tuple(step for step in next_steps(goal, {**views, **met}).steps if isinstance(step, Replicate))

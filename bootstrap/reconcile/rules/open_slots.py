@@ -26,7 +26,13 @@ from typing import Literal
 from valkey_bootstrap.planning.server_versions import can_transfer_keys
 from valkey_bootstrap.planning.slots import SLOTS, expand
 from valkey_bootstrap.reconcile.rules.topology import unowned_slots
-from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import (
+    ClusterView,
+    PollFailure,
+    Views,
+    cluster_views,
+    responding_servers,
+)
 from valkey_bootstrap.text import listing
 
 _OPEN_SLOT = re.compile(r"\[(?P<slot>[0-9]{1,5})-(?P<arrow>[<>])-(?P<other>[0-9a-f]{40})\]")
@@ -230,7 +236,7 @@ class _SlotOwnership:
     """Finds the owner of a slot and the primary that has a node's data, from what the nodes report about themselves."""
 
     def __init__(self, views: Views) -> None:
-        self.nodes = responding_servers(views)
+        self.nodes = cluster_views(views)
         self._names = {view.id: name for name, view in self.nodes.items()}
         self.unresponsive = tuple(name for name, view in views.items() if isinstance(view, PollFailure))
         self.unowned = expand(unowned_slots(self.nodes))
@@ -256,7 +262,7 @@ class _SlotOwnership:
         while node_id in self._names and node_id not in seen_ids:
             seen_ids.add(node_id)
             name = self._names[node_id]
-            view: NodeView = self.nodes[name]
+            view: ClusterView = self.nodes[name]
             if view.role == "primary":
                 return name
             node_id = view.primary or ""

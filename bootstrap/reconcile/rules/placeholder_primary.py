@@ -32,7 +32,13 @@ from valkey_bootstrap.reconcile.rules.commands import (
     Transaction,
 )
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS, AclRules
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import (
+    HIDDEN,
+    ClusterView,
+    NodeView,
+    Views,
+    responding_servers,
+)
 
 PLACEHOLDER = "0" * 40
 """The placeholder's node id."""
@@ -95,12 +101,12 @@ def is_unformed(views: Views) -> bool:
     return bool(started) or (len(views) > 1 and 0 < len(nodes) == len(alone))
 
 
-def without_placeholder(nodes: Mapping[str, NodeView]) -> dict[str, NodeView]:
+def without_placeholder(nodes: Mapping[str, ClusterView]) -> dict[str, ClusterView]:
     """Return the views with each placeholder replica shown as it will be after a reset."""
     return {name: _after_reset(view) if is_placeholder_replica(view) else view for name, view in nodes.items()}
 
 
-def _after_reset(view: NodeView) -> NodeView:
+def _after_reset(view: ClusterView) -> ClusterView:
     myself = replace(view.myself, flags=frozenset({"myself", "master"}), primary=None, epoch=0)
     return replace(view, peers={view.id: myself}, epoch=0, offset=0, link="", listed={})
 

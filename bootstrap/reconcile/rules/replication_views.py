@@ -54,10 +54,6 @@ class ServerView(NodeView):
     def slots(self) -> tuple[SlotRange, ...]:
         return ALL_SLOTS if self.follows is None else ()
 
-    @property
-    def open_slots(self) -> tuple[str, ...]:
-        return ()
-
 
 @dataclass(frozen=True, slots=True)
 class MonitoredInstance:
@@ -102,14 +98,6 @@ class SentinelView(NodeView):
         return "sentinel"
 
     @property
-    def primary(self) -> str | None:
-        return None
-
-    @property
-    def slots(self) -> tuple[SlotRange, ...]:
-        return ()
-
-    @property
     def named(self) -> str | None:
         """The server that it reports as the primary."""
         return self.leader.name if self.leader else None
@@ -134,7 +122,6 @@ def make_server_view(name: str, info: Mapping[str, str], libraries: object, iden
         id=name,
         flavor=flavor_of(info),
         version=version_of(info),
-        cluster_mode=False,
         state="ok",
         offset=int(info.get("master_repl_offset", 0)),
         repl_id=info.get("master_replid", ""),
@@ -168,7 +155,6 @@ def make_sentinel_view(
         id=name,
         flavor=flavor_of(info),
         version=version_of(info),
-        cluster_mode=False,
         run_id=info.get("run_id", ""),
         tilt=info.get("sentinel_tilt") == "1",
         monitored=_int_field(info, "sentinel_masters"),

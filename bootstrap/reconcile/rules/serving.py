@@ -10,8 +10,8 @@ from valkey_bootstrap.reconcile.rules.views import (
     UNKNOWN_HOST,
     NodeView,
     Views,
+    cluster_views,
     nodes_without_hostname,
-    responding_servers,
 )
 
 
@@ -23,14 +23,14 @@ def cluster_unserved_reason(views: Views, refused: Mapping[str, str], before: Vi
     if refused:
         name, reason = next(iter(refused.items()))
         return f"{name} rejects writes: {reason}"
-    responding = responding_servers(views)
+    responding = cluster_views(views)
     nodes = [view for view in responding.values() if view.role == "primary" and view.state == "ok"]
     # A node whose address has changed reports ok for a while, and redirects clients to the others' old addresses.
     # The owner of all slots redirects no client.
     serving = [view.myself for view in nodes if view.links or view.alone or view.slots == ALL_SLOTS]
     unserved_slots = expand(gaps([pair for node in serving for pair in node.slots]))
     if unserved_slots and before:
-        unserved_slots -= slots_in_transit(responding) - uncovered_slots(responding_servers(before))
+        unserved_slots -= slots_in_transit(responding) - uncovered_slots(cluster_views(before))
     if unserved_slots:
         return f"no primary accepts writes for {slots_text(unserved_slots)}"
     unreachable = [name for name in nodes_without_hostname(responding) if responding[name].slots]

@@ -11,7 +11,13 @@ from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.slots import SlotRange, common, expand, gaps, union
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, View, Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import (
+    NodeView,
+    Peer,
+    View,
+    Views,
+    responding_servers,
+)
 
 
 class LostNode(NamedTuple):
@@ -190,11 +196,11 @@ def member_views(leaving: Sequence[PlannedNode], views: Views) -> Views:
         if name not in nodes or name not in known:
             return True
         # Case 2: its primary does not respond.
-        own = nodes[name].myself
+        own = nodes[name]
         if own.primary is not None and own.primary not in responding_ids:
             return True
         # Case 3: it has no slots, and a staying node has forgotten it. A command may have been killed then.
-        return not own.slots and any(nodes[name].id not in view.peers for view in staying)
+        return not own.slots and any(own.id not in view.peers for view in staying)
 
     return exclude_nodes([node for node in leaving if is_out(node.name)], views)
 

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import Literal
+from typing import ClassVar, Literal
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Role
@@ -59,12 +59,13 @@ HIDDEN = "hidden"
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """Everything that one node reported in one round trip."""
+    """Everything that one node reported in one round trip. A node in the expected mode gets a subclass."""
+
+    cluster_mode: ClassVar[bool] = False
 
     id: str  # "" if it is not in cluster mode
     flavor: Literal["valkey", "redis"]
     version: Version
-    cluster_mode: bool = True
     state: str = "fail"  # ``cluster_state``, or `HIDDEN`
     epoch: int = 0  # the config epoch, for a replica that of its primary; 0 if it has none yet
     peers: Mapping[str, Peer] = field(default_factory=dict)  # by id, including the node itself
@@ -88,11 +89,6 @@ class NodeView:
         return f"{self.flavor} {'.'.join(map(str, self.version))}"
 
     @property
-    def myself(self) -> Peer:
-        """The node's own line of CLUSTER NODES."""
-        return self.peers[self.id]
-
-    @property
     def is_member(self) -> bool:
         """Whether the node runs in the mode that the poll expected."""
         return self.cluster_mode
@@ -104,22 +100,22 @@ class NodeView:
 
     @property
     def role(self) -> Role:
-        return self.myself.role
+        return "replica" if self.link else "primary"
 
     @property
     def primary(self) -> str | None:
         """The `id` of the node that it replicates, None if it replicates none."""
-        return self.myself.primary
+        return None
 
     @property
     def slots(self) -> tuple[SlotRange, ...]:
         """The slots whose keys clients write to this node."""
-        return self.myself.slots
+        return ()
 
     @property
     def open_slots(self) -> tuple[str, ...]:
         """The slots that move to or from this node; see `Peer`."""
-        return self.myself.open_slots
+        return ()
 
     @property
     def key_count(self) -> int:
@@ -139,7 +135,35 @@ class NodeView:
     @property
     def blank(self) -> bool:
         """Whether the node is `alone`, and a primary without slots."""
-        return self.alone and not self.myself.slots and self.myself.role == "primary"
+        return self.alone and not self.slots and self.role == "primary"
+
+
+class ClusterView(NodeView):
+    """What a server in cluster mode reported."""
+
+    __slots__ = ()
+    cluster_mode = True
+
+    @property
+    def myself(self) -> Peer:
+        """The node's own line of CLUSTER NODES."""
+        return self.peers[self.id]
+
+    @property
+    def role(self) -> Role:
+        return self.myself.role
+
+    @property
+    def primary(self) -> str | None:
+        return self.myself.primary
+
+    @property
+    def slots(self) -> tuple[SlotRange, ...]:
+        return self.myself.slots
+
+    @property
+    def open_slots(self) -> tuple[str, ...]:
+        return self.myself.open_slots
 
 
 PollFailureCode = Literal[
@@ -195,6 +219,11 @@ Views = Mapping[str, View]
 def responding_servers(views: Views) -> dict[str, NodeView]:
     """Return the servers that responded and run in the expected mode, excluding Sentinels."""
     return {name: view for name, view in views.items() if isinstance(view, NodeView) and view.has_keys}
+
+
+def cluster_views(views: Views) -> dict[str, ClusterView]:
+    """Return the `responding_servers` of a cluster, with the type that has `myself`."""
+    return {name: view for name, view in views.items() if isinstance(view, ClusterView)}
 
 
 def responding_nodes(views: Views) -> dict[str, NodeView]:
@@ -318,7 +347,7 @@ def as_map(reply: object) -> Mapping[str, object]:
     return {}
 
 
-def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, libraries: object) -> NodeView:
+def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, libraries: object) -> ClusterView:
     """Build a view from the fields of INFO and CLUSTER INFO, and the replies to the other commands of a poll."""
     peers = parse_nodes(nodes)
     own = [peer.id for peer in peers.values() if "myself" in peer.flags]
@@ -333,7 +362,7 @@ def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, li
     else:
         offset = info.get("master_repl_offset")
         link = ""
-    return NodeView(
+    return ClusterView(
         id=own_id,
         flavor=flavor_of(info),
         version=version_of(info),

@@ -105,7 +105,7 @@ def test_an_unresponsive_node_is_reported_once() -> None:
 
 
 def test_a_server_outside_of_cluster_mode() -> None:
-    views = healthy() | {"valkey3": NodeView("", "valkey", (9, 1, 0), cluster_mode=False)}
+    views = healthy() | {"valkey3": NodeView("", "valkey", (9, 1, 0))}
     assert causes(Evidence(views)) == [("valkey3", "no-cluster-mode")]
     # Another server has taken the port of a stopped one.
     assert causes(Evidence(views, servers={"valkey3": Server("stopped")})) == [("valkey3", "server-port-taken")]

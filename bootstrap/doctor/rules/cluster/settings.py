@@ -11,13 +11,17 @@ from valkey_bootstrap.doctor.repair_actions import CompleteFormation, Configure
 from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.reconcile.rules.ping_interval import confirmed_leftovers
-from valkey_bootstrap.reconcile.rules.views import nodes_without_hostname, responding_servers
+from valkey_bootstrap.reconcile.rules.views import (
+    cluster_views,
+    nodes_without_hostname,
+    responding_servers,
+)
 from valkey_bootstrap.text import listing, short_id
 
 
 def check_hostnames(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes whose hostname is unknown although clients are redirected by hostname."""
-    nodes = responding_servers(evidence.views)
+    nodes = cluster_views(evidence.views)
     for name in nodes_without_hostname(nodes):
         if nodes[name].myself.hostname:
             message = "not all nodes have learned its hostname: clients get `?`"

@@ -93,7 +93,7 @@ def _slots_of_shard(old: Peer, nodes: Mapping[str, NodeView]) -> Sequence[SlotRa
     """Return the slots in which a dead node may have had keys. A replaced node has no slots and no primary."""
     if old.slots:
         return old.slots
-    owners = [view.myself for view in nodes.values() if not view.alone and old.primary in (None, view.id)]
+    owners = [view for view in nodes.values() if not view.alone and old.primary in (None, view.id)]
     return union(pair for owner in owners for pair in owner.slots)
 
 

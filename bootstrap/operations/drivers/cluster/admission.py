@@ -18,7 +18,7 @@ from valkey_bootstrap.reconcile.rules.admission import (
     check_can_form,
     is_misrouted,
 )
-from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import Views, cluster_views
 
 
 async def require_admissible_servers(ctx: OperationContext[D], views: Views, *, by_shards: bool) -> None:
@@ -37,7 +37,7 @@ async def confirm_rejections(
     suspects = {rejection.node for rejection in rejections if rejection.kind == "port"}
     if not suspects:
         return tuple(rejections)
-    nodes = responding_servers(views)
+    nodes = cluster_views(views)
     announced = {node: announced_endpoints(node, nodes[node.name]) for node in servers if node.name in suspects}
     async with open_clients(
         connect, {str(address): address for addresses in announced.values() for address in addresses}

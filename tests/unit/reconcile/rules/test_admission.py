@@ -70,7 +70,7 @@ def refuse_auth(views: Views) -> None:
 
 
 def leave_cluster_mode(views: Views) -> None:
-    change(views, "valkey1", cluster_mode=False)
+    views["valkey1"] = NodeView("", "valkey", (9, 1, 0))
 
 
 def use_old_version(views: Views) -> None:

@@ -72,7 +72,7 @@ def make_unresponsive(views: Views) -> None:
 
 
 def leave_cluster_mode(views: Views) -> None:
-    change(views, "valkey3", cluster_mode=False)
+    views["valkey3"] = NodeView("", "valkey", (9, 1, 0))
 
 
 def duplicate_node(views: Views) -> None:

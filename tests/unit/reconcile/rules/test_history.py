@@ -2,14 +2,14 @@
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.rules.history import History
-from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure
+from valkey_bootstrap.reconcile.rules.views import ClusterView, Peer, PollFailure
 
 ALL = ((0, 16383),)
 
 
 def node(*slots, replica=False, run="first"):
     flags = frozenset({"slave" if replica else "master"})
-    return NodeView(
+    return ClusterView(
         "id", "valkey", (9, 1, 0), run_id=run, peers={"id": Peer("id", Address("", 1), 2, flags, None, True, 1, slots)}
     )
 
@@ -17,7 +17,7 @@ def node(*slots, replica=False, run="first"):
 def incidents(*polls):
     history = History()
     for second, views in enumerate(polls):
-        served = any(isinstance(view, NodeView) and view.myself.slots for view in views.values())
+        served = any(isinstance(view, ClusterView) and view.myself.slots for view in views.values())
         history.add(second, views, serving=served)
     return [incident.text for incident in history.incidents]
 

@@ -176,9 +176,7 @@ def test_names_are_met_by_the_address_that_they_resolved_to() -> None:
     assert command_strings(pending_steps(simulation, plan)) == ["localhost:7000 CLUSTER MEET 127.0.0.1 7001"]
 
 
-@pytest.mark.parametrize(
-    "view", [PollFailure("cannot be reached"), NodeView("", "valkey", (9, 1, 0), cluster_mode=False)]
-)
+@pytest.mark.parametrize("view", [PollFailure("cannot be reached"), NodeView("", "valkey", (9, 1, 0))])
 def test_nothing_is_done_while_a_node_cannot_be_evaluated(view: PollFailure | NodeView) -> None:
     views = dict(Simulation.of(PLAN.nodes).views())
     views["valkey3"] = view
