@@ -12,7 +12,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack, cast, overload
 
 from valkey_bootstrap._compat import accepts_legacy_login, accepts_legacy_of
 from valkey_bootstrap.concurrency import run_shielded
@@ -43,7 +43,7 @@ from valkey_bootstrap.reconcile.connections.urls import (
     url_to_address,
     with_url_credentials,
 )
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, require_managed, resolve_node
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, resolve_node
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import with_listed_nodes
 
@@ -309,15 +309,8 @@ class Cluster(Handle):
     The handle does not cache node roles, since every failover changes them. Call `status` to get the current roles.
     """
 
-    _shared = False
-    _resets_to_record = False
-    """Whether `reset` loads the sources listed in the cluster's record, as the CLI does. Set by the pytest plugin."""
-
     _has_taken_ports = False
     """Whether `attach` found another process using the port of a stopped or external node."""
-
-    _disruption_callbacks: ClassVar[list[Callable[[Deployment], None]]] = []
-    """Callbacks that run before a fault, stop, restart or failover. The pytest plugin registers one."""
 
     _was_disrupted = False
 
@@ -347,8 +340,6 @@ class Cluster(Handle):
 
     def _before_disruption(self) -> None:
         self._was_disrupted = True
-        for notify in self._disruption_callbacks:
-            notify(self._deployment)
 
     def _check_port_conflicts(self, client_options: Mapping[str, Any]) -> None:
         """Raise `PortTaken` if a port conflict that `attach` detected persists. Blocks only if there was one."""
@@ -683,19 +674,12 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
         plan = self._initial_result.plan if self._initial_result else None
-        sources = self._seed_sources(from_login) if from_ is None else make_sources(from_, from_login)
+        sources = self._sources if from_ is None else make_sources(from_, from_login)
         reporter = Reporter(self.name, observer)
         self._deployment = await reset(
             self._deployment, plan, reporter, timeout=timeout, sources=sources, allow_eviction=allow_eviction
         )
         self.created = self._initial_result
-
-    def _seed_sources(self, login: Credentials | str | None) -> Sources | None:
-        if self._resets_to_record and not (self._sources and self._sources.was_loaded):
-            from valkey_bootstrap.operations.lifecycle.seed_data import recorded_sources
-
-            self._sources = make_sources(recorded_sources(require_managed(self._deployment).record), login)
-        return self._sources
 
     async def stop(self, *nodes: str | int, observer: Observer | None = None) -> tuple[str, ...]:
         """Stop the servers of a managed cluster. Their data is kept, and `start` brings them back.
@@ -1026,9 +1010,6 @@ class Cluster(Handle):
     ) -> Fault:
         from valkey_bootstrap.operations.maintain.faults import FaultRequest, inject_fault
 
-        if self._shared:
-            hint = "omit --valkey-shared, or get a cluster from `valkey_cluster_factory`"
-            raise UsageError("this cluster is shared with other workers", code="fault-impossible", hint=hint)
         self._before_disruption()
         request = FaultRequest(kind, nodes, key, wait, timeout, promote)
         return await inject_fault(self._deployment, request, Reporter(self.name, observer))

@@ -258,7 +258,8 @@ class ReplicationGroup(Cluster):
 
 def wrap_handle(handle: api.Cluster) -> Cluster:
     """Return the blocking counterpart of an asynchronous handle."""
-    return ReplicationGroup(handle) if isinstance(handle, api.ReplicationGroup) else Cluster(handle)
+    mode_info = handle._deployment.discovery  # noqa: SLF001 - the wrapped handle
+    return Cluster(handle) if mode_info.cluster_mode else ReplicationGroup(handle)
 
 
 # A `ParamSpec` cannot carry overloads, so these protocols repeat them.

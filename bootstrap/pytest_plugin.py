@@ -39,8 +39,9 @@ if TYPE_CHECKING:
     from valkey_bootstrap.config.config_file import ConfigFile
     from valkey_bootstrap.planning.modes import Mode, ReplicationMode
     from valkey_bootstrap.planning.plan import Plan
-    from valkey_bootstrap.planning.spec import CommonSpecFields, RuntimeKind
+    from valkey_bootstrap.planning.spec import CommonSpecFields, RuntimeKind, StateRoot
     from valkey_bootstrap.reconcile.deployment import Deployment
+    from valkey_bootstrap.runtimes.base import Runtime
 
     class _FactoryArguments(CommonSpecFields, total=False):
         primaries: int
@@ -238,6 +239,7 @@ class Pool:
     """The cluster created by `valkey-bootstrap run`, once a test has requested it."""
     fixture_values: Mapping[str, object] = field(default_factory=dict)
     """The values of `valkey_cluster` and the fixtures that configure it, recorded when that cluster was created."""
+    deployments: dict[str, Deployment] = field(default_factory=dict)  # of the `clusters`, by name
     orphans_deleted: bool = False
 
     @property
@@ -267,14 +269,13 @@ class Pool:
         with self.run.lock("turn"):
             plan_file = self.run.directory / f"{suffix}.plan"
             try:
-                self.shared = self._create(spec, login, data, suffix)
+                self.shared = self._create(spec, login, data, suffix, shared=True)
             except BootstrapError:
                 if not plan_file.exists():
                     raise
                 # A worker crashed during a test that changed the nodes.
                 self._reset(spec, suffix, pickle.loads(plan_file.read_bytes()))  # noqa: S301 - only this user writes there
-                self.shared = self._create(spec, login, data, suffix)
-            self.shared._async_cluster._shared = True  # noqa: SLF001 - disables fault injection
+                self.shared = self._create(spec, login, data, suffix, shared=True)
             plan_file.write_bytes(pickle.dumps(self.shared.plan))
         return self.shared
 
@@ -284,16 +285,23 @@ class Pool:
         from valkey_bootstrap.events import Reporter
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
-        cluster = blocking.attach(_cluster_name(suffix), runtime=spec.runtime, state_root=spec.state_root)
-        deployment = cluster._deployment  # noqa: SLF001 - the handle has no plan
-        reporter = Reporter(cluster.name, None)
+        deployment = _find_deployment(_cluster_name(suffix), spec.runtime, spec.state_root)
+        reporter = Reporter(deployment.name, None)
         blocking.run(lambda: reset(deployment, plan, reporter, timeout=_get_timeout(self.config)))
 
     def _create(
-        self, spec: ClusterSpec, login: Login, data: Data, suffix: str, certificates: Certificates | None = None
+        self,
+        spec: ClusterSpec,
+        login: Login,
+        data: Data,
+        suffix: str,
+        certificates: Certificates | None = None,
+        *,
+        shared: bool = False,
     ) -> Cluster:
         from valkey_bootstrap import RuntimeUnavailable, api, blocking
         from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
+        from valkey_bootstrap.pytest_handles import FixtureHandle, SharedHandle
 
         spec = replace(spec, name=_cluster_name(suffix))
         options = CreateOptions(
@@ -311,7 +319,9 @@ class Pool:
             if _get_option(self.config, "skip"):
                 pytest.skip(error.message)
             raise
-        return blocking.wrap_handle(api.make_handle(result.deployment, result))
+        self.deployments[spec.name] = result.deployment
+        handle_class = SharedHandle if shared else FixtureHandle
+        return blocking.wrap_handle(handle_class(result.deployment, result))
 
     def _record(self, spec: ClusterSpec) -> None:
         """Record the cluster of a worker, so that the main process can delete it if the worker does not."""
@@ -364,7 +374,7 @@ class Pool:
         for key, cluster in list(self.owned.items()):
             try:
                 # Unlike `cluster.delete`, this waits for an operation that a failed test left running.
-                blocking.run(partial(delete_temporary, cluster._deployment))  # noqa: SLF001
+                blocking.run(partial(delete_temporary, self.deployments[cluster.name]))
                 # If a test is rerun, its fixtures may be set up again and need a new cluster.
                 del self.owned[key]
                 self._record_file(cluster.name).unlink(missing_ok=True)
@@ -564,15 +574,16 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
     """
     from valkey_bootstrap import UsageError, blocking
     from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
+    from valkey_bootstrap.pytest_handles import RunHandle
 
     run_ref = current_run_cluster()
     if run_ref is None:
         hint = "start the tests with `valkey-bootstrap run -- pytest`; otherwise use the `valkey_cluster` fixture"
         raise UsageError("`valkey_run_cluster` needs a cluster started by `run`", code="no-such-cluster", hint=hint)
-    cluster = blocking.attach(run_ref.name, runtime=run_ref.runtime, state_root=run_ref.state_root)
-    cluster._async_cluster._resets_to_record = True  # noqa: SLF001
-    _get_pool(request.config).run_cluster = cluster
-    return cluster
+    pool = _get_pool(request.config)
+    pool.deployments[run_ref.name] = _find_deployment(run_ref.name, run_ref.runtime, run_ref.state_root)
+    pool.run_cluster = blocking.wrap_handle(RunHandle(pool.deployments[run_ref.name]))
+    return pool.run_cluster
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -608,29 +619,28 @@ def _warn_of_ignored_marker(item: pytest.Item, pool: Pool) -> None:
 
 
 def _warn_of_other_clusters(config: pytest.Config) -> None:
-    """Under `valkey-bootstrap run`, warn if a test disrupts a different cluster: the application would not notice."""
+    """Under `valkey-bootstrap run`, warn if a test disrupts another fixture's cluster, not the application's."""
     if "VALKEY_BOOTSTRAP_RUN" not in os.environ:
         return
-    from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
+    from valkey_bootstrap.pytest_handles import disruption_callbacks
 
     run_ref = current_run_cluster()
     warned: set[tuple[str, str]] = set()
 
-    def warn_if_other_cluster(target: Deployment) -> None:
+    def warn_once(name: str) -> None:
         test, _, _phase = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")
-        if run_ref is None or run_ref.is_same(target) or (test, target.name) in warned:
+        if run_ref is None or (test, name) in warned:
             return
-        warned.add((test, target.name))
+        warned.add((test, name))
         message = (
-            f'this test disrupts the cluster "{target.name}", but VALKEY_URL points to "{run_ref.name}", started by'
+            f'this test disrupts the cluster "{name}", but VALKEY_URL points to "{run_ref.name}", started by'
             " `run`; to target that one, use the `valkey_run_cluster` fixture"
         )
         _warn(config, message, test)
 
-    listeners = Cluster._disruption_callbacks  # noqa: SLF001
-    listeners.append(warn_if_other_cluster)
-    config.add_cleanup(partial(listeners.remove, warn_if_other_cluster))
+    disruption_callbacks.append(warn_once)
+    config.add_cleanup(partial(disruption_callbacks.remove, warn_once))
 
 
 # Fixture helpers.
@@ -639,6 +649,15 @@ def _warn_of_other_clusters(config: pytest.Config) -> None:
 def _cluster_name(suffix: str) -> str:
     # End with a letter, because node names get a hyphen after a trailing digit.
     return f"{PREFIX}{suffix}x"
+
+
+def _find_deployment(name: str, runtime: RuntimeKind, state_root: StateRoot) -> Deployment:
+    from valkey_bootstrap import api, blocking
+    from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
+    from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, open_cluster_or_seeds
+
+    located = blocking.run(lambda: find_cluster_or_seeds(ClusterQuery((name,)), runtime, state_root=state_root))
+    return blocking.run(lambda: open_cluster_or_seeds(located, api.make_access()))
 
 
 def _get_pool(config: pytest.Config) -> Pool:
@@ -754,8 +773,9 @@ def pytest_runtest_makereport(
             report.longrepr = _format_error(error)
     if isinstance(error, PROGRAMMING_ERRORS):
         return report
-    for cluster in _get_pool(item.config).clusters:
-        lines = _tail_logs(cluster, call.start)
+    pool = _get_pool(item.config)
+    for cluster in pool.clusters:
+        lines = _tail_logs(cluster, pool.deployments[cluster.name].runtime, call.start)
         if lines:
             report.sections.append((f"last log lines of {cluster.name}", lines))
     return report
@@ -774,13 +794,12 @@ def _format_error(error: BootstrapError) -> str:
     return text
 
 
-def _tail_logs(cluster: Cluster, since: float) -> str:
+def _tail_logs(cluster: Cluster, runtime: Runtime | None, since: float) -> str:
     """Return the last lines that each server has logged since a point in time."""
     from valkey_bootstrap import BootstrapError
 
     lines = []
     # Containers log in UTC, and local processes in local time.
-    runtime = cluster._deployment.runtime  # noqa: SLF001 - the handle does not expose it
     zone = UTC if runtime is not None and runtime.kind == "docker" else None
     start = datetime.fromtimestamp(since, zone).replace(tzinfo=None)
     for node in cluster.nodes:

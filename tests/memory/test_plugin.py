@@ -38,10 +38,10 @@ def pool(command: InMemoryCli, warned: list[str]) -> Pool:
 def test_a_worker_sets_up_the_shared_cluster_only_in_its_turn(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
     make = Pool._create
 
-    def make_in_turn(*args: Any) -> blocking.Cluster:
+    def make_in_turn(*args: Any, **kwargs: Any) -> blocking.Cluster:
         with pytest.raises(Timeout):
             FileLock(pool.run.directory / "turn.lock", timeout=0).acquire()
-        return make(*args)
+        return make(*args, **kwargs)
 
     monkeypatch.setattr(Pool, "_create", make_in_turn)
     shared = pool.get_shared(ClusterSpec(nodes=3, runtime="process"), Login())

@@ -469,6 +469,7 @@ def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) ->
         "test_it.py",
         """
         import os
+        import pickle
         import pytest
         from redis.cluster import RedisCluster
 
@@ -487,6 +488,10 @@ def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) ->
             with valkey_run_cluster.memory_full(0), pytest.raises(Exception, match="maxmemory"):
                 application.set("key", "value")
 
+        def test_handles_can_go_to_another_process(valkey_run_cluster, valkey_cluster):
+            for cluster in (valkey_run_cluster, valkey_cluster):
+                assert pickle.loads(pickle.dumps(cluster)).url == cluster.url
+
         def test_the_wrong_cluster(valkey_cluster):
             with valkey_cluster.memory_full(0):
                 assert application.set("key", "value")
@@ -496,7 +501,7 @@ def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) ->
     run = suite.command.argv("run", *elsewhere, "--nodes", 1, "--from", tmp_path / "seed.txt", "--")
     argv = [*run, *suite.argv("-W", "error::pytest.PytestWarning")]
     done = subprocess.run(argv, cwd=suite.directory, env=suite.env(), capture_output=True, text=True, check=False)
-    assert "4 passed, 1 warning" in done.stdout, done.stdout + done.stderr
+    assert "5 passed, 1 warning" in done.stdout, done.stdout + done.stderr
     warning = done.stdout.partition("warnings summary")[2]
     assert re.search(r"test_the_wrong_cluster\n.*use the `valkey_run_cluster` fixture", warning)
 
