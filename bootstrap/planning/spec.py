@@ -88,9 +88,7 @@ class _DefaultNodeCount(int):
 
 _DEFAULT_CLUSTER_NODES = _DefaultNodeCount(6)
 
-BOOLEAN_FIELDS = ("publish", "insecure", "ephemeral", "tls", "sentinel_auth", "allow_eviction")
 CONTAINER_FIELDS = ("image", "announce", "announce_host", "audience", "publish", "expose", "ephemeral", "memory")
-LIST_FIELDS = ("extra_replica_of", "zones", "modules")
 
 SENTINEL_FIELDS = ("sentinels", "quorum", "sentinel_port", "primary_name", "sentinel_settings", "sentinel_auth")
 """The fields of a specification that apply only in ``sentinel`` mode."""
@@ -322,6 +320,14 @@ def _default_node_count(mode: str, replicas: object) -> _DefaultNodeCount:
         return _DefaultNodeCount(replicas + 1)
     return _DefaultNodeCount(DEFAULT_REPLICAS[mode] + 1)
 
+
+def fields_of_type(prefix: str) -> tuple[str, ...]:
+    """Return the names of the `ClusterSpec` fields whose annotation begins with `prefix`."""
+    return tuple(spec_field.name for spec_field in fields(ClusterSpec) if str(spec_field.type).startswith(prefix))
+
+
+BOOLEAN_FIELDS = fields_of_type("bool")
+LIST_FIELDS = fields_of_type("Sequence")
 
 _IRREGULAR_FLAGS = {
     "publish": "--no-publish",

@@ -10,7 +10,14 @@ from typing import Any, get_args
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.field_values import format_settings, is_between
 from valkey_bootstrap.planning.modes import ReplicationMode
-from valkey_bootstrap.planning.spec import BOOLEAN_FIELDS, LIST_FIELDS, MAX_NODES, SPEC_FLAGS, ClusterSpec
+from valkey_bootstrap.planning.spec import (
+    BOOLEAN_FIELDS,
+    LIST_FIELDS,
+    MAX_NODES,
+    SPEC_FLAGS,
+    ClusterSpec,
+    fields_of_type,
+)
 
 INPUT_FIELDS = frozenset({*SPEC_FLAGS, "primaries"})
 """The names that `parse_spec` accepts."""
@@ -65,16 +72,7 @@ def expand_primaries(raw: Mapping[str, object]) -> dict[str, Any]:
     return values
 
 
-_NUMBER_FIELDS = (
-    "primaries",
-    "nodes",
-    "replicas",
-    "min_primaries",
-    "base_port",
-    "sentinels",
-    "quorum",
-    "sentinel_port",
-)
+_NUMBER_FIELDS = ("primaries", *fields_of_type("int"))
 
 
 def _parse_field(name: str, value: object) -> Any:

@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.server_config import default_settings
 from valkey_bootstrap.planning.settings import merge_settings, normalize_settings
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
-from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts, split_modules
+from valkey_bootstrap.planning.spec import LIST_FIELDS, ClusterSpec, replica_counts, split_modules
 from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.base import Record
@@ -89,10 +89,7 @@ def identity_fields(spec: ClusterSpec) -> dict[str, Any]:
     fields = asdict(spec)
     for name in ("runtime", "pull", "state_root", "min_primaries", "insecure", "allow_eviction"):
         del fields[name]
-    fields["zones"] = list(spec.zones)
-    fields["modules"] = list(spec.modules)
-    fields["extra_replica_of"] = [str(ref) for ref in spec.extra_replica_of]
-    return fields
+    return fields | {name: [str(item) for item in fields[name]] for name in LIST_FIELDS if name in fields}
 
 
 def _recorded_spec(spec: ClusterSpec) -> dict[str, Any]:
