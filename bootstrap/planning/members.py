@@ -16,22 +16,13 @@ from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.placement import Placement
 from valkey_bootstrap.planning.plan import PlannedNode
-from valkey_bootstrap.planning.spec import ClusterSpec, node_name
+from valkey_bootstrap.planning.spec import node_name
 from valkey_bootstrap.text import listing
 
 
 def new_node(cluster: str, index: int, port: int, domain: FailureDomain) -> PlannedNode:
     """Return a node without a role. `build_plan` replaces its addresses."""
     return PlannedNode(node_name(cluster, index), index, domain.host, domain.zone, local_addresses(port))
-
-
-def with_node_counts(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> ClusterSpec:
-    """Return the specification with its node and replica counts updated to match `nodes`.
-
-    If the primaries have different numbers of replicas, the lowest is used. The specified number is never increased.
-    """
-    fewest = fewest_replicas({node.name: node.primary for node in nodes})
-    return replace(spec, nodes=len(nodes), replicas=min(spec.replicas_each, fewest), extra_replica_of=())
 
 
 def fewest_replicas(primary_of: Mapping[str, str | None]) -> int:

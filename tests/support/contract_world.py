@@ -10,12 +10,11 @@ from typing import Any
 
 import anyio
 
-from tests.support.planned_nodes import member
+from tests.support.planned_nodes import member, with_node_counts
 from valkey_bootstrap.errors import Taken
 from valkey_bootstrap.operations.lifecycle.create import CreateResult, create
 from valkey_bootstrap.planning.addressing import Address, ports_used
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.members import with_node_counts
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, fill_symbols
 from valkey_bootstrap.planning.ports import next_ports
 from valkey_bootstrap.planning.server_config import CONFIG_FILE, render_config

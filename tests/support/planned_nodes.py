@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from valkey_bootstrap.planning.failure_domains import FailureDomain
-from valkey_bootstrap.planning.members import new_node
+from valkey_bootstrap.planning.members import fewest_replicas, new_node
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.site import Engine, Host, ServerInfo, Site
 from valkey_bootstrap.planning.slots import SlotRange
@@ -35,3 +35,12 @@ def member(
 def identity_of_nodes(nodes: Iterable[PlannedNode]) -> list[tuple[Any, ...]]:
     """Return each node's fields that are the same in all plans of a cluster."""
     return [(n.name, n.index, n.port, n.host, n.zone, n.primary, n.slots, n.addresses.outward) for n in nodes]
+
+
+def with_node_counts(spec: ClusterSpec, nodes: Sequence[PlannedNode]) -> ClusterSpec:
+    """Return the specification with its node and replica counts updated to match `nodes`.
+
+    If the primaries have different numbers of replicas, the lowest is used. The specified number is never increased.
+    """
+    fewest = fewest_replicas({node.name: node.primary for node in nodes})
+    return replace(spec, nodes=len(nodes), replicas=min(spec.replicas_each, fewest), extra_replica_of=())

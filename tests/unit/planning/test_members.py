@@ -10,10 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
-from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, member
+from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, member, with_node_counts
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.members import with_node_counts
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import PortUse, next_ports
 from valkey_bootstrap.planning.site import Site

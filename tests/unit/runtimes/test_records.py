@@ -10,12 +10,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, member
+from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, member, with_node_counts
 from tests.support.stored_clusters import CLUSTERS_DIR, NAME, unpack
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.plan_inputs import require_matching_spec
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.members import with_node_counts
 from valkey_bootstrap.planning.plan import Plan, RetainedChoices
 from valkey_bootstrap.planning.site import Engine, ResolvedAddress, Site
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec

@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.planned_nodes import identity_of_nodes, member
+from tests.support.planned_nodes import identity_of_nodes, member, with_node_counts
 from valkey_bootstrap.planning.build import build_plan
-from valkey_bootstrap.planning.members import with_node_counts
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Engine, Host, ResolvedAddress, ServerInfo, Site
 from valkey_bootstrap.planning.slots import SLOTS
