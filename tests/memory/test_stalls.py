@@ -7,10 +7,10 @@ import anyio
 import pytest
 
 from tests.support.jumping_clock import JumpingLoop
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap import plan
 from valkey_bootstrap.operations.observe import timeout_causes
 from valkey_bootstrap.reconcile.stalls import StallDetector, stall_seconds
-from valkey_bootstrap.testing.simulation import healthy_views
 
 pytestmark = pytest.mark.slow
 

@@ -7,6 +7,7 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
+from tests.support.simulated_formation import settle, simulate_formation
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Host, Site
@@ -14,7 +15,7 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.commands import AddSlots, Forget, Meet, Replicate, SetEpoch, Step
 from valkey_bootstrap.reconcile.rules.convergence import check_converged, describe_replica_drift
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
-from valkey_bootstrap.testing.simulation import Refused, Simulation, settle, simulate_formation
+from valkey_bootstrap.testing.simulation import Refused, Simulation
 
 quick = examples(30)
 

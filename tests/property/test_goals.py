@@ -13,6 +13,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
+from tests.support.simulated_formation import settle as form
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
@@ -41,7 +42,6 @@ from valkey_bootstrap.reconcile.rules.next_steps import (
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes, member_views, unjoined_nodes
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 from valkey_bootstrap.testing.simulation import Refused, Simulation
-from valkey_bootstrap.testing.simulation import settle as form
 
 quick = examples(40)
 ROUNDS = 60

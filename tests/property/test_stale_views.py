@@ -9,6 +9,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
+from tests.support.simulated_formation import settle
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
@@ -18,7 +19,7 @@ from valkey_bootstrap.reconcile.rules.convergence import check_converged, layout
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
 from valkey_bootstrap.reconcile.rules.ping_interval import is_overloaded, nodes_awaiting_timeout, select_pingers
 from valkey_bootstrap.reconcile.rules.views import NodeView, Peer, PollFailure, View, Views
-from valkey_bootstrap.testing.simulation import Refused, Simulation, settle
+from valkey_bootstrap.testing.simulation import Refused, Simulation
 
 quick = examples(30)
 

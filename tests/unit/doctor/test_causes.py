@@ -9,6 +9,7 @@ from hashlib import sha256
 
 import pytest
 
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import AuthFailure, Evidence, NodeDetails, PortProbe
 from valkey_bootstrap.doctor.query_nodes import check_replica_credentials
@@ -28,7 +29,7 @@ from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
 from valkey_bootstrap.runtimes.server_state import ProbeOutcome, ProbeResult, Server
-from valkey_bootstrap.testing.simulation import Simulation, healthy_views
+from valkey_bootstrap.testing.simulation import Simulation
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
 

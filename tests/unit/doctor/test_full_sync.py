@@ -7,12 +7,12 @@ from functools import partial
 
 import pytest
 
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence, NodeDetails, SyncObservation, SyncSample
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(name="shop", nodes=6, replicas=1), Site.assumed())
 PRIMARY, REPLICA = "shop0", "shop4"

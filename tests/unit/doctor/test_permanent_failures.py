@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.rules.permanent_failures import find_permanent_failures
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
-from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
 AUTH_FAILURE = Finding("valkey2", "replica-login", "cannot authenticate to its primary", setting="masterauth")

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence, NodeDetails
 from valkey_bootstrap.planning.build import build_plan
@@ -17,7 +18,6 @@ from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 from valkey_bootstrap.reconcile.rules.writes import PROBE_TIMED_OUT, filter_refusals, is_read_only_user, write_probes
 from valkey_bootstrap.runtimes.server_state import Server
-from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(name="shop", nodes=6, replicas=1), Site.assumed())
 

@@ -14,6 +14,7 @@ from tree_sitter import Language, Parser
 
 import valkey_bootstrap
 from tests.support.paths import PROJECT
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap import ClusterSpec, Plan, Site, UsageError
 from valkey_bootstrap.cli.connection_hints import connection_hint_lines
 from valkey_bootstrap.exports.client_access import MAX_SEED_NODES, ClientAccess, make_client_access
@@ -28,7 +29,6 @@ from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.resp import connector
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
-from valkey_bootstrap.testing.simulation import healthy_views
 
 PYTHON: tuple[Client, ...] = ("redis-py", "valkey-py", "glide")
 JAVASCRIPT: tuple[Client, ...] = ("node-redis", "ioredis", "iovalkey")

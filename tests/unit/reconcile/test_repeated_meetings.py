@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 import valkey_bootstrap
+from tests.support.simulated_formation import settle
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.loop import MEET_RETRY_SECONDS, ReconcileLoop
 from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, next_steps
-from valkey_bootstrap.testing.simulation import Simulation, settle
+from valkey_bootstrap.testing.simulation import Simulation
 
 
 def meet(node: str, peer: str, *, again: bool = True) -> Meet:

@@ -13,6 +13,7 @@ from threading import Thread
 
 import pytest
 
+from tests.support.simulated_formation import settle
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.build import build_plan
@@ -37,7 +38,6 @@ from valkey_bootstrap.reconcile.tuning import (
     restore_settings,
 )
 from valkey_bootstrap.testing import FakeServers
-from valkey_bootstrap.testing.simulation import settle
 
 PLAN: Plan = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
 TIMEOUT = "cluster-node-timeout"

@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap import plan
 from valkey_bootstrap.operations.maintain.restart import restart_order
 from valkey_bootstrap.reconcile.rules.views import PollFailure
-from valkey_bootstrap.testing.simulation import healthy_views
 
 
 def test_a_replica_without_a_link_comes_first_unless_it_may_have_the_last_copy():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.operations.observe.status import make_status
@@ -15,7 +16,6 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.connections.resp import connector
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
-from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed(ClusterSpec(runtime="process")))
 NODES = tuple(Node(node.name, node.index, node.host, node.zone, node.addresses) for node in PLAN.nodes)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from tests.support.simulated_formation import settle
 from valkey_bootstrap import ClusterSpec, Site
 from valkey_bootstrap.operations.observe.timeout_causes import not_converged_error
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.testing.simulation import Simulation, settle
+from valkey_bootstrap.testing.simulation import Simulation
 
 
 def planned() -> tuple[Plan, Simulation]:

@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
+from tests.support.simulated_formation import settle, simulate_formation
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.admission import Rejection, announced_endpoints, check_can_form, is_misrouted
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
-from valkey_bootstrap.testing.simulation import Simulation, settle, simulate_formation
+from valkey_bootstrap.testing.simulation import Simulation
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
 Views = dict[str, View]

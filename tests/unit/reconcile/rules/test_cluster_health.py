@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
@@ -21,7 +22,6 @@ from valkey_bootstrap.reconcile.rules.cluster_health import (
 )
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, check_converged, summarize
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, Views
-from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed(ClusterSpec(runtime="process")))
 

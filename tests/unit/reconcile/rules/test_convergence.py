@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster_views import EMPTY, HIGH, LOW, ClusterViews, as_role, layout_of, node_id
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
@@ -29,7 +30,6 @@ from valkey_bootstrap.reconcile.rules.convergence import (
     summarize,
 )
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, Peer, PollFailure, View
-from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed(ClusterSpec(runtime="process")))
 Views = dict[str, View]

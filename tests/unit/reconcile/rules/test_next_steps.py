@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.simulated_formation import settle
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.build import build_external_plan, build_plan
 from valkey_bootstrap.planning.failure_domains import FailureDomain
@@ -36,7 +37,7 @@ from valkey_bootstrap.reconcile.rules.next_steps import (
 )
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, responding_servers
-from valkey_bootstrap.testing.simulation import Simulation, settle
+from valkey_bootstrap.testing.simulation import Simulation
 
 OLD = Address("10.9.9.9", 6379)
 

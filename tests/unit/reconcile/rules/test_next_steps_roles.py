@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.simulated_formation import settle
 from valkey_bootstrap import ClusterSpec, Site
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.layout import Shard, make_layout
@@ -14,7 +15,7 @@ from valkey_bootstrap.reconcile.rules.commands import Failover, Replicate, Step,
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps, may_forget_leaving, next_steps
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View, Views
-from valkey_bootstrap.testing.simulation import Simulation, settle
+from valkey_bootstrap.testing.simulation import Simulation
 
 
 def formed(nodes: int = 7, replicas: int = 1) -> tuple[Plan, Simulation]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.open_slots import MarkStable, StuckSlot, plan_slot_repairs
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, View
-from valkey_bootstrap.testing.simulation import healthy_views
 
 PLAN = build_plan(ClusterSpec(nodes=3, replicas=0), Site.assumed())
 OWNER, TARGET, _ = (node.name for node in PLAN.nodes)

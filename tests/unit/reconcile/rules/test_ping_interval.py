@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from tests.support.simulated_formation import settle
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -21,7 +22,7 @@ from valkey_bootstrap.reconcile.rules.ping_interval import (
     select_pingers,
 )
 from valkey_bootstrap.reconcile.rules.views import NodeView
-from valkey_bootstrap.testing.simulation import Simulation, settle
+from valkey_bootstrap.testing.simulation import Simulation
 
 PLAN = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
 

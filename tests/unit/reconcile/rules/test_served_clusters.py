@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address, local_addresses
 from valkey_bootstrap.planning.build import build_plan
@@ -16,7 +17,6 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.rules.serving import cluster_unserved_reason
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 from valkey_bootstrap.runtimes.records import dump_record, load_record
-from valkey_bootstrap.testing.simulation import healthy_views
 
 NEW, OLD = ServerInfo("valkey", (9, 1, 0), "x"), ServerInfo("redis", (7, 0, 15), "x")
 
