@@ -20,6 +20,7 @@ from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.signals import Interrupted
 from valkey_bootstrap.concurrency import first_exception
 from valkey_bootstrap.errors import Conflict, UsageError
+from valkey_bootstrap.planning.spec import CONTAINER_FIELDS
 from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
@@ -29,10 +30,8 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
     from valkey_bootstrap.planning.plan import Node
 
-CONTAINER_ONLY_PARAMS = {
-    "runtime", "image", "pull", "announce", "audience", "no_publish", "expose", "ephemeral", "memory",
-}  # fmt: skip
-"""The parameters of `create` that apply to containers only."""
+CONTAINER_ONLY_PARAMS = {"runtime", "pull", "no_publish", *CONTAINER_FIELDS} - {"announce_host"}
+"""The parameters of `create` that apply to containers only. With ``--bind``, processes can announce a host."""
 
 
 @click.command(cls=GroupedCommand, short_help="Run a cluster in the foreground.")

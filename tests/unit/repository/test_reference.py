@@ -61,7 +61,7 @@ def test_the_api_reference_is_complete():
         section = page.partition(f"\n### class `{name}`")[2].partition("\n### ")[0]
         return {*re.findall(r"(?m)^- `(\w+)[^`]*`: ", section), *re.findall(r"(?m)^#### `\w+\.(\w+)", section)}
 
-    assert {field.name for field in dataclasses.fields(valkey_bootstrap.ClusterSpec)} <= described_members(
-        "ClusterSpec"
-    )
+    spec_fields = {field.name for field in dataclasses.fields(valkey_bootstrap.ClusterSpec)}
+    assert spec_fields <= described_members("ClusterSpec")
+    assert spec_fields == valkey_bootstrap.SpecFields.__optional_keys__  # for these, the page refers to `ClusterSpec`
     assert {name for name in dir(valkey_bootstrap.Cluster) if not name.startswith("_")} <= described_members("Cluster")
