@@ -339,7 +339,11 @@ class Cluster(Handle):
         return self._was_disrupted or bool(has_faults)
 
     def _before_disruption(self) -> None:
+        from valkey_bootstrap.operations.lookup.enclosing_run import disruption_callbacks
+
         self._was_disrupted = True
+        for notify in disruption_callbacks:
+            notify(self._deployment)
 
     def _check_port_conflicts(self, client_options: Mapping[str, Any]) -> None:
         """Raise `PortTaken` if a port conflict that `attach` detected persists. Blocks only if there was one."""

@@ -1,8 +1,7 @@
-"""The handles behind the pytest plugin's fixtures. Tests get them wrapped in a blocking handle."""
+"""The pytest plugin's handles for a shared cluster and for that of `run`. Tests get them in a blocking handle."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, NoReturn
 
 from valkey_bootstrap.api import Cluster, make_sources
@@ -11,20 +10,8 @@ from valkey_bootstrap.loop_threads import run
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
 from valkey_bootstrap.reconcile.deployment import Deployment, require_managed
 
-disruption_callbacks: list[Callable[[str], None]] = []
-"""Get a cluster's name before a fault, stop, restart or failover. A handle that held them could not be pickled."""
 
-
-class FixtureHandle(Cluster):
-    """A cluster that the plugin created."""
-
-    def _before_disruption(self) -> None:
-        super()._before_disruption()
-        for notify in disruption_callbacks:
-            notify(self.name)
-
-
-class SharedHandle(FixtureHandle):
+class SharedHandle(Cluster):
     """A cluster that all workers use, so that a fault would hit their tests too."""
 
     async def _inject_fault(self, *_args: object, **_options: object) -> NoReturn:

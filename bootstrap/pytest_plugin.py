@@ -301,7 +301,7 @@ class Pool:
     ) -> Cluster:
         from valkey_bootstrap import RuntimeUnavailable, api, blocking
         from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
-        from valkey_bootstrap.pytest_handles import FixtureHandle, SharedHandle
+        from valkey_bootstrap.pytest_handles import SharedHandle
 
         spec = replace(spec, name=_cluster_name(suffix))
         options = CreateOptions(
@@ -320,8 +320,8 @@ class Pool:
                 pytest.skip(error.message)
             raise
         self.deployments[spec.name] = result.deployment
-        handle_class = SharedHandle if shared else FixtureHandle
-        return blocking.wrap_handle(handle_class(result.deployment, result))
+        make_handle = SharedHandle if shared else api.make_handle
+        return blocking.wrap_handle(make_handle(result.deployment, result))
 
     def _record(self, spec: ClusterSpec) -> None:
         """Record the cluster of a worker, so that the main process can delete it if the worker does not."""
@@ -619,28 +619,27 @@ def _warn_of_ignored_marker(item: pytest.Item, pool: Pool) -> None:
 
 
 def _warn_of_other_clusters(config: pytest.Config) -> None:
-    """Under `valkey-bootstrap run`, warn if a test disrupts another fixture's cluster, not the application's."""
+    """Under `valkey-bootstrap run`, warn if a test disrupts a different cluster: the application would not notice."""
     if "VALKEY_BOOTSTRAP_RUN" not in os.environ:
         return
-    from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
-    from valkey_bootstrap.pytest_handles import disruption_callbacks
+    from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster, disruption_callbacks
 
     run_ref = current_run_cluster()
     warned: set[tuple[str, str]] = set()
 
-    def warn_once(name: str) -> None:
+    def warn_if_other_cluster(target: Deployment) -> None:
         test, _, _phase = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")
-        if run_ref is None or (test, name) in warned:
+        if run_ref is None or run_ref.is_same(target) or (test, target.name) in warned:
             return
-        warned.add((test, name))
+        warned.add((test, target.name))
         message = (
-            f'this test disrupts the cluster "{name}", but VALKEY_URL points to "{run_ref.name}", started by'
+            f'this test disrupts the cluster "{target.name}", but VALKEY_URL points to "{run_ref.name}", started by'
             " `run`; to target that one, use the `valkey_run_cluster` fixture"
         )
         _warn(config, message, test)
 
-    disruption_callbacks.append(warn_once)
-    config.add_cleanup(partial(disruption_callbacks.remove, warn_once))
+    disruption_callbacks.append(warn_if_other_cluster)
+    config.add_cleanup(partial(disruption_callbacks.remove, warn_if_other_cluster))
 
 
 # Fixture helpers.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
@@ -11,6 +12,9 @@ if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.deployment import Deployment
 
 RUN_ENV_VAR = "VALKEY_BOOTSTRAP_RUN"
+
+disruption_callbacks: list[Callable[[Deployment], None]] = []
+"""Called before any handle's fault, stop, restart or failover, to warn if it misses the cluster of `run`."""
 
 
 class RunCluster(NamedTuple):

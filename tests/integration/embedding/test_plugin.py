@@ -472,6 +472,7 @@ def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) ->
         import pickle
         import pytest
         from redis.cluster import RedisCluster
+        from valkey_bootstrap import blocking
 
         application = RedisCluster.from_url(os.environ["VALKEY_URL"])
 
@@ -495,15 +496,19 @@ def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) ->
         def test_the_wrong_cluster(valkey_cluster):
             with valkey_cluster.memory_full(0):
                 assert application.set("key", "value")
+
+        def test_the_wrong_cluster_through_the_api(valkey_cluster):
+            with blocking.attach(valkey_cluster.name, runtime="process").memory_full(0):
+                assert application.set("key", "value")
         """,
     )
     elsewhere = ("--state-root", tmp_path / "elsewhere", "--runtime", "process")
     run = suite.command.argv("run", *elsewhere, "--nodes", 1, "--from", tmp_path / "seed.txt", "--")
     argv = [*run, *suite.argv("-W", "error::pytest.PytestWarning")]
     done = subprocess.run(argv, cwd=suite.directory, env=suite.env(), capture_output=True, text=True, check=False)
-    assert "5 passed, 1 warning" in done.stdout, done.stdout + done.stderr
+    assert "6 passed, 2 warnings" in done.stdout, done.stdout + done.stderr
     warning = done.stdout.partition("warnings summary")[2]
-    assert re.search(r"test_the_wrong_cluster\n.*use the `valkey_run_cluster` fixture", warning)
+    assert re.search(r"test_the_wrong_cluster\n.*_through_the_api\n.*use the `valkey_run_cluster` fixture", warning)
 
 
 def test_the_fixture_of_run_does_not_empty_a_cluster_whose_data_it_cannot_bring_back(suite: Suite) -> None:
