@@ -13,11 +13,10 @@ from typing import Any
 
 import redis
 import redis.asyncio
+import redis.asyncio.cluster
 import redis.asyncio.sentinel
+import redis.cluster
 import redis.sentinel
-from redis.asyncio.cluster import ClusterNode, RedisCluster
-from redis.cluster import ClusterNode as BlockingClusterNode
-from redis.cluster import RedisCluster as BlockingRedisCluster
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.modes import ModeInfo
@@ -88,17 +87,20 @@ def _address_of(node: Any) -> _HostAndPort:
     return kwargs["host"], kwargs["port"]
 
 
-def cluster_client(addresses: Iterable[Address], **options: Any) -> RedisCluster:
-    defaults: dict[str, Any] = {"startup_nodes": [ClusterNode(address.host, address.port) for address in addresses]}
-    if "driver_info" in inspect.signature(RedisCluster.__init__).parameters:
-        # Otherwise these versions of redis-py read their own version from disk, which blocks the event loop.
-        defaults["driver_info"] = None
-    return RedisCluster(**(defaults | options))
+def cluster_client(addresses: Iterable[Address], **options: Any) -> redis.asyncio.cluster.RedisCluster:
+    client_class = redis.asyncio.cluster.RedisCluster
+    nodes = [redis.asyncio.cluster.ClusterNode(seed.host, seed.port) for seed in addresses]
+    return client_class(**(_async_defaults(client_class) | {"startup_nodes": nodes} | options))
 
 
-def blocking_cluster_client(addresses: Iterable[Address], **options: Any) -> BlockingRedisCluster:
-    nodes = [BlockingClusterNode(seed.host, seed.port) for seed in addresses]  # type: ignore[no-untyped-call]
-    return BlockingRedisCluster(**_with_driver_info({"startup_nodes": nodes} | options))
+def _async_defaults(client_class: type[Any]) -> dict[str, Any]:
+    """Keep newer versions of redis-py from reading their own version from disk, which blocks the event loop."""
+    return {"driver_info": None} if "driver_info" in inspect.signature(client_class.__init__).parameters else {}
+
+
+def blocking_cluster_client(addresses: Iterable[Address], **options: Any) -> redis.cluster.RedisCluster:
+    nodes = [redis.cluster.ClusterNode(seed.host, seed.port) for seed in addresses]  # type: ignore[no-untyped-call]
+    return redis.cluster.RedisCluster(**_with_driver_info({"startup_nodes": nodes} | options))
 
 
 def _with_driver_info(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -124,10 +126,7 @@ def blocking_primary_client(
 
 def primary_client(name: str, mode_info: ModeInfo, seeds: Sequence[Address], options: Mapping[str, Any]) -> Any:
     """Return a `redis.asyncio.Redis` for the primary; see `blocking_primary_client`."""
-    defaults = {}
-    if "driver_info" in inspect.signature(redis.asyncio.Redis.__init__).parameters:
-        # Otherwise these versions of redis-py read their own version from disk, which blocks the event loop.
-        defaults = {"driver_info": None}
+    defaults = _async_defaults(redis.asyncio.Redis)
     if mode_info.mode == "standalone" and len(seeds) == 1:
         return redis.asyncio.Redis(**{**defaults, **options})
     finder: Any = _AsyncSentinelFinder if mode_info.mode == "sentinel" else _AsyncRoleFinder
