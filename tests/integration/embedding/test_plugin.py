@@ -476,6 +476,10 @@ def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) ->
 
         application = RedisCluster.from_url(os.environ["VALKEY_URL"])
 
+        def test_handles_can_go_to_another_process(valkey_run_cluster, valkey_cluster):
+            for cluster in (valkey_run_cluster, valkey_cluster):
+                assert pickle.loads(pickle.dumps(cluster)).url == cluster.url
+
         def test_other_fixtures_leave_it_alone(valkey_run_cluster, valkey_clean_cluster):
             assert valkey_run_cluster.name == os.environ["VALKEY_CLUSTER_NAME"] != valkey_clean_cluster.name
             assert application.incr("seed") == 2
@@ -489,16 +493,13 @@ def test_the_cluster_of_run_has_its_own_fixture(suite: Suite, tmp_path: Path) ->
             with valkey_run_cluster.memory_full(0), pytest.raises(Exception, match="maxmemory"):
                 application.set("key", "value")
 
-        def test_handles_can_go_to_another_process(valkey_run_cluster, valkey_cluster):
-            for cluster in (valkey_run_cluster, valkey_cluster):
-                assert pickle.loads(pickle.dumps(cluster)).url == cluster.url
-
         def test_the_wrong_cluster(valkey_cluster):
             with valkey_cluster.memory_full(0):
                 assert application.set("key", "value")
 
-        def test_the_wrong_cluster_through_the_api(valkey_cluster):
-            with blocking.attach(valkey_cluster.name, runtime="process").memory_full(0):
+        def test_the_wrong_cluster_through_the_api(valkey_cluster, valkey_cluster_spec):
+            state_root = valkey_cluster_spec["state_root"]
+            with blocking.attach(valkey_cluster.name, runtime="process", state_root=state_root).memory_full(0):
                 assert application.set("key", "value")
         """,
     )
