@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from difflib import get_close_matches
 
+from valkey_bootstrap.planning.spec import SPEC_FLAGS
+
 PREFIX = "VALKEY_BOOTSTRAP_"
 
 VARIABLES = (
-    "ACL_FILE", "ALLOW_EVICTION", "ANNOUNCE", "ANNOUNCE_HOST", "AUDIENCE", "BASE_PORT", "BIND", "COLOR", "CONFIG",
-    "EPHEMERAL", "EXPOSE", "EXTRA_REPLICA_OF", "FROM", "FROM_PASSWORD_FILE", "FROM_TLS_CA", "FROM_TLS_CERT",
-    "FROM_TLS_KEY", "FROM_USER", "GENERATE_PASSWORD", "HEALTHY_FILE", "IMAGE", "INSECURE", "MEMORY", "MIN_PRIMARIES",
-    "MODE", "MODULE", "NAME", "NODES", "NO_FILES", "NO_PUBLISH", "PASSWORD", "PASSWORD_FILE", "PRIMARIES",
-    "PRIMARY_NAME", "PROGRAM", "PROGRESS", "PUBLISH", "PULL", "QUORUM", "REPLICAS", "RUN", "RUNTIME", "SENTINELS",
-    "SENTINEL_AUTH", "SENTINEL_PORT", "SENTINEL_SET", "SERVER", "SET", "STATE_ROOT", "TIMEOUT", "TLS", "TLS_CA",
-    "TLS_CERT", "TLS_KEY", "TLS_KEY_PASSWORD_FILE", "USER", "ZONES",
+    *(flag.removeprefix("--").replace("-", "_").upper() for flag in SPEC_FLAGS.values()),
+    "ACL_FILE", "COLOR", "CONFIG", "FROM", "FROM_PASSWORD_FILE", "FROM_TLS_CA", "FROM_TLS_CERT", "FROM_TLS_KEY",
+    "FROM_USER", "GENERATE_PASSWORD", "HEALTHY_FILE", "NO_FILES", "PASSWORD", "PASSWORD_FILE", "PRIMARIES", "PROGRAM",
+    "PROGRESS", "PUBLISH", "RUN", "TIMEOUT", "TLS_CA", "TLS_CERT", "TLS_KEY", "TLS_KEY_PASSWORD_FILE",
 )  # fmt: skip
 """The environment variables of all commands, without the prefix. Collecting them from the commands would be slow."""
 

@@ -327,7 +327,7 @@ def fields_of_type(prefix: str) -> tuple[str, ...]:
 
 
 BOOLEAN_FIELDS = fields_of_type("bool")
-LIST_FIELDS = fields_of_type("Sequence")
+LIST_FIELDS = fields_of_type("Sequence[str]")
 
 _IRREGULAR_FLAGS = {
     "publish": "--no-publish",
