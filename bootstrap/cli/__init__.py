@@ -11,8 +11,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the CLI and return its exit code. Without `argv`, use `sys.argv` and apply process-wide settings."""
     if argv is None:
         # Imports create many objects but no garbage. By default the garbage collector runs after every 700 objects and
-        # once more at exit, which takes a sixth of the run time of `status`.
-        gc.set_threshold(50_000)
+        # once more at exit, which takes a sixth of the run time of `status`. That creates about 50,000.
+        gc.set_threshold(100_000)
         atexit.register(gc.freeze)
     from valkey_bootstrap.cli.app import run_cli
 
