@@ -70,6 +70,12 @@ def test_replies(reader: str, reply: object) -> None:
     hostile.REPLIES[reader](reply)
 
 
+@quick
+@given(parts=st.lists(st.sampled_from([b'"', b"'", b"\\", b"\\x1b", b" ", b"\n", b"INFO"]) | st.binary(max_size=2)))
+def test_the_input_of_cli(parts):
+    hostile.cli_input(b"".join(parts))
+
+
 @pytest.mark.thorough
 @pytest.mark.slow
 def test_guided_by_coverage() -> None:
@@ -80,7 +86,8 @@ def test_guided_by_coverage() -> None:
         cwd=PROJECT, env={**os.environ, "PYTHONPATH": str(PROJECT)}, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count("nothing was found") == len(hostile.TEXTS) + 1
+    for target in (*hostile.TEXTS, "replies", "cli", "snapshot"):
+        assert f"{target}: nothing was found" in done.stdout
 
 
 @quick

@@ -5,6 +5,7 @@ Shared by the Hypothesis tests and the coverage-guided `scripts/fuzz`.
 
 from __future__ import annotations
 
+import io
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -12,19 +13,25 @@ from tempfile import TemporaryFile
 from typing import Any
 from unittest.mock import patch
 
+from valkey_bootstrap.cli.repl import _piped_commands
+from valkey_bootstrap.cli.replies import format_reply
 from valkey_bootstrap.data.file_types import open_stream
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.query_nodes import parse_node_details
 from valkey_bootstrap.doctor.rules.exit_causes import find_exit_cause
 from valkey_bootstrap.errors import SpecError, UsageError
+from valkey_bootstrap.operations.connect import routing
 from valkey_bootstrap.operations.transfer.batches import BatchReader
 from valkey_bootstrap.operations.transfer.source_summary import summarize_sources
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.quoting import split_args
 from valkey_bootstrap.planning.site import server_from_tag
 from valkey_bootstrap.planning.slots import SLOTS
 from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.reconcile.connections.base import parse_poll
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
+from valkey_bootstrap.reconcile.connections.urls import format_url, parse_url
 from valkey_bootstrap.reconcile.rules.convergence import check_converged, layout_mismatches
 from valkey_bootstrap.reconcile.rules.views import NodeView, make_view
 from valkey_bootstrap.runtimes.addresses import find_in_hosts_file
@@ -119,12 +126,35 @@ def words(text: str) -> None:
         return
 
 
+def url(text: str) -> None:
+    """Parse a connection URL. Then use the text as a password, which a URL must carry unchanged and never display."""
+    with suppress(UsageError):
+        parsed = parse_url(text)
+        assert parse_url(format_url(parsed.address, parsed.credentials)).address == parsed.address
+    if text:
+        parsed = parse_url(format_url(Address("localhost", 7000), Credentials(password=text)))
+        assert (parsed.name, parsed.credentials.password) == ("redis://localhost:7000", text)
+
+
+def cli_input(content: bytes) -> None:
+    """Read and route the piped input of `cli`. Then print each command as if a server had echoed it."""
+    with patch("sys.stdin", io.TextIOWrapper(io.BytesIO(content))), suppress(UsageError):
+        for command in _piped_commands():
+            routing.needs_all_primaries(command)
+            assert routing.reply_count(command) >= 1
+            assert b"\x1b" not in format_reply(command, command[-1], raw=False)
+            # Users paste printed values back into the prompt.
+            quoted = [format_reply([b"ECHO"], argument, raw=False).strip() for argument in command]
+            assert split_args(b" ".join(quoted)) == command
+
+
 TEXTS: Mapping[str, Callable[[str], None]] = {
     "nodes": nodes,
     "info": info,
     "record": record,
     "specification": specification,
     "words": words,
+    "url": url,
 }
 REPLIES: Mapping[str, Callable[[Any], None]] = {"slots": slots, "details": details}
 
