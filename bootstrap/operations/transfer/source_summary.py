@@ -32,7 +32,7 @@ class SnapshotGroup:
 
 @dataclass(frozen=True, slots=True)
 class CommandFile:
-    """A file of commands."""
+    """A command file."""
 
     script: Script
     summary: ScriptSummary
