@@ -37,6 +37,7 @@ nav:
       - getting-started/install.md
       - getting-started/tutorial.md
       - getting-started/comparison.md
+      - getting-started/upgrading.md
   - Guides:
       - guides/create.md
       - guides/sentinel.md
@@ -50,7 +51,7 @@ nav:
       - guides/authentication.md
       - guides/python.md
       - guides/scripts.md
-      - guides/existing-clusters.md
+      - guides/external-servers.md
       - guides/troubleshooting.md
   - Integrations:
       - integrations/pytest.md

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 RANGE = re.compile(r"\([\d.]+-[\d.]+\)")
+SPEEDUP = "{:.2g}x as fast as `valkey-cli`"
 
 
 class Headline(NamedTuple):
@@ -16,6 +17,7 @@ class Headline(NamedTuple):
         command: the start of a measurement's arguments. The first such measurement is used.
         row: the first words of a line in its output.
         column: the index among the numbers after these words, ignoring ranges.
+        inverse: whether the summary shows the reciprocal of that number.
     """
 
     title: str
@@ -23,6 +25,7 @@ class Headline(NamedTuple):
     command: str
     row: str
     column: int
+    inverse: bool = False
 
 
 HEADLINES = (
@@ -31,19 +34,15 @@ HEADLINES = (
     Headline(
         "Create a Sentinel group that is ready to fail over", "{:.1f} s", "sentinel", "valkey-bootstrap create", 0
     ),
-    Headline("Reset a cluster between tests", "{:.2f} s", "reset", "process", 0),
+    Headline("Per test: reset a cluster, and open a client", "{:.0f} ms", "per-test", "process  cluster", 0),
+    Headline("Per test, in containers", "{:.0f} ms", "per-test", "docker   cluster", 0),
+    Headline("Per test, with a standalone server", "{:.0f} ms", "per-test", "process  standalone", 0),
     Headline("Kill a primary, promote its replica, and heal", "{:.1f} s", "failover", "cluster: kill and heal", 1),
-    Headline("Form 6 running servers, compared with `valkey-cli`", "{:.1f}x faster", "--nodes", "6", 6),
-    Headline("Form 100 running servers, compared with `valkey-cli`", "{:.1f}x faster", "--nodes", "100", 6),
-    Headline("Import a server, compared with `valkey-cli`", "{:.1f}x faster", "data", "a server with 300000 keys", 2),
-    Headline("Back up, compared with `valkey-cli`", "{:.2f}x as fast", "data", "saving 300000 keys", 2),
-    Headline(
-        "Reshard on Valkey 9, compared with `valkey-cli`",
-        "{:.1f}x slower",
-        "reshard-command",
-        "valkey-bootstrap reshard",
-        1,
-    ),
+    Headline("Form 6 running servers, until ready", SPEEDUP, "--nodes", "6", 6),
+    Headline("Form 100 running servers, until ready", SPEEDUP, "--nodes", "100", 6),
+    Headline("Import a server", SPEEDUP, "data", "a server with 300000 keys", 2),
+    Headline("Back up", SPEEDUP, "data", "saving 300000 keys", 2),
+    Headline("Reshard on Valkey 9", SPEEDUP, "reshard-command", "valkey-bootstrap reshard", 1, inverse=True),
 )
 
 
@@ -55,4 +54,5 @@ def summary_rows(outputs: Mapping[str, str]) -> str:
 def _figure(headline: Headline, outputs: Mapping[str, str]) -> float:
     output = next(output for arguments, output in outputs.items() if arguments.startswith(headline.command))
     (cells,) = re.findall(rf"(?m)^ *{re.escape(headline.row)} (.*)", output)
-    return float(RANGE.sub("", cells).split()[headline.column])
+    figure = float(RANGE.sub("", cells).split()[headline.column])
+    return 1 / figure if headline.inverse else figure

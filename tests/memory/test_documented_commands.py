@@ -1,4 +1,4 @@
-"""The commands in docs/ print what is shown there."""
+"""The commands in the README and docs/ print what is shown there."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.addressing import Address
 
-PAGES = sorted((PROJECT / "docs").rglob("*.md"))
+PAGES = [PROJECT / "README.md", *sorted((PROJECT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^(?:<!-- after: (.+) -->\n)?```\n\$ (valkey-bootstrap (?:.*\n)+?)```$", re.MULTILINE)
 """Commands with their output. The comment above them, which readers do not see, has the commands to run before."""
 TIME = re.compile(r"\d+\.\ds|\d{4}-\d\d-\d\d \d\d:\d\d")
@@ -40,7 +40,7 @@ def shell(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> InMemoryCli:
     [
         pytest.param(*match.groups(""), id=f"{page.name}: {match[2].splitlines()[0]}")
         for page in PAGES
-        for match in BLOCK.finditer(page.read_text())
+        for match in BLOCK.finditer(page.read_text().replace("$ python -m bootstrap", "$ valkey-bootstrap"))
     ],
 )
 def test_documented_commands(shell: InMemoryCli, before: str, examples: str) -> None:

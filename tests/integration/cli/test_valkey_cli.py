@@ -22,7 +22,7 @@ from tests.support.waiting import until
 # One cluster, and the rows in their order.
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("valkey-cli")]
 
-PAGE = PROJECT / "docs/guides/existing-clusters.md"
+PAGE = PROJECT / "docs/guides/external-servers.md"
 PROGRAM = "valkey-bootstrap "
 KEYS = 200
 

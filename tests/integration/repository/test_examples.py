@@ -117,6 +117,7 @@ def test_the_python_code_of_the_readme(reader: DocReader) -> None:
     done = reader.run(sys.executable, "-W", "error", "-c", embedding)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith("redis://127.0.0.1:")
+    assert code in (PROJECT / "docs/index.md").read_text()
     (reader.directory / "test_orders.py").write_text(code)
     done = run_suite(reader, reader.directory, "test_orders.py", "-o", "asyncio_default_fixture_loop_scope=function")
     assert "1 passed" in done.stdout, done.stdout + done.stderr

@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.clients.libraries import CLIENTS, node_binary
 from tests.support.doc_reader import EXAMPLES, PROJECT
+from tests.support.tls import server_with_tls
 
 FILE_BLOCK = re.compile(r'^```\w+ title="([^"]+)"\n(.*?)^```', re.DOTALL | re.MULTILINE)
 SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -38,10 +39,28 @@ def test_python_recipes(reader, name, summary):
     assert summary in run_recipe(reader, name, PLUGINS)
 
 
-def test_vitest(reader):
+def prepare_node(reader):
+    """Give the reader the packages of the tests, and return the environment variables for Node.js."""
     (reader.directory / "node_modules").symlink_to(CLIENTS / "node_modules")
     path = f"{Path(node_binary()).parent}:{reader.env()['PATH']}"
-    assert "2 passed" in run_recipe(reader, "nodejs", {"PATH": path, "npm_config_offline": "true"})
+    return {"PATH": path, "npm_config_offline": "true"}
+
+
+def test_vitest(reader):
+    assert "2 passed" in run_recipe(reader, "nodejs", prepare_node(reader))
+
+
+def test_the_tls_url_for_other_libraries(reader):
+    blocks = SHELL_BLOCK.findall((PROJECT / "docs/guides/connect.md").read_text())
+    (command,) = [block for block in blocks if "--tls" in block]
+    (reader.directory / "bin/valkey-server").symlink_to(server_with_tls("valkey-9.1"))
+    (reader.directory / "package.json").write_text('{"scripts": {"test": "node ping.js"}}')
+    (reader.directory / "ping.js").write_text("""
+        const client = new (require("ioredis"))(process.env.REDIS_URL);
+        client.ping().then((reply) => console.log(process.env.REDIS_URL, reply)).finally(() => client.disconnect());
+    """)
+    done = reader.run("bash", "-c", command, more=prepare_node(reader))
+    assert re.search(r"rediss://127.0.0.1:\d+ PONG", done.stdout), done.stdout + done.stderr
 
 
 def test_the_django_recipe_quotes_the_example():

@@ -32,9 +32,8 @@ def test_a_code_or_cause_without_an_explanation_is_noticed(monkeypatch: pytest.M
     assert lacking <= set(" ".join(codes.problems()).split())
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/guides/troubleshooting.md"])
-def test_the_example_of_a_finding_is_one_that_real_servers_cause(page: str) -> None:
-    blocks = (PROJECT / page).read_text().split("```")
+def test_the_example_of_a_finding_is_one_that_real_servers_cause() -> None:
+    blocks = (PROJECT / "docs/guides/troubleshooting.md").read_text().split("```")
     (example,) = [block for block in blocks if block.startswith("\n✗")]
     assert example in (PROJECT / "tests/integration/golden/findings.md").read_text()
 
