@@ -10,6 +10,7 @@ import io
 import os
 import re
 import subprocess
+import sysconfig
 import tempfile
 
 from rich.console import Console
@@ -23,7 +24,9 @@ TIMING = re.compile(r" *\(?\d+\.\ds\)?")
 def run(command: str, home: str) -> str:
     """Return what a command prints, with its colours. Clusters in the user's own home directory are left alone."""
     settings = {"VALKEY_BOOTSTRAP_RUNTIME": "process", "FORCE_COLOR": "1", "PYTHONIOENCODING": "utf-8"}
-    environment = {**os.environ, **settings, "HOME": home, "XDG_STATE_HOME": home}
+    # As after the README's installation, there is only the bundled server, and no valkey-cli.
+    path = sysconfig.get_path("scripts")
+    environment = {**os.environ, **settings, "PATH": path, "HOME": home, "XDG_STATE_HOME": home}
     result = subprocess.run(
         command.split(), env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, encoding="utf-8", check=True
     )

@@ -142,7 +142,7 @@ def test_a_disk_that_becomes_full_while_servers_start(theirs: ContainerRig, own:
         assert outcome.error["code"] == "no-space"
         theirs.assert_nothing_left()
         return
-    assert any(name.startswith(theirs.name) for name in outcome.error["nodes"])
+    assert any(name.startswith(theirs.name) for name in outcome.error["nodes"]), outcome.error
     if not outcome.of("rollback.finished"):
         # An engine without space may be too slow to remove everything in time. Then the command says what helps.
         assert f"`valkey-bootstrap delete {theirs.name}`" in outcome.of("warning.raised")[-1]["message"]
