@@ -11,6 +11,7 @@ from tests.support.simulated_formation import healthy_views
 from valkey_bootstrap import plan
 from valkey_bootstrap.operations.observe import timeout_causes
 from valkey_bootstrap.reconcile.stalls import StallDetector, stall_seconds
+from valkey_bootstrap.testing import FakeClient
 
 pytestmark = pytest.mark.slow
 
@@ -69,6 +70,20 @@ def test_a_formation_is_diagnosed_soon_after_it_stalls(command, gossip):
     command.fails(6, "--nodes", NODES, "--replicas", 0, "--timeout", 4)
     stalled_at = (gossip.most_nodes - 2) * STEP_SECONDS + stall_seconds(NODES)
     assert stalled_at <= gossip.diagnosed_at[0] < stalled_at + STEP_SECONDS
+
+
+def test_a_server_that_hangs_after_its_first_reply_is_named(command, gossip, monkeypatch):
+    send = FakeClient.send
+
+    async def hang_after_ping(client, *commands):
+        if ("CONFIG", "GET", "dir") in commands:
+            await anyio.sleep_forever()
+        return await send(client, *commands)
+
+    monkeypatch.setattr(FakeClient, "send", hang_after_ping)
+    stderr = command.fails(6, "--nodes", 1, "--timeout", 4)
+    assert "1 server did not respond within 4 s" in stderr
+    assert "valkey0" in stderr
 
 
 def test_scaling_that_progresses_is_not_diagnosed(command, gossip):

@@ -58,6 +58,7 @@ async def launch(
     runtime = ctx.deployment.runtime
     deadline = ctx.deadline
     waiting = [node.name for node in nodes]
+    unfinished = list(waiting)  # a server can also hang after its first reply
     started: set[str] = set()
     all_responded = anyio.Event()
 
@@ -65,20 +66,15 @@ async def launch(
         if progress is not None:
             progress(len(nodes) - len(waiting), reason)
 
+    def extend_deadline(error: PortTaken) -> None:
+        # The wait may take a minute, which is the whole default timeout.
+        deadline.restart()
+        scope.deadline = deadline.at
+        report_progress(f"{error.message}; retrying for up to a minute")
+
     async def start_server(node: PlannedNode) -> None:
         await _warn_of_used_socket(node, ctx.reporter)
-        while True:
-            try:
-                await spawn(node)
-                break
-            except PortTaken as error:
-                if without_time_wait(error.ports):
-                    raise
-                # This may take a minute, which is the whole default timeout.
-                deadline.restart()
-                scope.deadline = deadline.at
-                report_progress(f"{error.message}; retrying for up to a minute")
-                await anyio.sleep(_PORT_RETRY_SECONDS)
+        await _spawn_after_time_wait(node, spawn, on_retry=extend_deadline)
         started.add(node.name)
         ctx.running.add(node.name)
         ctx.reporter.emit("node.started", node=node.name, address=str(node.addresses.control), role=node.role)
@@ -98,6 +94,7 @@ async def launch(
         if on_started is not None:
             await on_started(node)
         await runtime.note_program(plan.name, node.name)
+        unfinished.remove(node.name)
 
     async def monitor_liveness() -> None:
         while waiting:
@@ -108,9 +105,21 @@ async def launch(
     with anyio.move_on_after(deadline.remaining) as scope:
         await run_concurrently([*(partial(bring_up, node) for node in nodes), monitor_liveness])
     if scope.cancelled_caught:
-        raise await _start_timeout_error(runtime, plan.name, waiting, deadline)
+        raise await _start_timeout_error(runtime, plan.name, waiting or unfinished, deadline)
     # Another server may have bound a port first and replied in place of the planned server, which has then exited.
     await check_alive(plan, {node.name for node in nodes}, runtime, fresh=ctx.fresh)
+
+
+async def _spawn_after_time_wait(node: PlannedNode, spawn: _NodeStep, *, on_retry: Callable[[PortTaken], None]) -> None:
+    """Start a node, and retry while only connections in TIME_WAIT hold its ports."""
+    while True:
+        try:
+            return await spawn(node)
+        except PortTaken as error:
+            if without_time_wait(error.ports):
+                raise
+            on_retry(error)
+            await anyio.sleep(_PORT_RETRY_SECONDS)
 
 
 async def _warn_of_used_socket(node: PlannedNode, reporter: Reporter) -> None:
