@@ -119,9 +119,12 @@ class DeployedManifest:
         self.ok(self.commands("A Valkey cluster of"))
         self.settle(nodes)
 
-    def delete_namespace(self, seconds: int = DELETING_SECONDS) -> None:
+    def delete_namespace(self) -> None:
+        """The manifest decides when the pods exit. If that takes a few seconds, Kubernetes notices it much later."""
         began = time.monotonic()
-        self.ok(f"kubectl delete namespace {self.namespace} --timeout={seconds}s")
+        self.ok(f"kubectl delete namespace {self.namespace} --wait=false")
+        until(lambda: not self.pods(), DELETING_SECONDS)
+        self.ok(f"kubectl delete namespace {self.namespace} --ignore-not-found --timeout={RECHECK_SECONDS}s")
         print(f"\nnamespace deleted, {self.flags}, {time.monotonic() - began:.0f} s")
 
     def delete(self) -> None:
@@ -381,7 +384,7 @@ def test_a_last_copy_survives_the_wait_for_new_pods_until_its_namespace_is_delet
     assert "ImagePull" in cluster.ok("kubectl get pod valkey-b-0")
     cluster.ok("kubectl scale deploy/valkey-tools --replicas=1; kubectl rollout status deploy/valkey-tools")
     assert "OK" in cluster.tool("call SET key value")
-    cluster.delete_namespace(RECHECK_SECONDS)
+    cluster.delete_namespace()
 
 
 # Other files and images.
