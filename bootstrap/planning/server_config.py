@@ -52,6 +52,16 @@ CONTAINER_SETTINGS = {
 NODE_TIMEOUT = "5000"
 """Milliseconds until an unresponsive node is suspected to have failed: a third of the server default."""
 
+NO_REPLICA_MIGRATION: Mapping[str, str] = {"cluster-migration-barrier": "1000"}
+"""Disables replica migration, since no primary has that many replicas.
+
+A spare replica could otherwise move to a primary that is down but not yet flagged as failed, win the election without
+that shard's keys, and erase them. `cluster-allow-replica-migration no` would also keep an emptied primary from becoming
+a replica.
+
+It is not among the `DEFAULT_SETTINGS`: servers that an older version started would seem to be changed manually.
+"""
+
 DEFAULT_SETTINGS: Mapping[str, str] = {"cluster-node-timeout": NODE_TIMEOUT, "appendonly": "yes"}
 """The settings that every server gets unless the specification overrides them."""
 
@@ -130,6 +140,7 @@ def server_settings(
         "protected-mode": "no",
         "cluster-enabled": "yes",
         "cluster-config-file": NODES_FILE,
+        **NO_REPLICA_MIGRATION,
         **DEFAULT_SETTINGS,
         "daemonize": "no",
     }

@@ -13,6 +13,7 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.secret_values import is_concealed
 from valkey_bootstrap.planning.server_config import (
     CONFIG_FILE,
+    NO_REPLICA_MIGRATION,
     persistence_disabled,
     relies_on_snapshots,
     settings_for_node,
@@ -70,8 +71,11 @@ async def read_live_settings(
 def _startup_settings(cluster: ManagedDeployment, name: str, requested: Mapping[str, str]) -> dict[str, str]:
     index = next(node.index for node in cluster.nodes if node.name == name)
     own = settings_for_node(requested, index, local=cluster.record.network is None)
+    defaults = dict(cluster.default_settings)
+    if cluster.discovery.cluster_mode:
+        defaults |= NO_REPLICA_MIGRATION
     # The socket of another node has the server's default here.
-    return {**cluster.default_settings, **dict.fromkeys(requested, ""), **own}
+    return {**defaults, **dict.fromkeys(requested, ""), **own}
 
 
 async def find_outdated_nodes(

@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.commands.rigs import every_mode, open_rig
 from tests.support.raw_client import ask
+from tests.support.waiting import until
 from valkey_bootstrap import Conflict, blocking
 
 every_order = pytest.mark.parametrize("order", list(permutations(["former", "successor", "replica"])), ids="-".join)
@@ -93,3 +94,18 @@ def test_a_failover_to_a_stale_server_keeps_the_files_of_the_primary(processes):
     cluster.start()
     [kept] = (processes.directory / nodes["successor"]).glob("kept-*/*.incr.aof")
     assert b"new" in kept.read_bytes()
+
+
+def test_no_replica_of_another_shard_replaces_a_stopped_primary(processes):
+    """A replica would migrate after 5 s, so before the primary is flagged as failed."""
+    cluster = blocking.create(**processes.spec(nodes=9, replicas=2, settings={"cluster-node-timeout": 7000}))
+    assert not cluster.settings().by_hand
+    cluster.stop(5)
+    nodes = fail_over_and_stop(cluster)
+    others = [node for node in cluster.nodes if node.name not in nodes.values()]
+    cluster.start(*(node.name for node in others))
+    until(lambda: "cluster_slots_fail:5461" in cluster.call("CLUSTER", "INFO", which=1)[0].reply)
+    successor_port = cluster.node(nodes["successor"]).address.port
+    for node in others:
+        assert ask(node.address.port, "ROLE")[2] != successor_port
+    start_in_order(cluster, nodes, ["replica", "former"])

@@ -70,6 +70,7 @@ def test_a_node_and_its_container() -> None:
         "protected-mode": "no",
         "cluster-enabled": "yes",
         "cluster-config-file": "nodes.conf",
+        "cluster-migration-barrier": "1000",
         "cluster-node-timeout": "5000",
         "appendonly": "yes",
         "daemonize": "no",
