@@ -102,10 +102,9 @@ def identity(status: Status) -> list[str]:
 @pytest.mark.sampled("process-valkey-9.1")
 async def test_what_was_stored_is_gone_everywhere(cluster: Cluster) -> None:
     before = identity(await cluster.status())
-    client = cluster.client()
-    for number in range(100):
-        await client.set(f"key{number}", number)
-    await client.aclose()
+    async with cluster.client() as client:
+        for number in range(100):
+            await client.set(f"key{number}", number)
     for index in range(len(cluster.plan.primaries)):
         call(cluster, index, "FUNCTION", "LOAD", "#!lua name=f\nredis.register_function('f', function() end)")
     digest = call(cluster, some_replica(cluster), "SCRIPT", "LOAD", "return 1")
