@@ -21,7 +21,7 @@ from redis.asyncio.cluster import RedisCluster as AsyncRedisCluster
 from tests.support.clients.libraries import LIBRARIES, round_trip_command, run_client, snippet_command
 from tests.support.engine.containers import MOUNTS, PROJECT, docker_cli
 from tests.support.engine.image import BASE, IMAGE, build_image, make_base
-from tests.support.network.free_ports import free_block
+from tests.support.network.free_ports import can_bind, free_block
 from tests.support.prerequisites import THOROUGH, require_binary
 from tests.support.raw_client import ask
 from tests.support.waiting import until
@@ -198,10 +198,15 @@ def test_a_container_stops_gracefully_and_starts_with_its_data(served: ServedClu
 def test_the_first_commands(image: str, default_ports: None) -> None:
     (run,) = documented_blocks("sh")[0].splitlines()
     name = f"vb-test-{secrets.token_hex(4)}"
+    port = 6379
+    if not all(map(can_bind, range(port, port + NODES))):
+        # The developer has a cluster on the default ports, for example from the README's first command.
+        port = free_block(NODES)
+        run = run.replace("6379-6384", f"{port}-{port + NODES - 1}") + f" --base-port {port}"
     with running(name, *run.replace("--name valkey ", "").split()[3:]):
         # Every key is written as soon as the last primary responds.
         until(lambda: "is ready" in docker_cli("logs", name))
-        with redis.RedisCluster(host="127.0.0.1", port=6379) as client:
+        with redis.RedisCluster(host="127.0.0.1", port=port) as client:
             assert all(client.set(str(number), number) for number in range(KEYS))
 
 

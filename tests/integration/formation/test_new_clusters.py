@@ -110,7 +110,7 @@ def made(request, tmp_path_factory, valkey_cli):
     path = os.pathsep.join([str(directory), str(Path(sys.executable).parent), os.environ["PATH"]])
     env = Command(directory / "state", {"PATH": path, "TERM": "xterm", "HOME": str(directory)}).env()
     del env["VALKEY_BOOTSTRAP_RUNTIME"]
-    with open_rig(runtime, directory / "state", version) as rig:
+    with open_rig(runtime, directory / "state", version, process_name="vb-test-new") as rig:
         # With DEBUG LOG, a test can write a line into a server's log.
         done = rig(*size, "--replicas", 1, *announced.flags, "--set", "enable-debug-command=yes", "-v")
         assert done.returncode == 0, done.stderr

@@ -39,7 +39,7 @@ def root(tmp_path_factory):
 @pytest.fixture(scope="module", params=cluster_params("reset", processes=["valkey-9.1", "redis-7.0"], modes=MODES))
 async def shared(request, root):
     runtime, version, _, mode = request.param
-    with open_rig(runtime, root, version, mode) as rig:
+    with open_rig(runtime, root, version, mode, process_name="vb-test-reset") as rig:
         settings = {} if version == "redis-7.0" else {rig.databases_setting: "4"}
         spec = rig.spec(replicas=1 if mode == "cluster" else 2, settings=settings)
         async with valkey_bootstrap.cluster(**spec, login=PASSWORD) as cluster:

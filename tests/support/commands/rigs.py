@@ -228,15 +228,19 @@ class ProcessRig(Rig):
 
 
 @contextmanager
-def open_rig(runtime, root, version="valkey-9.1", mode="cluster"):
-    """Provide a rig with this state root. Servers that a failed test leaves are removed afterwards."""
+def open_rig(runtime, root, version="valkey-9.1", mode="cluster", *, process_name="valkey"):
+    """Provide a rig with this state root. Servers that a failed test leaves are removed afterwards.
+
+    A test that looks up its cluster in both runtimes needs its own `process_name`, because the developer may have a
+    cluster with the default name in Docker. Containers always get a unique name.
+    """
     from tests.support.engine.containers import make_container_rig, ready_engine, remove_container_rig
 
     if runtime == "docker":
         rig = make_container_rig(ready_engine(), root, version)
     else:
-        env = {"NAME": "valkey", "SERVER": find_server(version), "BASE_PORT": "auto"}
-        rig = ProcessRig(Command(root, {f"VALKEY_BOOTSTRAP_{key}": value for key, value in env.items()}), "valkey")
+        env = {"NAME": process_name, "SERVER": find_server(version), "BASE_PORT": "auto"}
+        rig = ProcessRig(Command(root, {f"VALKEY_BOOTSTRAP_{key}": value for key, value in env.items()}), process_name)
     try:
         yield rig.in_mode(mode)
     finally:

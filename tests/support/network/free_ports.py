@@ -18,14 +18,14 @@ def free_block(count: int, low: int = 7400) -> int:
     share = worker_share(range(low, low + 2400))
     for base in share[: len(share) - count + 1]:
         ports = range(base, base + count)
-        if _allocated.isdisjoint(ports) and all(_can_bind(port) and _can_bind(port + 10000) for port in ports):
+        if _allocated.isdisjoint(ports) and all(can_bind(port) and can_bind(port + 10000) for port in ports):
             _allocated.update(ports)
             return base
     _allocated.clear()
     return free_block(count, low)
 
 
-def _can_bind(port: int) -> bool:
+def can_bind(port: int) -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
