@@ -23,7 +23,7 @@ USE_CLIENTS = """
 import asyncio, sys, redis
 from valkey_bootstrap import blocking
 
-cluster = blocking.attach(sys.argv[1], state_root=sys.argv[2])
+cluster = blocking.attach(sys.argv[1], state_root=sys.argv[2], runtime=sys.argv[3])
 with cluster.client() as client:
     client.set("visits", 1)
 with redis.Redis.from_url(cluster.url) as client:
@@ -49,7 +49,7 @@ def certificate_flags(directory, *, usage=(SERVER, CLIENT), names=()):
 
 
 def assert_clients_work(rig, *, with_glide):
-    assert run_client([sys.executable, "-c", USE_CLIENTS, rig.name, str(rig.command.root)]) == "3\n"
+    assert run_client([sys.executable, "-c", USE_CLIENTS, rig.name, str(rig.command.root), rig.runtime]) == "3\n"
     cluster = blocking.attach(rig.name, **rig.where)
     libraries = ["redis-py", "valkey-py", "node-redis", "ioredis"]
     if with_glide:
@@ -158,7 +158,7 @@ def newer_python(tmp_path_factory):
 def test_a_python_with_strict_verification(processes, mode, newer_python, tmp_path):
     run_client([*newer_python, "import ssl; assert ssl.create_default_context().verify_flags & ssl.VERIFY_X509_STRICT"])
     assert "Python 3.13" in processes.stderr("create", *SMALL, *MUTUAL, *certificate_flags(tmp_path))
-    assert run_client([*newer_python, USE_CLIENTS, processes.name, str(processes.command.root)]) == "3\n"
+    assert run_client([*newer_python, USE_CLIENTS, processes.name, str(processes.command.root), "process"]) == "3\n"
     for library in ("redis-py", "valkey-py"):
         assert run_client([*newer_python, processes.ok("export", "--client", library)]) == "value\n"
 
