@@ -41,6 +41,7 @@ from tests.support.stored_clusters import (
     PASSWORD,
     READER,
     SAVED,
+    SECRET_SETTING,
     SEED,
     UPGRADE,
 )
@@ -281,6 +282,20 @@ def sentinel_infra(release: Release) -> None:
     release.write_to_primary(1, KEYS)
 
 
+def sentinel_secret(release: Release) -> None:
+    """The record has only a placeholder for the secret in a Sentinel setting."""
+    _create_sentinels(release, f"--sentinel-set {SECRET_SETTING}")
+    release.write_to_primary(0, KEYS)
+
+
+def emptied(release: Release) -> None:
+    """Only the replica's AOF mentions the deleted keys. A marker says that the primary's AOF was empty at the stop."""
+    release.run("create --nodes 2 --replicas 1")
+    release.write_keys()
+    for line in ("cli FLUSHALL", "kill --promote", "heal", "stop"):
+        release.run(line)
+
+
 def dev_container(release: Release) -> None:
     """Record format 4: the cluster belongs to a dev container."""
     release.run(f"create {NAME} --nodes 2 --replicas 1")
@@ -325,6 +340,8 @@ KINDS: dict[str, tuple[Callable[[Release], None], int]] = {
     "dev-container": (dev_container, 19938),
     "mutual-tls": (mutual_tls, 19810),
     "sentinel-mtls": (sentinel_mtls, 19815),
+    "sentinel-secret": (sentinel_secret, 19830),
+    "emptied": (emptied, 19835),
 }
 
 CONTAINER_KINDS = ("containers", "sentinel-docker", "sentinel-infra", "dev-container")

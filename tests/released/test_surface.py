@@ -3,39 +3,24 @@
 from __future__ import annotations
 
 import os
-import tomllib
-from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
 
 from tests.released.surface import PARTS, session
 from tests.released.surface.internal import without_members
-from tests.released.surface.words import Surface, breaks, collect, parse
+from tests.released.surface.pins import RELEASES, accepted, offered
+from tests.released.surface.words import additions, breaks, collect, parse
 from tests.support.commands import prefork
 from tests.support.engine.containers import ready_engine
+from tests.support.paths import PROJECT
 from tests.support.prerequisites import find_server, require_root
-
-HERE = Path(__file__).parent
-RELEASES = sorted(path.name for path in (HERE / "offered").iterdir())
-ACCEPTED = tomllib.loads((HERE / "accepted.toml").read_text())
-
-
-def offered(release: str, part: str) -> Surface:
-    """Return a part of a release's surface. It is empty if the release is older than that part."""
-    file = HERE / "offered" / release / f"{part}.txt"
-    return parse(file.read_text()) if file.exists() else {}
-
-
-def accepted(release: str, part: str, subject: str) -> set[str]:
-    entries = ACCEPTED.get(release, {}).get(part, {})
-    return {word for pattern, words in entries.items() if fnmatchcase(subject, pattern) for word in words.split()}
 
 
 def broken(part: str) -> dict[str, list[str]]:
     """Return what no longer works as it did, by release and subject."""
     assert any(offered(release, part) for release in RELEASES), f"no release has the part {part}"
-    today = collect(PARTS[part](HERE.parents[1]))
+    today = collect(PARTS[part](PROJECT))
     breakages = {}
     for release in RELEASES:
         for subject, words in breaks(offered(release, part), today).items():
@@ -66,7 +51,7 @@ def test_values_of_the_api(server_on_the_path):
 
 @pytest.mark.servers
 @pytest.mark.slow
-@pytest.mark.parametrize("part", ["results", "connections", "project"])
+@pytest.mark.parametrize("part", ["results", "connections", "project", "selection", "plans"])
 def test_results_of_commands(server_on_the_path, part):
     assert broken(part) == {}
 
@@ -107,3 +92,12 @@ Status: .state
 """
     pinned = "Record: .name .states hash\nRecord(): 1:name !state name=\nStatus: .state"
     assert without_members(parse(described), {"Record": "state"}) == parse(pinned)
+
+
+def test_a_release_pins_only_what_it_adds():
+    earlier = [parse("same(): !a a=\nwider(): !a a=\nlaxer(): !a a="), parse("same(): !a b=")]
+    release = parse("same(): !a a= b=\nwider(): !a a= b=\nlaxer(): a=\nnew():")
+    pin = additions(release, earlier)
+    assert pin == parse("wider(): !a b=\nlaxer():\nnew():")
+    assert breaks(pin, release) == {}
+    assert breaks(pin, earlier[0]) == parse("wider(): b=\nlaxer(): !a\nnew(): (all)")

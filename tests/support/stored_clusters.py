@@ -34,6 +34,9 @@ NEW_PASSWORD = "second"
 READER = ("reader", "third")
 """An additional user of the ACL file, and its password."""
 
+SECRET_SETTING = f"syslog-ident=ldap://app:{PASSWORD}@host"
+"""A Sentinel setting whose value contains a secret."""
+
 UPGRADE = ("valkey-8.1", "valkey-9.1")
 """The servers before and after an upgrade. Each was at ORIGINAL_ROOT/VERSION/valkey-server."""
 
@@ -70,8 +73,12 @@ def _restore_directory(stored: Path, root: Path, record_format: int) -> None:
             text = text.replace(path, find_server(version))
     seed = root.parent / "seed"
     seed.write_text(SEED)
-    record.write_text(text.replace(str(ORIGINAL_ROOT / "seed"), str(seed)))
+    record.write_text(_move_project(text, root.parent).replace(str(ORIGINAL_ROOT / "seed"), str(seed)))
     build_module(root.parent)
+
+
+def _move_project(record: str, directory: Path) -> str:
+    return record.replace(f'"working_directory": "{ORIGINAL_ROOT}"', f'"working_directory": "{directory}"')
 
 
 def restore_containers(stored: Path, api: docker.APIClient, record_format: int = 1) -> None:

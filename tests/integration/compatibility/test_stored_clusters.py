@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -27,6 +28,7 @@ from tests.support.stored_clusters import (
     PASSWORD,
     READER,
     SAVED,
+    SECRET_SETTING,
     UPGRADE,
     has_containers,
     restore,
@@ -250,6 +252,35 @@ def test_sentinels_keep_their_credentials_certificates_and_primary_name(cluster:
         assert sentinel.sentinel_master("jobs")["num-other-sentinels"] == 2
     with redis.Redis(**address, retry=None) as sentinel, pytest.raises(redis.AuthenticationError):
         sentinel.sentinel_master("jobs")
+
+
+@stored("*-sentinel-secret")
+def test_the_secret_of_a_sentinel_setting_stays(cluster: Command) -> None:
+    """The Sentinel has lost its files, so its configuration comes from the record and the stored secrets."""
+    sentinel = cluster.root / NAME / f"{NAME}-sentinel0"
+    shutil.rmtree(sentinel)
+    assert_intact_with_primary("stored0", cluster.json("start"), cluster)
+    _, value = SECRET_SETTING.split("=")
+    assert any(value in file.read_text() for file in sentinel.glob("*.conf"))
+    assert not cluster.json("create", "--mode", "sentinel", "--sentinel-set", SECRET_SETTING)["changed"]
+
+
+@stored("*-emptied")
+def test_an_aof_that_was_empty_at_the_stop_is_not_taken_for_truncated(cluster: Command) -> None:
+    started = cluster("start")
+    assert started.returncode == 0, started.stderr
+    assert "empty AOF" not in started.stderr
+    assert keys_of(cluster) == {}
+
+
+@stored("52357af-plain")
+def test_a_cluster_stays_in_the_project_in_which_it_was_created(cluster: Command, tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "pyproject.toml").write_text('[tool.valkey-bootstrap]\nname = "shop"\n')
+    monkeypatch.chdir(tmp_path)
+    without_name = replace(cluster, environment={"PATH": cluster.environment["PATH"]})
+    assert without_name.json("start")["name"] == NAME
+    assert keys_of(cluster) == KEYS
+    assert without_name.json("delete")["deleted"] == [NAME]
 
 
 @stored("*-sentinel-docker")

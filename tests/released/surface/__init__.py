@@ -1,7 +1,7 @@
 """Describes what a version of this package offers to programs, scripts and test suites: its surface.
 
 A surface maps subjects, such as a function or a command, to words, such as an argument with its default. `add` stores
-the surface of a released version, and `test_surface.py` compares today's with it. So these modules also run with the
+what a release adds to the surface, and `test_surface.py` compares today's with it. So these modules also run with the
 Python of a released version's environment, and import nothing else of the tests.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from . import action, codes, connections, flags, modes, names, plugin, project, results, values
+from . import action, codes, connections, flags, modes, names, plans, plugin, project, results, selection, values
 from .words import Item
 
 PARTS: dict[str, Callable[[Path], Iterator[Item]]] = {
@@ -26,5 +26,7 @@ PARTS: dict[str, Callable[[Path], Iterator[Item]]] = {
     "sentinel": lambda _: modes.describe("sentinel"),
     "connections": lambda _: connections.describe(),
     "project": lambda _: project.describe(),
+    "selection": lambda _: selection.describe(),
+    "plans": lambda _: plans.describe(),
 }
 """Part of a surface -> the function that describes it. It gets the checkout of the version."""

@@ -74,6 +74,7 @@ def _use_cli(session: Session) -> None:
         session.note_output(f"cli {line}")
     session.note_output("cli", case="piped transaction", stdin='MULTI\nSET c "two words"\nGET c\nEXEC\n')
     session.note_output("cli", case="piped error", stdin="INCR b\nGET a\n")
+    session.note_output("cli", case="piped open transaction", stdin="MULTI\nGET a\n")
 
 
 def _pass_urls(session: Session, cluster: Any) -> None:

@@ -1,6 +1,6 @@
 """What `[tool.valkey-bootstrap]` configures for commands and fixtures, and how the marker `valkey_cluster` replaces it.
 
-Which cluster a command without a name acts on is not described: 41b2b2b could choose that of another project.
+Which cluster a command without a name acts on is described in `selection`.
 """
 
 from __future__ import annotations

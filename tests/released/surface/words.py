@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from importlib.util import find_spec
 from pickle import PicklingError
 from typing import Any
@@ -57,8 +57,27 @@ def breaks(released: Surface, today: Surface) -> Surface:
         if subject not in today:
             found[subject] = {"(all)"}
             continue
-        lost = {word for word in before - today[subject] if not word.startswith(DEMAND)}
-        demanded = {word for word in today[subject] - before if word.startswith(DEMAND)}
+        lost = before - today[subject] - _demands(before)
+        demanded = _demands(today[subject]) - before
         if lost or demanded:
             found[subject] = lost | demanded
     return found
+
+
+def additions(surface: Surface, earlier: Sequence[Surface]) -> Surface:
+    """Return what `breaks` needs of a surface, if it also checks the earlier ones.
+
+    A subject stays if it has a new offer, or has lost a demand. It keeps its demands, which would otherwise seem new.
+    """
+    added = {}
+    for subject, words in surface.items():
+        pinned = [each[subject] for each in earlier if subject in each]
+        new_offers = words.difference(_demands(words), *pinned)
+        are_demands_pinned = any(_demands(each) <= words for each in pinned)
+        if new_offers or not are_demands_pinned:
+            added[subject] = new_offers | _demands(words)
+    return added
+
+
+def _demands(words: set[str]) -> set[str]:
+    return {word for word in words if word.startswith(DEMAND)}
