@@ -13,6 +13,7 @@ from valkey_bootstrap.reconcile.rules.replication_health import (
     current_primary,
     evaluate_replication_health,
     find_replication_gaps,
+    is_primary_known,
     replication_unserved_reason,
 )
 from valkey_bootstrap.reconcile.rules.replication_views import (
@@ -115,6 +116,15 @@ def test_of_two_primaries_the_sentinels_decide_and_then_the_replicas():
     servers = {"b": primary("b"), "c": primary("c"), "a": primary("a"), "d": replica("d", of="c")}
     assert current_primary(servers) == "c"
     assert current_primary({**servers, "s": sentinel("s", "t")}) == "a"
+
+
+@pytest.mark.parametrize("witness", [sentinel("s", "t"), replica("c", of="a")], ids=["Sentinel", "replica"])
+def test_the_primary_is_not_known_while_a_node_names_a_server_that_has_yet_to_respond(witness):
+    """b is a former primary that was just resumed, and has responded before its successor a."""
+    views = {"b": primary("b"), witness.id: witness}
+    assert not is_primary_known(views, pending={"a"})
+    assert is_primary_known(views, pending={"d"})
+    assert not is_primary_known({witness.id: witness}, pending=())
 
 
 def test_replicas_without_a_primary_are_not_ready():
