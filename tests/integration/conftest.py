@@ -44,18 +44,6 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     item.add_marker(pytest.mark.servers)
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep the tests of an xdist_group on one worker: pytest 9.2 ignores the group that pytest-xdist 3.8 sets."""
-    if not getattr(config.option, "loadgroup", False):
-        return
-    for item in items:
-        groups = sorted({str(mark.args[0]) for mark in item.iter_markers("xdist_group")})
-        suffix = f"@{'_'.join(groups)}"
-        if groups and hasattr(item, "_id") and not item.nodeid.endswith(suffix):
-            item._id = item._id.parse(f"{item.nodeid}{suffix}")
-
-
 @pytest.fixture
 def default_ports() -> Iterator[None]:
     """Lock for tests that use the default ports, from 6379 on. Only one of these tests runs at a time."""

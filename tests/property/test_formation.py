@@ -107,9 +107,9 @@ def test_a_formation_can_be_continued_after_every_step(nodes: int, replicas: int
 @given(plans(), st.data())
 def test_any_plan_can_be_interrupted_and_continued_several_times(plan: Plan, data: st.DataObject) -> None:
     simulation = Simulation.of(plan.nodes, created=True)
-    for _ in range(data.draw(st.integers(0, 4), "interruptions")):
+    for _ in range(data.draw(st.integers(0, 4), label="interruptions")):
         steps = next_steps(Goal(plan.nodes), simulation.views()).steps
-        for step in steps[: data.draw(st.integers(0, len(steps)), "steps of the round")]:
+        for step in steps[: data.draw(st.integers(0, len(steps)), label="steps of the round")]:
             simulation.run(step)
     settle(plan, simulation)
     assert_formed(plan, simulation)
@@ -122,7 +122,7 @@ def test_the_steps_of_a_round_may_run_in_any_order_of_the_nodes(plan: Plan, data
     for _ in range(6):
         steps = next_steps(Goal(plan.nodes), simulation.views()).steps
         nodes = data.draw(st.permutations(sorted({step.node for step in steps})))
-        simulation.held = data.draw(st.booleans(), "held")
+        simulation.held = data.draw(st.booleans(), label="held")
         for step in [step for node in nodes for step in steps if step.node == node]:
             simulation.run(step)
         simulation.held = False
@@ -135,10 +135,10 @@ def test_late_gossip_delays_and_does_not_derail(plan: Plan, data: st.DataObject)
     simulation = Simulation.of(plan.nodes, created=True)
     simulation.held = True
     names = [node.name for node in plan.nodes]
-    for _ in range(data.draw(st.integers(0, 10), "rounds")):
+    for _ in range(data.draw(st.integers(0, 10), label="rounds")):
         for step in next_steps(Goal(plan.nodes), simulation.views()).steps:
             simulation.run(step)
-        simulation.gossip(only=data.draw(st.sets(st.sampled_from(names)), "reachable"))
+        simulation.gossip(only=data.draw(st.sets(st.sampled_from(names)), label="reachable"))
     simulation.held = False
     settle(plan, simulation)
     assert_formed(plan, simulation)
@@ -200,7 +200,7 @@ def test_roles_that_moved_are_left_alone(plan: Plan, data: st.DataObject) -> Non
     successors = data.draw(st.lists(st.sampled_from(plan.replicas), min_size=1, unique_by=lambda node: node.primary))
     for successor in successors:
         assert successor.primary is not None
-        restart = data.draw(st.booleans(), "the old primary is down meanwhile")
+        restart = data.draw(st.booleans(), label="the old primary is down meanwhile")
         simulation.set_up(successor.primary, up=not restart)
         simulation.views()
         simulation.fail_over(successor.name)

@@ -200,21 +200,21 @@ def join(simulation: Simulation, goal: Layout) -> None:
 @st.composite
 def transitions(draw: st.DrawFn, *, a_primary_leaves: bool = False) -> Transition:
     """Draw a formed cluster, and a goal for it from one of the planning functions."""
-    replicas = draw(st.integers(0, 2), "replicas")
-    nodes = draw(st.integers(replicas + 1, 7), "nodes")
+    replicas = draw(st.integers(0, 2), label="replicas")
+    nodes = draw(st.integers(replicas + 1, 7), label="nodes")
     simulation, current = start(nodes, replicas)
     layout = current.layout
     members = list(layout.nodes)
-    newcomers = NAMES[nodes : nodes + draw(st.integers(1, 3), "newcomers")]
+    newcomers = NAMES[nodes : nodes + draw(st.integers(1, 3), label="newcomers")]
     primaries = [shard.primary for shard in layout.shards]
     gone = [draw(st.sampled_from(primaries))] if a_primary_leaves else []
     kinds = ["scale", "remove", *(() if gone else ("add primaries", "add replicas", "rebalance"))]
-    kind = draw(st.sampled_from(kinds if len(primaries) > 1 or not gone else kinds[:1]), "kind")
+    kind = draw(st.sampled_from(kinds if len(primaries) > 1 or not gone else kinds[:1]), label="kind")
     if kind == "scale":
         pool = [name for name in (*members, *newcomers) if name not in gone]
-        kept = draw(st.lists(st.sampled_from(pool), min_size=1, unique=True), "members")
+        kept = draw(st.lists(st.sampled_from(pool), min_size=1, unique=True), label="members")
         kept.sort(key=current.rank)
-        goal = scale_layout(current, kept, draw(st.integers(1, len(kept)), "primaries"))
+        goal = scale_layout(current, kept, draw(st.integers(1, len(kept)), label="primaries"))
     elif kind == "add primaries":
         goal = with_primaries(current, newcomers)
     elif kind == "add replicas":
@@ -225,7 +225,9 @@ def transitions(draw: st.DrawFn, *, a_primary_leaves: bool = False) -> Transitio
     else:
         staying = draw(st.sampled_from([name for name in primaries if name not in gone]))
         others = [name for name in members if name not in (staying, *gone)]
-        also = draw(st.lists(st.sampled_from(others), min_size=not gone, unique=True), "leaving") if others else []
+        also = (
+            draw(st.lists(st.sampled_from(others), min_size=not gone, unique=True), label="leaving") if others else []
+        )
         leaving = [*gone, *also]
         assume(leaving)
         goal = without_nodes(current, leaving, replicas=0, allow_fewer=True)
@@ -251,7 +253,9 @@ def all_keys(way: Transition) -> dict[str, str]:
 @quick
 @given(transitions(), st.data())
 def test_a_change_can_stop_after_any_step_and_be_continued(way: Transition, data: st.DataObject) -> None:
-    way.lapse = lambda number: data.draw(st.none() | st.integers(0, 4), "steps of the round") if number < 12 else None
+    way.lapse = lambda number: (
+        data.draw(st.none() | st.integers(0, 4), label="steps of the round") if number < 12 else None
+    )
     keys = all_keys(way)
     way.converge()
     assert all_keys(way) == keys
@@ -262,10 +266,10 @@ def test_a_change_can_stop_after_any_step_and_be_continued(way: Transition, data
 def test_late_gossip_delays_and_does_not_derail(way: Transition, data: st.DataObject) -> None:
     way.simulation.held = True
     keys = all_keys(way)
-    for _ in range(data.draw(st.integers(0, 10), "rounds")):
+    for _ in range(data.draw(st.integers(0, 10), label="rounds")):
         way.round()
         names = [name for name, node in way.simulation.nodes.items() if node.up]
-        way.simulation.gossip(only=data.draw(st.sets(st.sampled_from(names)), "reachable"))
+        way.simulation.gossip(only=data.draw(st.sets(st.sampled_from(names)), label="reachable"))
     way.simulation.held = False
     way.converge()
     assert all_keys(way) == keys
@@ -274,12 +278,12 @@ def test_late_gossip_delays_and_does_not_derail(way: Transition, data: st.DataOb
 @quick
 @given(transitions(), st.data())
 def test_the_goal_may_change_on_the_way(way: Transition, data: st.DataObject) -> None:
-    for _ in range(data.draw(st.integers(0, 6), "rounds")):
-        way.round(data.draw(st.none() | st.integers(0, 3), "steps"))
+    for _ in range(data.draw(st.integers(0, 6), label="rounds")):
+        way.round(data.draw(st.none() | st.integers(0, 3), label="steps"))
     there = sorted((name for name in way.simulation.nodes), key=NAMES.index)
     current = way.current()
-    keep = data.draw(st.integers(1, len(there)), "nodes")
-    replicas = data.draw(st.integers(0, min(2, keep - 1)), "replicas")
+    keep = data.draw(st.integers(1, len(there)), label="nodes")
+    replicas = data.draw(st.integers(0, min(2, keep - 1)), label="replicas")
     counts = replica_counts(ClusterSpec(nodes=keep, replicas=replicas))
     goal = scale_layout(current, there[:keep], len(counts))
     again = Transition(way.simulation, there[:keep], goal, there[keep:])
@@ -299,8 +303,8 @@ def test_a_leaving_node_may_stay_if_the_goal_changes_while_others_are_forgotten(
 @quick
 @given(transitions(), st.data())
 def test_the_goal_is_reached_despite_a_failover_on_the_way(way: Transition, data: st.DataObject) -> None:
-    for _ in range(data.draw(st.integers(0, 5), "rounds")):
-        way.round(data.draw(st.none() | st.integers(0, 3), "steps"))
+    for _ in range(data.draw(st.integers(0, 5), label="rounds")):
+        way.round(data.draw(st.none() | st.integers(0, 3), label="steps"))
     way.simulation.views()
     # A replica cannot be promoted if its primary has already forgotten it.
     primaries = {node.id: node for node in way.simulation.nodes.values() if node.slots}
@@ -310,7 +314,7 @@ def test_the_goal_is_reached_despite_a_failover_on_the_way(way: Transition, data
         if node.linked and node.primary in primaries and node.id in primaries[node.primary].peers
     ]
     assume(able)
-    way.simulation.fail_over(data.draw(st.sampled_from(able), "who takes over"))
+    way.simulation.fail_over(data.draw(st.sampled_from(able), label="who takes over"))
     way.converge()
 
 
@@ -320,7 +324,7 @@ def test_a_dead_node_can_leave(nodes: int, replicas: int, data: st.DataObject) -
     assume(nodes > replicas + 1)
     simulation, current = start(nodes, replicas)
     layout = current.layout
-    if data.draw(st.booleans(), "an empty primary among them"):
+    if data.draw(st.booleans(), label="an empty primary among them"):
         goal = with_primaries(current, [NAMES[nodes]])
         empty = make_layout([*layout.shards, Shard(NAMES[nodes], ())])
         join(simulation, goal)
@@ -328,17 +332,19 @@ def test_a_dead_node_can_leave(nodes: int, replicas: int, data: st.DataObject) -
         layout, current = empty, PlacedLayout(empty, current.domains)
         dying = NAMES[nodes]
     else:
-        dying = data.draw(st.sampled_from(layout.nodes), "who dies")
+        dying = data.draw(st.sampled_from(layout.nodes), label="who dies")
     shard = next(shard for shard in layout.shards if dying in shard.nodes)
     owns_slots = shard.primary == dying and bool(shard.slots)
-    also = data.draw(st.lists(st.sampled_from(layout.nodes), unique=True, max_size=2), "who leaves, too")
+    also = data.draw(st.lists(st.sampled_from(layout.nodes), unique=True, max_size=2), label="who leaves, too")
     leaving = list(dict.fromkeys([dying, *also, *(shard.replicas if owns_slots else ())]))
     assume(any(each.slots and each.primary not in leaving for each in layout.shards))
     simulation.set_up(dying, up=False)
     goal = without_nodes(current, leaving, replicas=0, allow_fewer=True)
     way = Transition(simulation, list(goal.nodes), goal, leaving, frozenset({dying} if owns_slots else ()))
     assert way.current().layout == layout
-    way.lapse = lambda number: data.draw(st.none() | st.integers(0, 3), "steps of the round") if number < 8 else None
+    way.lapse = lambda number: (
+        data.draw(st.none() | st.integers(0, 3), label="steps of the round") if number < 8 else None
+    )
     way.converge()
 
 
@@ -356,9 +362,9 @@ def test_a_dead_node_is_forgotten_by_leaving_primaries_too() -> None:
 @given(transitions(a_primary_leaves=True), st.data())
 def test_slots_of_a_node_that_dies_while_it_leaves_are_not_given_up(way: Transition, data: st.DataObject) -> None:
     serving = [name for name in way.leaving if way.simulation.nodes[name].slots]
-    dying = data.draw(st.sampled_from(serving), "who dies")
-    for _ in range(data.draw(st.integers(0, 4), "rounds")):
-        way.round(data.draw(st.none() | st.integers(0, 2), "steps"))
+    dying = data.draw(st.sampled_from(serving), label="who dies")
+    for _ in range(data.draw(st.integers(0, 4), label="rounds")):
+        way.round(data.draw(st.none() | st.integers(0, 2), label="steps"))
     # After this poll, all nodes know about the latest failovers.
     way.simulation.views()
     assume(dying in way.simulation.nodes and way.simulation.nodes[dying].slots)

@@ -6,7 +6,11 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 import redis
+import redis.asyncio.retry
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
+import valkey_bootstrap
 from tests.support.clients.libraries import CLIENTS, run_client, snippet_command
 from tests.support.raw_client import ask
 from tests.support.waiting import until
@@ -61,6 +65,25 @@ def test_connected_clients_find_the_successor(processes, block, libraries, tmp_p
             ask(cluster.node(successor).address.port, "SET", "key", "changed")
             for library in libraries:
                 until((tmp_path / library).read_text, accept=lambda output: "changed" in output)
+
+
+def test_a_new_client_needs_no_backoff_to_follow_a_promotion(processes):
+    cluster = blocking.create(**processes.spec(nodes=2, replicas=1))
+    with (
+        cluster.client(retry=Retry(NoBackoff(), 3)) as ours,
+        redis.RedisCluster(**cluster.connection_kwargs()) as with_default_retries,
+    ):
+        ours.set("key", "value")
+        cluster.kill(promote=True)
+        assert ours.get("key") == with_default_retries.get("key") == b"value"
+
+
+async def test_a_new_async_client_needs_no_backoff_to_follow_a_promotion(processes):
+    cluster = await valkey_bootstrap.create(**processes.spec(nodes=2, replicas=1))
+    async with cluster.client(retry=redis.asyncio.retry.Retry(NoBackoff(), 3)) as client:
+        await client.set("key", "value")
+        await cluster.kill(promote=True)
+        assert await client.get("key") == b"value"
 
 
 @pytest.mark.sampled("freeze")

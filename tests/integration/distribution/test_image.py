@@ -266,10 +266,12 @@ def test_a_compose_file_for_applications_on_this_machine(image: str, tmp_path: P
 
 USE_ALL_MODES = """
 import redis
-cache = redis.Redis("cache")
-for client in (redis.RedisCluster("cluster"), cache, redis.Sentinel([("queue", 26379)]).master_for("mymaster")):
-    assert all(client.set(key, "value") for key in "abc")
-print(cache.info()["maxmemory_policy"])
+sentinel = redis.Sentinel([("queue", 26379)])
+with redis.RedisCluster("cluster") as cluster, redis.Redis("cache") as cache, sentinel.master_for("mymaster") as queue:
+    for client in (cluster, cache, queue):
+        assert all(client.set(key, "value") for key in "abc")
+    print(cache.info()["maxmemory_policy"])
+sentinel.sentinels[0].close()
 """
 
 
