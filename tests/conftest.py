@@ -46,7 +46,7 @@ def pytest_collection(session: pytest.Session) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem(name: str) -> Generator[None, Any, Any]:
-    """Drop the variants of a test that `only` excludes, and mark those that only a thorough run needs."""
+    """Drop the variants of a test that `only` excludes, and apply the words of `sampled` and `core` to the others."""
     collected = yield
     variants = [item for item in collected if hasattr(item, "callspec")] if isinstance(collected, list) else []
     if variants and (only := variants[0].get_closest_marker("only")):
@@ -58,7 +58,21 @@ def pytest_pycollect_makeitem(name: str) -> Generator[None, Any, Any]:
         raise pytest.Collector.CollectError(f"{name}: `sampled` leaves no variant for runs that are not thorough")
     for variant in others:
         variant.add_marker(pytest.mark.thorough)
+    if variants:
+        _narrow_core(name, variants)
     return collected
+
+
+def _narrow_core(name: str, variants: list[pytest.Item]) -> None:
+    """Leave `core(word, ...)` only on the variants whose ids contain one of its words."""
+    core = variants[0].get_closest_marker("core")
+    if core is None or not core.args:
+        return
+    others = [item for item in variants if not any(word in item.callspec.id for word in core.args)]
+    if others == variants:
+        raise pytest.Collector.CollectError(f"{name}: `core` matches no variant")
+    for variant in others:
+        variant.own_markers.remove(core)
 
 
 def _is_sampled(variant: pytest.Item, sampled: pytest.Mark) -> bool:

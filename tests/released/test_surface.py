@@ -44,11 +44,13 @@ def test_what_the_source_offers(part):
     assert broken(part) == {}
 
 
+@pytest.mark.core
 @pytest.mark.servers
 def test_values_of_the_api(server_on_the_path):
     assert broken("values") == {}
 
 
+@pytest.mark.core("results")
 @pytest.mark.servers
 @pytest.mark.slow
 @pytest.mark.parametrize("part", ["results", "connections", "project", "selection", "plans"])
@@ -56,6 +58,7 @@ def test_results_of_commands(server_on_the_path, part):
     assert broken(part) == {}
 
 
+@pytest.mark.core
 @pytest.mark.servers
 @pytest.mark.slow
 @pytest.mark.xdist_group("surface-modes")
@@ -64,6 +67,7 @@ def test_results_of_commands_without_cluster_mode(server_on_the_path, mode):
     assert broken(mode) == {}
 
 
+@pytest.mark.core
 @pytest.mark.servers
 @pytest.mark.docker
 @pytest.mark.root

@@ -81,6 +81,7 @@ def prompt(rig):
             os.close(theirs)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("flags", [(), ("--no-raw",)])
 def test_replies_look_as_in_valkey_cli(shop, valkey_cli, flags):
     theirs = subprocess.run(

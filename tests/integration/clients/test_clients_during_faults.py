@@ -67,6 +67,7 @@ def test_connected_clients_find_the_successor(processes, block, libraries, tmp_p
                 until((tmp_path / library).read_text, accept=lambda output: "changed" in output)
 
 
+@pytest.mark.core
 def test_a_new_client_needs_no_backoff_to_follow_a_promotion(processes):
     cluster = blocking.create(**processes.spec(nodes=2, replicas=1))
     with (

@@ -18,6 +18,7 @@ def write_through(url, mode):
         assert client.set("key", "value")
 
 
+@pytest.mark.core
 @pytest.mark.sampled("process")
 @every_mode
 def test_the_url_has_credentials_and_tls_and_follows_a_failover(rig):

@@ -88,6 +88,7 @@ def unpack_saved(release: str, directory: Path) -> Path:
     return directory
 
 
+@pytest.mark.core("6cdf782-plain")
 @pytest.mark.sampled("6cdf782-plain", "f1dcc97-protected", "e9f1d8c-containers", "e9f1d8c-tls", "a099fa3-protected")
 @stored("*-plain", "*-protected", "*-containers", "*-tls", "*-acl-file")
 def test_a_cluster_of_an_earlier_version_opens_intact(cluster: Command | ContainerRig) -> None:

@@ -265,6 +265,7 @@ def test_an_upgrade_from_a_server_that_announces_its_address_as_a_name(tmp_path)
         assert (versions(rig), rig.kept()) == ({"9.1"}, True)
 
 
+@pytest.mark.core
 @pytest.mark.slow
 def test_from_redis_and_without_replicas(tmp_path):
     with open_rig("process", tmp_path / "state", "redis-7.0") as rig:
@@ -295,6 +296,7 @@ def test_the_screen_shows_a_failover_and_moves(processes, tmp_path):
         assert process.wait(60) == 0
 
 
+@pytest.mark.core
 def test_the_screen_hides_keys_and_exits_on_q(processes):
     processes.ok("--nodes", 1)
     keyboard, terminal = pty.openpty()
@@ -322,6 +324,7 @@ def test_the_screen_hides_keys_and_exits_on_q(processes):
     os.close(terminal)
 
 
+@pytest.mark.core
 def test_a_shell_completes_names(processes, tmp_path):
     processes.ok("--nodes", 2)
     environment = {**processes.command.env(), "HOME": str(tmp_path)}

@@ -53,6 +53,7 @@ async def record_of(rig, name):
 # The context manager.
 
 
+@pytest.mark.core
 async def test_a_cluster_as_a_context_manager(rig, blockbuster, capfd):
     logger = logging.getLogger("valkey_bootstrap")
     handlers, level, seen = list(logger.handlers), logger.level, []
@@ -136,6 +137,7 @@ async def test_several_clusters_concurrently(rig):
         assert any("no automatic failover" in warning for warning in timeline.warnings)
 
 
+@pytest.mark.core
 @pytest.mark.sampled("process")
 async def test_an_exception_in_the_block_removes_the_cluster(rig):
     with pytest.raises(ZeroDivisionError):
@@ -174,6 +176,7 @@ async def test_a_cluster_may_be_kept(processes):
 # The functions.
 
 
+@pytest.mark.core
 @pytest.mark.sampled("process")
 async def test_create_stop_create_attach_delete(rig, blockbuster, tmp_path):
     created = await valkey_bootstrap.create(**two_primaries(rig))

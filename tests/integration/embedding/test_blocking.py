@@ -25,6 +25,7 @@ def root(command: Command) -> str:
     return str(command.root)
 
 
+@pytest.mark.core
 def test_a_cluster_as_a_context_manager(command: Command, root: str) -> None:
     seen: list[Event] = []
     with blocking.cluster(nodes=3, replicas=0, runtime="process", state_root=root, observer=seen.append) as cluster:

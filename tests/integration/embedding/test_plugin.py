@@ -101,6 +101,7 @@ def suite(command: Command, tmp_path: Path) -> Suite:
     return project
 
 
+@pytest.mark.core
 def test_a_session_has_one_cluster_which_is_clean_before_each_test(suite: Suite) -> None:
     suite.spec(nodes=2)
     suite.write(
@@ -167,6 +168,7 @@ def test_a_custom_factory_gets_only_the_fields_that_were_given(suite: Suite) -> 
     assert "1 passed" in suite()
 
 
+@pytest.mark.core
 def test_clusters_are_pooled_by_specification(suite: Suite) -> None:
     suite.write(
         "test_it.py",

@@ -115,6 +115,7 @@ def line_of(process: subprocess.Popen[str]) -> str:
 # The command's environment, arguments and streams.
 
 
+@pytest.mark.core
 def test_a_command_with_a_cluster_of_its_own(command: Command, tmp_path: Path) -> None:
     outer = Command(command.root, {"VALKEY_PASSWORD_FILE": "/of/another", "VALKEY_CA_FILE": "/of/another"})
     done = outer("run", *THREE, "--", *script(tmp_path, CLIENT))

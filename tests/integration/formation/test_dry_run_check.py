@@ -53,6 +53,7 @@ def test_from_a_free_name_to_a_stopped_cluster(rig):
     assert not rig.running()
 
 
+@pytest.mark.core
 def test_a_requested_port_is_taken(processes):
     port = free_block(1)
     with socket.create_server(("127.0.0.1", port)):

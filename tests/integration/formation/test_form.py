@@ -88,6 +88,7 @@ def test_servers_of_each_version(command: Command, start: Start, server: str, re
     command.assert_nothing_left()
 
 
+@pytest.mark.core
 def test_replicas_are_kept_apart_from_their_primaries(command: Command, start: Start, valkey_cli: str) -> None:
     servers = [start(*QUICK) for _ in range(6)]
     places = ["m1/a", "m1/a", "m2/b", "m2/b", "m3/c", "m3/c"]

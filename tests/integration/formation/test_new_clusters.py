@@ -43,6 +43,7 @@ pytestmark = pytest.mark.servers
 # Every server as a process, the oldest in containers, too, and every strategy with the newest.
 every_kind = pytest.mark.sampled("process", "valkey-9.1")
 each_runtime = pytest.mark.sampled("process-valkey-9.1", "fixed-address-valkey-9.1")
+core_in_each_runtime = pytest.mark.core("process-valkey-9.1", "fixed-address-valkey-9.1")
 reachable_from_containers = pytest.mark.only(*STRATEGIES)
 
 ZONES = ("a", "b", "c")
@@ -124,6 +125,7 @@ def made(request, tmp_path_factory, valkey_cli):
 # Logs. They come first, since many writes make the servers log more.
 
 
+@core_in_each_runtime
 @pytest.mark.sampled("process-valkey-9.1")
 def test_logs_are_printed_and_exported(made, tmp_path):
     rig, node, names = made.rig, made.nodes[1], [node["name"] for node in made.nodes]
@@ -168,6 +170,7 @@ def test_logs_show_no_problems(made):
 # The state of a cluster.
 
 
+@core_in_each_runtime
 @pytest.mark.sampled("process", "fixed-address-valkey-9.1")
 def test_every_node_has_its_settings_its_port_and_its_own_epoch(made):
     made.rig.assert_well()
@@ -181,6 +184,7 @@ def test_every_node_has_its_settings_its_port_and_its_own_epoch(made):
         assert len({line.epoch for line in known if "master" in line.flags} - {0}) == half
 
 
+@core_in_each_runtime
 @every_kind
 def test_every_node_sends_clients_to_the_planned_addresses(made):
     planned = {ask(port, "CLUSTER", "MYID"): (planned_host(made, index), port) for index, port in enumerate(made.ports)}
@@ -202,6 +206,7 @@ def planned_host(cluster, index):
             return cluster.announced.name or "127.0.0.1"
 
 
+@core_in_each_runtime
 @pytest.mark.sampled("process", "fixed-address-valkey-9.1")
 def test_valkey_cli_finds_nothing_wrong(made):
     checks = [made.shell("valkey-cli --cluster check {}:{} 2>&1".format(*made.address(0)))]
@@ -264,6 +269,7 @@ def test_the_table_of_containers(made):
     ]
 
 
+@core_in_each_runtime
 @pytest.mark.sampled("process-valkey-9.1", "fixed-address-valkey-9.1")
 def test_the_lines_to_copy_work(made):
     lines, strategy = made.lines, made.announced.strategy
@@ -308,6 +314,7 @@ def assert_on_all_primaries(cluster, prefix):
 
 
 # In CI, test_authentication.py and test_image.py try the other libraries.
+@core_in_each_runtime
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.sampled("redis-py")
 @pytest.mark.parametrize("library", LIBRARIES)
@@ -316,6 +323,7 @@ def test_keys_from_this_machine(made, library):
     assert_on_all_primaries(made, f"here-{library}")
 
 
+@core_in_each_runtime
 @pytest.mark.sampled("valkey-9.1")
 @pytest.mark.sampled("redis-py")
 @reachable_from_containers
@@ -371,6 +379,7 @@ def test_the_strategy_on_a_linux_machine(containers):
     containers.assert_nothing_left()
 
 
+@pytest.mark.core("valkey-9.1")
 @pytest.mark.sampled("valkey-9.1", "redis-7.0")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_write_right_after_the_creation_survives_its_primary(tmp_path, version):
@@ -383,6 +392,7 @@ def test_a_write_right_after_the_creation_survives_its_primary(tmp_path, version
             until(partial(ask, port_of(nodes[replica]), "DBSIZE"))
 
 
+@pytest.mark.core("valkey-9.1")
 @pytest.mark.sampled("valkey-9.1", "redis-7.0")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_no_server_reports_ok_before_clients_can_write(command: Command, version: str) -> None:

@@ -106,6 +106,7 @@ def ports() -> Iterator[list[int]]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("primaries", COUNTS)
 def test_slots_are_the_same_as_with_valkey_cli(primaries: int, ports: list[int], valkey_cli: str) -> None:
     assert planned(valkey_cli, ports[:primaries]) == slot_ranges(primaries)

@@ -86,6 +86,7 @@ def test_no_false_findings_for_clusters_that_valkey_cli_formed(
     until(lambda: DoctorCase(command, where[0], ports=[]).found() == {})
 
 
+@pytest.mark.core
 def test_a_server_that_was_killed(ours: DoctorCase) -> None:
     ours.command.server("valkey4").kill()
     ours.document("server-stopped", "a stopped server", alone=True, wait=True)

@@ -27,6 +27,7 @@ def listed(port: int) -> set[tuple[str, int]]:
     return {(host, each) for _, _, *nodes in ask(port, "CLUSTER", "SLOTS") for host, each, *_ in nodes}
 
 
+@pytest.mark.core
 def test_it_is_healthy_while_clients_can_write_and_exits_without_an_error(command: Command, tmp_path: Path) -> None:
     healthy, base = tmp_path / "healthy", free_block(3)
     healthy.touch()

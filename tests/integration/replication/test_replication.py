@@ -167,6 +167,7 @@ def test_call_sends_sentinel_commands_only_to_sentinels(processes):
     assert "+monitor" in cluster.logs(f"{processes.name}-sentinel0")
 
 
+@pytest.mark.core
 def test_one_test_uses_all_three_modes(reader):
     [example] = re.findall(r"```python\n(.*?)```", (PROJECT / "docs/guides/sentinel.md").read_text(), re.DOTALL)
     (reader.directory / "test_modes.py").write_text(example + example.replace("test_everywhere", "test_again"))

@@ -109,6 +109,7 @@ def test_the_tests_in_the_documentation(reader: DocReader) -> None:
     assert "5 passed" in done.stdout
 
 
+@pytest.mark.core
 @pytest.mark.slow
 def test_the_python_code_of_the_readme(reader: DocReader) -> None:
     embedding, code = re.findall(

@@ -70,6 +70,7 @@ def phases(events):
 
 
 # Servers before Valkey 9 move one slot at a time, key by key: thousands of slots take seconds.
+@pytest.mark.core("process")
 @pytest.mark.only("valkey-9.1")
 @pytest.mark.slow
 def test_a_shard_is_added_with_its_share_and_removed_without_a_trace(four):

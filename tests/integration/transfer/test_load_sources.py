@@ -132,6 +132,7 @@ def test_no_node_is_flagged_while_it_takes_a_large_value(processes, tmp_path):
     assert timeouts() == before
 
 
+@pytest.mark.core
 def test_a_save_during_a_move_has_every_key_once(processes, tmp_path):
     processes.ok("--nodes", 2, "--set", "enable-debug-command=yes")
     processes.fill()

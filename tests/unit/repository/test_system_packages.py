@@ -51,9 +51,9 @@ def machine(tmp_path):
     return tmp_path
 
 
-def run_tests(machine, stdin=subprocess.DEVNULL):
+def run_tests(machine, stdin=subprocess.DEVNULL, part="processes"):
     env = {"PATH": str(machine / "bin"), "DPKG_ROOT": str(machine)}
-    subprocess.run(["scripts/test", "processes"], cwd=machine, env=env, stdin=stdin, timeout=60, check=True)
+    subprocess.run(["scripts/test", *part.split()], cwd=machine, env=env, stdin=stdin, timeout=60, check=True)
 
 
 def run_at_terminal(machine, typed):
@@ -78,6 +78,14 @@ def installed(machine):
 def test_without_a_terminal_the_packages_are_installed(machine):
     run_tests(machine)
     assert installed(machine) == ["gcc", "docker-compose"]
+
+
+def test_the_core_tests_get_only_their_own_packages(machine):
+    (machine / "bin" / "node").unlink()
+    write_script(machine / "scripts/engine", "")
+    write_script(machine / "scripts/lint", "")
+    run_tests(machine, part="")
+    assert installed(machine) == ["nodejs"]
 
 
 @pytest.mark.parametrize(("typed", "approved"), [("y\n", True), ("n\n", False), ("\n", False), ("\x04", False)])

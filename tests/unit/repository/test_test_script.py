@@ -1,5 +1,6 @@
-"""`scripts/test` succeeds only if pytest has run and passed. The executables that it calls are stubs here."""
+"""What `scripts/test` and `.ci/run` run, and when they succeed. The executables that they call are stubs here."""
 
+import itertools
 import re
 import shutil
 import subprocess
@@ -12,6 +13,7 @@ from tests.support.paths import PROJECT
 from tests.support.prerequisites import THOROUGH
 
 MISSING = "exit 127"
+APT = "can_install_packages() { false; }; are_approved() { false; }; missing_engine_packages() { :; }"
 
 
 @pytest.fixture
@@ -22,14 +24,18 @@ def run_script(tmp_path):
     scripts.mkdir()
     programs.mkdir(parents=True)
     shutil.copy(PROJECT / "scripts" / "test", scripts)
-    (scripts / "_venv").write_text("root=$PWD venv=$PWD/venv; ensure_venv() { :; }")
-    (scripts / "lint").symlink_to(programs / "lint")
+    shutil.copytree(PROJECT / ".ci", tmp_path / ".ci")
+    (scripts / "_venv").write_text("root=$PWD venv=$PWD/venv; ensure_venv() { :; }; ensure_node_modules() { :; }")
+    (scripts / "_apt").write_text(APT)
+    stubs = {name: f'echo {name} "$@" >>calls' for name in ("lint", "programs", "engine")}
+    for name in stubs:
+        (scripts / name).symlink_to(programs / name)
 
-    def run(part="quick", **codes):
-        for name, code in {"lint": "true", "pytest": 'echo pytest "$@"', **codes}.items():
+    def run(part="quick", script="scripts/test", **codes):
+        for name, code in {**stubs, "pytest": 'echo pytest "$@"', **codes}.items():
             (programs / name).write_text(f"#!/bin/sh\n{code}\n")
             (programs / name).chmod(0o755)
-        command = ["bash", "scripts/test", part]
+        command = ["bash", script, *part.split()]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
 
     return run
@@ -37,7 +43,8 @@ def run_script(tmp_path):
 
 def test_cores_are_counted_without_nproc(run_script):
     done = run_script(nproc=MISSING, getconf="echo 4")
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0
+    assert "nproc" not in done.stderr
     assert done.stdout.startswith("pytest --numprocesses 6 ")
 
 
@@ -68,6 +75,54 @@ def test_the_workflow_runs_what_quick_leaves_out(run_script):
     assert "-m not thorough and not servers tests" in memory.stdout
     assert "checks: all." in memory.stderr
     assert '["memory", "processes", "containers"]' in (PROJECT / ".github/workflows/tests.yml").read_text()
+
+
+def test_the_default_run_sets_up_its_servers_and_says_what_it_does(run_script, tmp_path):
+    done = run_script("")
+    assert done.returncode == 0
+    assert (tmp_path / "calls").read_text().splitlines() == ["programs core", "engine start", "engine image", "lint"]
+    assert done.stderr.splitlines() == [
+        "Setting up Docker and the server image ...",
+        "Checking format, style, types and imports ...",
+        "The checks passed",
+        "Running the tests, the slowest first ...",
+        "Run the remaining tests of CI with `scripts/test rest` (about 25 minutes)",
+    ]
+
+
+def selections(done):
+    """Return the marker expression of each run of pytest. These are valid Python, too."""
+    return re.findall(r" -m (.*) tests", done.stdout)
+
+
+def test_ci_runs_each_check_and_each_test_once(run_script, tmp_path):
+    done = run_script("", ".ci/run")
+    assert done.returncode == 0
+    assert (tmp_path / "calls").read_text().count("lint") == 1
+    default, rest = selections(done)
+    for core, servers, slow, thorough in itertools.product([False, True], repeat=4):
+        markers = {"core": core, "servers": servers, "slow": slow, "thorough": thorough}
+        assert eval(default, markers) + eval(rest, markers) == (0 if thorough else 1)
+        if servers and not thorough:
+            assert eval(default, markers) == core
+
+
+@pytest.mark.parametrize(
+    "codes",
+    [
+        pytest.param({"lint": "false"}, id="checks"),
+        pytest.param({"pytest": 'echo pytest "$@"; ! mkdir ran'}, id="first part"),
+        pytest.param({"pytest": 'echo pytest "$@"; mkdir ran'}, id="second part"),
+    ],
+)
+def test_ci_runs_both_parts_and_fails_if_one_does(run_script, codes):
+    done = run_script("", ".ci/run", **codes)
+    assert done.returncode == 1
+    assert len(selections(done)) == 2
+
+
+def test_ci_runs_only_the_part_that_is_named(run_script):
+    assert selections(run_script("containers", ".ci/run")) == ["not thorough and docker"]
 
 
 def test_property_tests_depend_on_no_clock_and_only_in_a_thorough_run_on_chance():
