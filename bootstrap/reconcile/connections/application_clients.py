@@ -24,12 +24,6 @@ from valkey_bootstrap.reconcile.connections.credentials import DISCOVERY_KWARGS
 
 _HostAndPort = tuple[str, int]
 
-_ASYNC_DEFAULTS = {"driver_info": None}
-"""Keeps redis-py from reading its own version from disk, which blocks the event loop."""
-
-_CLUSTER_DEFAULTS = {"topology_refresh_min_interval": 0}
-"""By default, a new client of redis-py 8.2 retries a killed primary for a second before it looks for the successor."""
-
 
 class _AddressMapping:
     """Adds the cluster clients' argument `address_remap` to redis-py's Sentinel classes."""
@@ -96,22 +90,20 @@ def _address_of(node: Any) -> _HostAndPort:
 def cluster_client(addresses: Iterable[Address], **options: Any) -> redis.asyncio.cluster.RedisCluster:
     client_class = redis.asyncio.cluster.RedisCluster
     nodes = [redis.asyncio.cluster.ClusterNode(seed.host, seed.port) for seed in addresses]
-    defaults = _supported_options(client_class, _ASYNC_DEFAULTS | _CLUSTER_DEFAULTS)
-    arguments: dict[str, Any] = {**defaults, "startup_nodes": nodes, **options}
+    arguments: dict[str, Any] = {**_async_defaults(client_class), "startup_nodes": nodes, **options}
     return client_class(**arguments)
 
 
+def _async_defaults(client_class: type[Any]) -> dict[str, Any]:
+    """Keep newer versions of redis-py from reading their own version from disk, which blocks the event loop."""
+    return {"driver_info": None} if "driver_info" in inspect.signature(client_class.__init__).parameters else {}
+
+
 def blocking_cluster_client(addresses: Iterable[Address], **options: Any) -> redis.cluster.RedisCluster:
-    client_class = redis.cluster.RedisCluster
+    # `topology_refresh_min_interval=0` would follow a failover sooner. But in redis-py 8.2.1, each refresh makes the
+    # first primary the default node again, so no client could be created while that primary is down.
     nodes = [redis.cluster.ClusterNode(seed.host, seed.port) for seed in addresses]  # type: ignore[no-untyped-call]
-    defaults = _supported_options(client_class, _CLUSTER_DEFAULTS)
-    return client_class(**_with_driver_info({**defaults, "startup_nodes": nodes, **options}))
-
-
-def _supported_options(client_class: type[Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that the installed version of redis-py has."""
-    parameters = inspect.signature(client_class.__init__).parameters
-    return {name: value for name, value in options.items() if name in parameters}
+    return redis.cluster.RedisCluster(**_with_driver_info({"startup_nodes": nodes} | options))
 
 
 def _with_driver_info(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -137,7 +129,7 @@ def blocking_primary_client(
 
 def primary_client(name: str, mode_info: ModeInfo, seeds: Sequence[Address], options: Mapping[str, Any]) -> Any:
     """Return a `redis.asyncio.Redis` for the primary; see `blocking_primary_client`."""
-    defaults = _supported_options(redis.asyncio.Redis, _ASYNC_DEFAULTS)
+    defaults = _async_defaults(redis.asyncio.Redis)
     if mode_info.mode == "standalone" and len(seeds) == 1:
         return redis.asyncio.Redis(**{**defaults, **options})
     finder: Any = _AsyncSentinelFinder if mode_info.mode == "sentinel" else _AsyncRoleFinder

@@ -6,8 +6,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 import redis
-import redis.asyncio.retry
-from redis.backoff import NoBackoff
+from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
 import valkey_bootstrap
@@ -68,20 +67,19 @@ def test_connected_clients_find_the_successor(processes, block, libraries, tmp_p
 
 
 @pytest.mark.core
-def test_a_new_client_needs_no_backoff_to_follow_a_promotion(processes):
+@pytest.mark.parametrize("options", [{}, {"retry": Retry(ConstantBackoff(0.2), 10)}], ids=["default", "documented"])
+def test_the_retries_of_a_new_client_outlast_a_promotion(processes, options):
+    """redis-py 8.2 does not refresh its topology in a client's first second."""
     cluster = blocking.create(**processes.spec(nodes=2, replicas=1))
-    with (
-        cluster.client(retry=Retry(NoBackoff(), 3)) as ours,
-        redis.RedisCluster(**cluster.connection_kwargs()) as with_default_retries,
-    ):
-        ours.set("key", "value")
+    with cluster.client(**options) as client:
+        client.set("key", "value")
         cluster.kill(promote=True)
-        assert ours.get("key") == with_default_retries.get("key") == b"value"
+        assert client.get("key") == b"value"
 
 
-async def test_a_new_async_client_needs_no_backoff_to_follow_a_promotion(processes):
+async def test_the_retries_of_a_new_async_client_outlast_a_promotion(processes):
     cluster = await valkey_bootstrap.create(**processes.spec(nodes=2, replicas=1))
-    async with cluster.client(retry=redis.asyncio.retry.Retry(NoBackoff(), 3)) as client:
+    async with cluster.client() as client:
         await client.set("key", "value")
         await cluster.kill(promote=True)
         assert await client.get("key") == b"value"
