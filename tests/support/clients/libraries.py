@@ -26,7 +26,7 @@ def node_binary() -> str:
     if Version(version) < Version(needed):
         not_installed(f"Node.js {needed} or newer", "clients")
     if not (CLIENTS / "node_modules" / "installed").exists():
-        skip_or_fail("clients", "no clients for Node.js: scripts/test installs them with `npm ci`")
+        skip_or_fail("clients", "no clients for Node.js: scripts/test rest installs them with `npm ci`")
     return path
 
 
