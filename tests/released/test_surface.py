@@ -14,7 +14,8 @@ from tests.released.surface.words import additions, breaks, collect, parse
 from tests.support.commands import prefork
 from tests.support.engine.containers import ready_engine
 from tests.support.paths import PROJECT
-from tests.support.prerequisites import find_server, require_root
+from tests.support.prerequisites import require_root
+from tests.support.tls import server_with_tls
 
 
 def broken(part: str) -> dict[str, list[str]]:
@@ -36,7 +37,7 @@ def forked_commands(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def server_on_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(Path(find_server("valkey-9.1")).parent), prepend=os.pathsep)
+    monkeypatch.setenv("PATH", str(Path(server_with_tls("valkey-9.1")).parent), prepend=os.pathsep)
 
 
 @pytest.mark.parametrize("part", ["names", "flags", "plugin", "action", "codes"])

@@ -7,6 +7,7 @@ import pytest
 import redis
 
 from tests.support.commands.rigs import every_mode
+from tests.support.tls import server_with_tls
 from valkey_bootstrap import blocking
 
 PASSWORD = "needle @/:%41,#?"
@@ -22,6 +23,7 @@ def write_through(url, mode):
 @pytest.mark.sampled("process")
 @every_mode
 def test_the_url_has_credentials_and_tls_and_follows_a_failover(rig):
+    server_with_tls("valkey-9.1")
     cluster = blocking.create(**rig.spec(nodes=2, replicas=1, tls=True, user="app"), login=PASSWORD)
     assert isinstance(cluster, blocking.ReplicationGroup) == (rig.mode != "cluster")
     write_through(cluster.url, rig.mode)
