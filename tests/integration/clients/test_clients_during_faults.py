@@ -66,7 +66,6 @@ def test_connected_clients_find_the_successor(processes, block, libraries, tmp_p
                 until((tmp_path / library).read_text, accept=lambda output: "changed" in output)
 
 
-@pytest.mark.core
 @pytest.mark.parametrize("options", [{}, {"retry": Retry(ConstantBackoff(0.2), 10)}], ids=["default", "documented"])
 def test_the_retries_of_a_new_client_outlast_a_promotion(processes, options):
     """redis-py 8.2 does not refresh its topology in a client's first second."""
