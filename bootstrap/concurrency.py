@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future
@@ -72,6 +73,11 @@ def start_in_thread(call: Callable[[], T], *, daemon: bool | None = None) -> Fut
 def is_interpreter_exiting() -> bool:
     """Return whether the main thread has exited. Starting a thread may then raise `RuntimeError` on Python 3.12."""
     return not threading.main_thread().is_alive()
+
+
+def is_patched_by_gevent(module: str) -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched(module))
 
 
 async def in_cancellable_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:

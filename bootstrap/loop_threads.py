@@ -24,7 +24,7 @@ from typing import Any, Generic, TypeVar, TypeVarTuple, cast
 import anyio
 
 from valkey_bootstrap import clock
-from valkey_bootstrap.concurrency import is_interpreter_exiting, start_in_thread
+from valkey_bootstrap.concurrency import is_interpreter_exiting, is_patched_by_gevent, start_in_thread
 from valkey_bootstrap.errors import UsageError
 
 T = TypeVar("T")
@@ -185,7 +185,8 @@ class ThreadedContext(Generic[T]):
             value = await self._manager.__aenter__()
             exit_request.remove_done_callback(cancel)
             self._entered.set_result(value)
-            cast("_EventLoop", asyncio.get_running_loop()).suspend_until(self._exit_request)
+            if is_patched_by_gevent("threading"):  # with nest_asyncio, a loop that has stopped cannot resume
+                cast("_EventLoop", asyncio.get_running_loop()).suspend_until(self._exit_request)
             return await self._manager.__aexit__(*await exit_request)
         # If the exit handler cancelled the entry, a daemon thread is still waiting in `__enter__`. Make it exit
         # quietly.

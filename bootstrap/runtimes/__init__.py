@@ -5,7 +5,6 @@ A runtime is where servers run: in containers or as local processes. `runtimes.b
 
 from __future__ import annotations
 
-import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -53,10 +52,11 @@ class RuntimeChoice:
 
 
 def _is_gevent_with_native_threads() -> bool:
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or monkey.is_module_patched("threading"):
+    from valkey_bootstrap.concurrency import is_patched_by_gevent
+
+    if is_patched_by_gevent("threading"):
         return False
-    return bool(monkey.is_module_patched("socket") and monkey.is_module_patched("subprocess"))
+    return is_patched_by_gevent("socket") and is_patched_by_gevent("subprocess")
 
 
 async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: bool = True) -> RuntimeChoice:
