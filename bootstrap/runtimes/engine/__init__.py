@@ -9,7 +9,7 @@ a lazy proxy for it, used until the Docker SDK is needed.
 - `images` pulls images, and detects which server they contain.
 - `facts` determines where the engine runs, and which ports and subnets are in use there.
 - `connection` locates the engine, using `DOCKER_HOST` or the Docker context. `client` connects to it, with the
-  transport adapters in `pool` and `ssh`.
+  transport adapters in `transport` and `ssh`.
 - `sdk_errors` translates Docker SDK errors into this project's errors.
 - `labels` stores records in labels, `locks` locks cluster names, and `archives` packs files for containers.
 - `netns` and `sidecar` probe ports from inside the containers' networks.

@@ -7,21 +7,24 @@ open files, and a single one exceeds the sessions that an SSH server allows.
 from __future__ import annotations
 
 import os
+from functools import partialmethod
 from typing import Any
 from weakref import WeakValueDictionary
 
 from docker import APIClient
-from docker.transport.basehttpadapter import BaseHTTPAdapter
-from docker.utils import kwargs_from_env
-from requests import Request, Response
+from docker.utils import kwargs_from_env, parse_host
 from requests.adapters import BaseAdapter, HTTPAdapter
+from requests.models import PreparedRequest, Request, Response
 
 from valkey_bootstrap.runtimes.engine.connection import docker_environment, is_loopback_url
-from valkey_bootstrap.runtimes.engine.pool import SinglePoolAdapter
 from valkey_bootstrap.runtimes.engine.ssh import SSHAdapter
+from valkey_bootstrap.runtimes.engine.transport import DirectAdapter, NamedPipeAdapter, UnixSocketAdapter
 
 POOL_SIZE = 256
-"""Connections are opened on demand. If more than this are open at once, urllib3 logs warnings."""
+"""TCP connections are opened on demand. If more than this are open at once, urllib3 logs warnings."""
+
+_DIRECT_PREFIX = "http+docker://"
+"""How the SDK's URLs begin for a Unix socket, a named pipe and SSH."""
 
 _adapters: WeakValueDictionary[tuple[object, ...], BaseAdapter] = WeakValueDictionary()
 """The adapters in use. Once its last client is gone, an adapter closes its connections."""
@@ -37,31 +40,56 @@ class EngineClient(APIClient):
         environment = docker_environment()
         self._endpoint = environment["DOCKER_HOST"]
         self._tls_settings = (environment.get("DOCKER_CERT_PATH"), environment.get("DOCKER_TLS_VERIFY"))
+        self._direct_adapter: DirectAdapter | None = None
         # `use_ssh_client` keeps the SDK from opening an SSH connection for the adapter that `mount` replaces.
-        super().__init__(timeout=timeout, max_pool_size=POOL_SIZE, use_ssh_client=True, **kwargs_from_env(environment))
+        super().__init__(timeout=timeout, use_ssh_client=True, **kwargs_from_env(environment))
 
     def mount(self, prefix: Any, adapter: BaseAdapter) -> None:
         """Mount the shared adapter instead of the one that the SDK's constructor passes."""
+        del adapter
         # A forked process would read replies that are meant for its parent.
         key = (os.getpid(), self._endpoint, self._tls_settings, prefix)
-        shared = _adapters.setdefault(key, self._replacement_for(adapter))
-        # The engine may have restarted, which goes unnoticed on idle pipes and SSH sessions.
+        shared = _adapters.setdefault(key, self._new_adapter(prefix))
+        # The engine may have restarted, which goes unnoticed on idle pipes.
         shared.close()
-        super().mount(prefix, shared)
+        self.adapters[prefix] = shared
+        if isinstance(shared, DirectAdapter):
+            self._direct_adapter = shared
 
-    def _replacement_for(self, adapter: BaseAdapter) -> BaseAdapter:
-        if not isinstance(adapter, BaseHTTPAdapter):
+    def _new_adapter(self, prefix: str) -> BaseAdapter:
+        if not prefix.startswith(_DIRECT_PREFIX):
             return HTTPAdapter(pool_maxsize=POOL_SIZE)  # for TCP, which has one pool per host
-        if self._endpoint.startswith("ssh://"):
+        scheme, _, address = str(parse_host(self._endpoint)).partition("://")
+        if scheme == "ssh":
             return SSHAdapter(self._endpoint)
-        return SinglePoolAdapter(lambda: adapter)
+        if scheme == "npipe":
+            return NamedPipeAdapter(address)
+        return UnixSocketAdapter("/" + address.removeprefix("/"))
+
+    # The methods below do not call those of `requests.Session`, which mocks patch, unless the engine is on TCP.
 
     def request(self, method: Any, url: Any, **options: Any) -> Response:  # type: ignore[override]
         """Send a request. Bypass proxies for a local engine, as the Docker CLI does (`http.ProxyFromEnvironment`)."""
-        if not is_loopback_url(self.base_url):
+        if self._direct_adapter is None and not is_loopback_url(self.base_url):
             return super().request(method, url, **options)
         # Looking up proxies, credentials and cookies would also take 5 % of a reset between two tests.
         self.trust_env = False
         send_options = {name: options.pop(name) for name in ("timeout", "stream", "allow_redirects") if name in options}
         options["headers"] = {**self.headers, **(options.get("headers") or {})}
         return self.send(Request(method, url, **options).prepare(), proxies={}, **send_options)
+
+    def send(self, request: PreparedRequest, **options: Any) -> Response:
+        if self._direct_adapter is None:
+            return super().send(request, **options)
+        response = self._direct_adapter.send(request, **options)
+        if response.is_redirect:  # the engine normalizes a path, such as that of the image `a//b`
+            response.close()
+            request.url = response.headers["Location"]
+            response = self._direct_adapter.send(request, **options)
+        return response
+
+    get: Any = partialmethod(request, "GET")
+    head: Any = partialmethod(request, "HEAD")
+    post: Any = partialmethod(request, "POST")
+    put: Any = partialmethod(request, "PUT")
+    delete: Any = partialmethod(request, "DELETE")

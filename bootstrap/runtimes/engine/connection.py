@@ -92,18 +92,6 @@ def socket_path() -> str:
     return ""
 
 
-def check_socket(timeout: float) -> None:
-    """Connect to the engine's Unix socket once, if it has one. Raises `OSError` if the engine cannot be reached.
-
-    The SDK is not used for this, because it does not close its socket when the connection fails.
-    """
-    path = socket_path()
-    if path:
-        with platforms.open_unix_socket() as probe:
-            probe.settimeout(timeout)
-            probe.connect(path)
-
-
 def no_engine_error() -> RuntimeUnavailable:
     advice = "start Docker"
     if os.environ.get("DOCKER_HOST"):

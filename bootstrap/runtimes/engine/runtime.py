@@ -37,7 +37,7 @@ from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.base import NO_FILES, STOP_SECONDS, ControlAction, ProbeOrigin, Record, Secrets
 from valkey_bootstrap.runtimes.engine import locks
 from valkey_bootstrap.runtimes.engine.client import EngineClient
-from valkey_bootstrap.runtimes.engine.connection import check_socket, engine_endpoint, first_reply_timeout
+from valkey_bootstrap.runtimes.engine.connection import engine_endpoint, first_reply_timeout
 from valkey_bootstrap.runtimes.engine.containers import (
     control_node,
     ensure_container,
@@ -143,7 +143,6 @@ class EngineRuntime:
         with self._client_lock:
             if self._client is None or self._client_pid != os.getpid():
                 with engine_errors("report its version", timeout=self._first_reply_timeout):
-                    check_socket(self._first_reply_timeout)
                     client = EngineClient(timeout=self._first_reply_timeout)
                 client.timeout = API_SECONDS
                 self._client = client

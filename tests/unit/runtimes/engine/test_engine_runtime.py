@@ -151,7 +151,6 @@ async def test_locks_are_in_the_state_root(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_a_forked_process_has_its_own_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runtime, "check_socket", lambda _: None)
     monkeypatch.setattr(runtime, "EngineClient", lambda **_: SimpleNamespace())
     engine_runtime = EngineRuntime()
     before = engine_runtime._api
