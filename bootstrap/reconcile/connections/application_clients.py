@@ -7,6 +7,7 @@ servers. The discovery connections are closed immediately, so that closing the c
 from __future__ import annotations
 
 import inspect
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -91,7 +92,9 @@ def cluster_client(addresses: Iterable[Address], **options: Any) -> redis.asynci
     client_class = redis.asyncio.cluster.RedisCluster
     nodes = [redis.asyncio.cluster.ClusterNode(seed.host, seed.port) for seed in addresses]
     arguments: dict[str, Any] = {**_async_defaults(client_class), "startup_nodes": nodes, **options}
-    return client_class(**arguments)
+    client = client_class(**arguments)
+    _allow_refresh_under_frozen_clock(client)
+    return client
 
 
 def _async_defaults(client_class: type[Any]) -> dict[str, Any]:
@@ -100,10 +103,23 @@ def _async_defaults(client_class: type[Any]) -> dict[str, Any]:
 
 
 def blocking_cluster_client(addresses: Iterable[Address], **options: Any) -> redis.cluster.RedisCluster:
-    # `topology_refresh_min_interval=0` would follow a failover sooner. But in redis-py 8.2.1, each refresh makes the
-    # first primary the default node again, so no client could be created while that primary is down.
     nodes = [redis.cluster.ClusterNode(seed.host, seed.port) for seed in addresses]  # type: ignore[no-untyped-call]
-    return redis.cluster.RedisCluster(**_with_driver_info({"startup_nodes": nodes} | options))
+    client = redis.cluster.RedisCluster(**_with_driver_info({"startup_nodes": nodes} | options))
+    _allow_refresh_under_frozen_clock(client)
+    return client
+
+
+def _allow_refresh_under_frozen_clock(client: Any) -> None:
+    """Let a client follow a failover under freezegun, where redis-py 8.2's second between two refreshes never ends.
+
+    The argument `topology_refresh_min_interval=0` cannot be used. Each refresh makes the first primary the default node
+    again, so the constructor would fail while that primary is down.
+    """
+    if inspect.isbuiltin(time.monotonic):  # noqa: TID251 - the clock that redis-py reads
+        return
+    with suppress(AttributeError):
+        if client.nodes_manager._topology_refresh_min_interval is None:  # noqa: SLF001 - see above
+            client.nodes_manager._topology_refresh_min_interval = 0  # noqa: SLF001
 
 
 def _with_driver_info(options: Mapping[str, Any]) -> dict[str, Any]:
