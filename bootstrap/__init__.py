@@ -56,7 +56,8 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.maintain.faults import Fault
     from valkey_bootstrap.operations.maintain.upgrade import Upgrade
     from valkey_bootstrap.operations.maintain.user_listing import User
-    from valkey_bootstrap.operations.observe.status import NodeStatus, Status
+    from valkey_bootstrap.operations.observe.node_status import NodeStatus
+    from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.operations.reshape.change import ShapeChange
     from valkey_bootstrap.operations.reshape.change import ShapeChange as Scaled  # noqa: F401
     from valkey_bootstrap.operations.security.protection import Login
@@ -97,7 +98,8 @@ _EXPORTS = {
     "valkey_bootstrap.operations.security.protection": "Login",
     "valkey_bootstrap.operations.security.tls_files": "Certificates",
     "valkey_bootstrap.operations.reshape.change": "ShapeChange",
-    "valkey_bootstrap.operations.observe.status": "NodeStatus Status",
+    "valkey_bootstrap.operations.observe.node_status": "NodeStatus",
+    "valkey_bootstrap.operations.observe.status": "Status",
     "valkey_bootstrap.planning.addressing": "Address",
     "valkey_bootstrap.planning.moves": "SlotMove",
     "valkey_bootstrap.planning.plan": "Node Plan PlannedNode",

@@ -15,6 +15,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeAlias, TypedDict, Unpack, cast, overload
 
 from valkey_bootstrap._compat import accepts_legacy_login, accepts_legacy_of
+from valkey_bootstrap.api_arguments import (
+    NodeLike,
+    Weights,
+    move_name_to_fields,
+    to_command_argument,
+    to_node_ref,
+    to_node_refs,
+)
 from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable, UsageError
 from valkey_bootstrap.events import Observer, Reporter
@@ -34,7 +42,7 @@ from valkey_bootstrap.planning.spec import (
     SpecArguments,
     SpecFields,
 )
-from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, override_spec
+from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, override_spec, parse_spec
 from valkey_bootstrap.reconcile.connections.credentials import DISCOVERY_KWARGS, Credentials, auth_kwargs
 from valkey_bootstrap.reconcile.connections.urls import (
     format_url,
@@ -43,7 +51,7 @@ from valkey_bootstrap.reconcile.connections.urls import (
     url_to_address,
     with_url_credentials,
 )
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, resolve_node
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, require_managed, resolve_node
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import with_listed_nodes
 
@@ -63,7 +71,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.maintain.upgrade import Upgrade
     from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.operations.reshape.change import ShapeChange
-    from valkey_bootstrap.operations.reshape.requests import Request, Weights
+    from valkey_bootstrap.operations.reshape.requests import Request
     from valkey_bootstrap.operations.transfer.load import Loaded
     from valkey_bootstrap.operations.transfer.save import Saved
     from valkey_bootstrap.operations.transfer.sources import Sources
@@ -151,13 +159,13 @@ class Handle:
     def _first_usable_node(self) -> Node:
         return self.nodes[0]
 
-    def node(self, ref: str | int) -> Node:
+    def node(self, ref: NodeLike) -> Node:
         """Return the node with this name, index or ``host:port``.
 
         Raises:
             UsageError: there is no such node. The hint lists the nodes' names.
         """
-        return resolve_node(ref, self.nodes)
+        return resolve_node(to_node_ref(ref), self.nodes)
 
     def endpoints(self, audience: Audience = "host") -> tuple[Address, ...]:
         """Return the addresses of all nodes, for clients on this machine (``host``) or on the servers' network.
@@ -307,6 +315,9 @@ class Cluster(Handle):
     """A handle to a running cluster, with methods to inspect, change, stop and delete it.
 
     The handle does not cache node roles, since every failover changes them. Call `status` to get the current roles.
+
+    An argument that names a node (``NodeLike``) is its name, index, ``host:port`` or node id prefix, or a `Node` or
+    `NodeStatus`.
     """
 
     _has_taken_ports = False
@@ -418,7 +429,7 @@ class Cluster(Handle):
         reporter = Reporter(self.name, observer)
         return await wait_healthy(find, reporter, nodes=len(cluster.nodes), timeout=timeout, serving=serving)
 
-    async def logs(self, node: str | int, *, tail: int | None = None) -> str:
+    async def logs(self, node: NodeLike, *, tail: int | None = None) -> str:
         """Return a node's log, or its last `tail` lines.
 
         Raises:
@@ -426,7 +437,7 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.lookup.logs import read_log
 
-        return await read_log(await self._current_deployment(), node, tail=tail)
+        return await read_log(await self._current_deployment(), to_node_ref(node), tail=tail)
 
     async def _current_deployment(self) -> Deployment:
         """Return the deployment with its current nodes, since another process may have added or removed some."""
@@ -436,16 +447,19 @@ class Cluster(Handle):
         return self._deployment
 
     async def call(
-        self, *command: str, which: NodeSelector | int | Sequence[str | int] = "all", timeout: float = 60.0
+        self,
+        *command: str | bytes | float,
+        which: NodeSelector | NodeLike | Sequence[NodeLike] = "all",
+        timeout: float = 60.0,
     ) -> list[Answer]:
         """Run a command concurrently on all or some nodes, and return each node's reply.
 
         No exception is raised if a node rejects the command or does not respond; see `Answer.error` instead.
 
         Args:
-            command: the command and its arguments, such as ``"GET", "key"``.
+            command: the command and its arguments, such as ``"EXPIRE", "key", 60``.
             which: ``all``, ``primaries`` or ``replicas``; ``owner`` for the primary that owns the command's key (all
-                nodes if there is no key); or one or more nodes, each by name, index, ``host:port`` or node id prefix.
+                nodes if there is no key); or one or more nodes.
             timeout: seconds to wait for each node to respond.
 
         Raises:
@@ -453,10 +467,11 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.lookup.call import call
 
-        return await call(self._deployment, command, which, timeout=timeout)
+        selection = which if isinstance(which, str) else to_node_refs(which)
+        return await call(self._deployment, tuple(map(to_command_argument, command)), selection, timeout=timeout)
 
     async def failover(
-        self, node: str | int | None = None, *, timeout: float = 60.0, observer: Observer | None = None
+        self, node: NodeLike | None = None, *, timeout: float = 60.0, observer: Observer | None = None
     ) -> Status:
         """Promote a replica, wait for the cluster to converge, and return its status.
 
@@ -480,14 +495,14 @@ class Cluster(Handle):
         if node is None:
             node = await find_only_primary(await self._current_deployment())
         self._before_disruption()
-        return await failover(self._deployment, node, Reporter(self.name, observer), timeout=timeout)
+        return await failover(self._deployment, to_node_ref(node), Reporter(self.name, observer), timeout=timeout)
 
     async def add_node(
         self,
         *servers: str,
         number: int = 1,
         primary: bool = False,
-        replica_of: str | int | Sequence[str | int] = (),
+        replica_of: NodeLike | Sequence[NodeLike] = (),
         **options: Unpack[Changing],
     ) -> ShapeChange:
         """Add nodes to the cluster, and wait until every node agrees on the new topology.
@@ -513,12 +528,12 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
         from valkey_bootstrap.operations.reshape.requests import AddNodes
 
-        request = AddNodes(len(servers) or number, primary, _to_tuple(replica_of), parse_targets(servers))
+        request = AddNodes(len(servers) or number, primary, to_node_refs(replica_of), parse_targets(servers))
         return await self._reshape(request, **options)
 
     async def remove_node(
         self,
-        *nodes: str | int,
+        *nodes: NodeLike,
         fewer_replicas: bool = False,
         lose_data: bool = False,
         **options: Unpack[Changing],
@@ -530,7 +545,7 @@ class Cluster(Handle):
         External servers are reset and keep running.
 
         Args:
-            nodes: the nodes to remove, each by name, index, ``host:port`` or node id prefix.
+            nodes: the nodes to remove.
             fewer_replicas: allow leaving a primary with fewer replicas than were requested for the cluster.
             lose_data: allow removing an unresponsive node that holds the only copy of its keys. Those keys are lost.
             options: see `Changing`.
@@ -541,7 +556,7 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.reshape.requests import RemoveNodes
 
-        request = RemoveNodes(nodes, fewer_replicas, lose_data)
+        request = RemoveNodes(to_node_refs(nodes), fewer_replicas, lose_data)
         return await self._reshape(request, **options)
 
     async def rebalance(
@@ -565,16 +580,18 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.reshape.requests import Rebalance
 
-        exact_weights = {ref: _to_fraction(weight, "bad-weight") for ref, weight in (weights or {}).items()}
+        exact_weights = {
+            to_node_ref(ref): _to_fraction(weight, "bad-weight") for ref, weight in (weights or {}).items()
+        }
         return await self._reshape(Rebalance(exact_weights, _to_fraction(threshold, "usage")), **options)
 
     @accepts_legacy_of
     async def reshard(
         self,
-        *to: str | int,
+        *to: NodeLike,
         slots: Iterable[int] = (),
         count: int = 0,
-        sources: str | int | Sequence[str | int] = (),
+        sources: NodeLike | Sequence[NodeLike] = (),
         **options: Unpack[Changing],
     ) -> ShapeChange:
         """Migrate slots to other primaries. Clients can keep reading and writing.
@@ -591,12 +608,14 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.reshape.requests import Reshard
 
-        return await self._reshape(Reshard(to, merge(slots), count, _to_tuple(sources)), **options)
+        return await self._reshape(Reshard(to_node_refs(to), merge(slots), count, to_node_refs(sources)), **options)
 
     async def scale(
         self,
-        nodes: int,
+        nodes: int | None = None,
         replicas: int | None = None,
+        *,
+        primaries: int | None = None,
         **options: Unpack[Changing],
     ) -> ShapeChange:
         """Change the number of nodes in a managed cluster.
@@ -606,6 +625,7 @@ class Cluster(Handle):
         Args:
             nodes: the desired number of nodes. The nodes with the highest indexes are removed first.
             replicas: the desired number of replicas per primary. Defaults to the most recently requested number.
+            primaries: the desired number of primaries, instead of `nodes`.
             options: see `Changing`.
 
         Raises:
@@ -614,6 +634,14 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.reshape.requests import Scale
 
+        if primaries is not None:
+            if nodes is not None:
+                raise UsageError("primaries= cannot be combined with nodes=", hint="omit one of them")
+            if replicas is None:
+                replicas = require_managed(await self._current_deployment()).spec.replicas_each
+            nodes = parse_spec({"primaries": primaries, "replicas": replicas}).nodes
+        if nodes is None:
+            raise TypeError("scale() needs nodes= or primaries=")
         return await self._reshape(Scale(nodes, replicas), **options)
 
     async def _reshape(self, request: Request, **options: Unpack[Changing]) -> ShapeChange:
@@ -685,11 +713,11 @@ class Cluster(Handle):
         )
         self.created = self._initial_result
 
-    async def stop(self, *nodes: str | int, observer: Observer | None = None) -> tuple[str, ...]:
+    async def stop(self, *nodes: NodeLike, observer: Observer | None = None) -> tuple[str, ...]:
         """Stop the servers of a managed cluster. Their data is kept, and `start` brings them back.
 
         Args:
-            nodes: the nodes to stop, each by name, index, ``host:port`` or node id prefix. Defaults to all nodes.
+            nodes: the nodes to stop. Defaults to all nodes.
             observer: called with every event. A warning is emitted if persistence is disabled on the servers.
 
         Returns:
@@ -703,13 +731,13 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.lifecycle.stop import stop
 
         self._before_disruption()
-        return await stop(self._deployment, nodes, Reporter(self.name, observer))
+        return await stop(self._deployment, to_node_refs(nodes), Reporter(self.name, observer))
 
-    async def start(self, *nodes: str | int, timeout: float = 60.0, observer: Observer | None = None) -> Status:
+    async def start(self, *nodes: NodeLike, timeout: float = 60.0, observer: Observer | None = None) -> Status:
         """Start the stopped servers of a managed cluster, and wait until the cluster is ready.
 
         Args:
-            nodes: the nodes to start, as for `stop`; other nodes may remain stopped. Defaults to all nodes.
+            nodes: the nodes to start; other nodes may remain stopped. Defaults to all nodes.
             timeout: seconds to wait for the nodes to become ready.
             observer: called with every event.
 
@@ -722,21 +750,23 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.lifecycle.start import start, start_selected
 
         if nodes:
-            return await start_selected(self._deployment, nodes, Reporter(self.name, observer), timeout=timeout)
+            return await start_selected(
+                self._deployment, to_node_refs(nodes), Reporter(self.name, observer), timeout=timeout
+            )
         result = await start(self._deployment, observer, timeout=timeout)
         if result.deployment.nodes != self.nodes:
             self.created = None
         self._deployment = result.deployment
         return result.status
 
-    async def restart(self, *nodes: str | int, timeout: float = 60.0, observer: Observer | None = None) -> Status:
+    async def restart(self, *nodes: NodeLike, timeout: float = 60.0, observer: Observer | None = None) -> Status:
         """Perform a rolling restart of a managed cluster, one server at a time, so that it stays available.
 
         Replicas restart first. Each primary fails over to one of its replicas before it stops, and rejoins as a replica
         of the new primary. Without cluster mode, it then fails back.
 
         Args:
-            nodes: the nodes to restart, as for `stop`. Defaults to all nodes. A node named here may be unresponsive.
+            nodes: the nodes to restart. Defaults to all nodes. A node named here may be unresponsive.
             timeout: seconds allowed per server, until the cluster has converged again.
             observer: called with every event.
 
@@ -749,7 +779,7 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.maintain.restart import restart
 
         self._before_disruption()
-        return await restart(self._deployment, nodes, Reporter(self.name, observer), timeout=timeout)
+        return await restart(self._deployment, to_node_refs(nodes), Reporter(self.name, observer), timeout=timeout)
 
     async def settings(self) -> Settings:
         """Return the non-default server settings and the users of a managed cluster.
@@ -789,7 +819,7 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.maintain.configure import configure
 
-        keys = [str(key) for key in _to_tuple(unset)]
+        keys = [unset] if isinstance(unset, str) else [str(key) for key in unset]
         reporter = Reporter(self.name, observer)
         return await configure(self._deployment, format_settings(settings or {}), keys, reporter, timeout=timeout)
 
@@ -814,7 +844,7 @@ class Cluster(Handle):
         reporter = Reporter(self.name, observer)
         self._deployment = await set_users(self._deployment, acl, user, reporter, timeout=timeout)
 
-    async def keep_users(self, *, node: str | int | None = None, observer: Observer | None = None) -> None:
+    async def keep_users(self, *, node: NodeLike | None = None, observer: Observer | None = None) -> None:
         """Persist the users that all running nodes agree on, so that `ACL SETUSER` changes survive restarts.
 
         Args:
@@ -827,7 +857,8 @@ class Cluster(Handle):
         """
         from valkey_bootstrap.operations.maintain.users import keep_users
 
-        await keep_users(self._deployment, node, Reporter(self.name, observer))
+        source = None if node is None else to_node_ref(node)
+        await keep_users(self._deployment, source, Reporter(self.name, observer))
 
     async def change_password(self, password: str | None = None, *, observer: Observer | None = None) -> None:
         """Change the password of a managed cluster. The old one remains valid until you call `retire_old_password`.
@@ -959,27 +990,27 @@ class Cluster(Handle):
         options = LoadOptions(timeout, replace=replace, keep_going=keep_going, allow_eviction=allow_eviction)
         return await load(self._deployment, data_sources, Reporter(self.name, observer), options)
 
-    async def kill(self, *nodes: str | int, **options: Unpack[FailoverOptions]) -> Fault:
+    async def kill(self, *nodes: NodeLike, **options: Unpack[FailoverOptions]) -> Fault:
         """Kill the nodes' servers to simulate a crash."""
         return await self._inject_fault("kill", nodes, **options)
 
-    async def freeze(self, *nodes: str | int, **options: Unpack[FailoverOptions]) -> Fault:
+    async def freeze(self, *nodes: NodeLike, **options: Unpack[FailoverOptions]) -> Fault:
         """Freeze the nodes' servers, so that they accept connections but never respond."""
         return await self._inject_fault("freeze", nodes, **options)
 
-    async def cut(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
+    async def cut(self, *nodes: NodeLike, **options: Unpack[FaultOptions]) -> Fault:
         """Disconnect the nodes' containers from their network."""
         return await self._inject_fault("cut", nodes, **options)
 
-    async def partition(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
+    async def partition(self, *nodes: NodeLike, **options: Unpack[FaultOptions]) -> Fault:
         """Partition the nodes' containers from the rest, while clients can still reach both sides. Requires root."""
         return await self._inject_fault("partition", nodes, **options)
 
-    async def fill_memory(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
+    async def fill_memory(self, *nodes: NodeLike, **options: Unpack[FaultOptions]) -> Fault:
         """Make the nodes reject writes with out-of-memory errors. No keys are evicted."""
         return await self._inject_fault("fill-memory", nodes, **options)
 
-    async def hold_slot(self, *nodes: str | int, **options: Unpack[FaultOptions]) -> Fault:
+    async def hold_slot(self, *nodes: NodeLike, **options: Unpack[FaultOptions]) -> Fault:
         """Leave the slot of `key` mid-migration, so that clients get ASK and TRYAGAIN replies."""
         return await self._inject_fault("hold-slot", nodes, **options)
 
@@ -1004,7 +1035,7 @@ class Cluster(Handle):
     async def _inject_fault(
         self,
         kind: FaultName,
-        nodes: Sequence[str | int],
+        nodes: Sequence[NodeLike],
         *,
         key: str | bytes | None = None,
         wait: bool = True,
@@ -1015,7 +1046,7 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.maintain.faults import FaultRequest, inject_fault
 
         self._before_disruption()
-        request = FaultRequest(kind, nodes, key, wait, timeout, promote)
+        request = FaultRequest(kind, to_node_refs(nodes), key, wait, timeout, promote)
         return await inject_fault(self._deployment, request, Reporter(self.name, observer))
 
     async def heal(self, *, timeout: float = 60.0, observer: Observer | None = None) -> Status:
@@ -1064,11 +1095,13 @@ class CreateArguments(CommonSpecFields, total=False):
     from_login: Credentials | str | None
 
 
-def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fields: Unpack[SpecArguments]) -> Plan:
+def plan(
+    spec: ClusterSpec | str | None = None, /, *, site: Site | None = None, **fields: Unpack[SpecArguments]
+) -> Plan:
     """Return the plan for a cluster. This function is pure: it creates nothing and does not inspect this machine.
 
     Args:
-        spec: the cluster specification. `fields` override its individual values.
+        spec: the cluster's name, or a specification whose individual values `fields` override.
         site: describes the machine to plan for. The default assumes one host, a current server version and free ports.
 
     Raises:
@@ -1077,6 +1110,7 @@ def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fiel
     from valkey_bootstrap.planning.build import build_plan
     from valkey_bootstrap.planning.secret_values import SecretValues
 
+    spec, fields = move_name_to_fields(spec or None, fields)
     requested = override_spec(spec or ClusterSpec(), fields)
     requested.check()
     return build_plan(SecretValues().conceal_spec(requested), site or Site.assumed(requested))
@@ -1084,7 +1118,7 @@ def plan(spec: ClusterSpec | None = None, /, *, site: Site | None = None, **fiel
 
 @overload
 def cluster(
-    spec: ClusterSpec | None = None,
+    spec: ClusterSpec | str | None = None,
     /,
     *,
     mode: ReplicationMode,
@@ -1093,11 +1127,16 @@ def cluster(
 ) -> _AsyncGeneratorContextManager[ReplicationGroup]: ...
 @overload
 def cluster(
-    spec: ClusterSpec | None = None, /, *, mode: Mode = ..., keep: bool = False, **arguments: Unpack[CreateArguments]
+    spec: ClusterSpec | str | None = None,
+    /,
+    *,
+    mode: Mode = ...,
+    keep: bool = False,
+    **arguments: Unpack[CreateArguments],
 ) -> _AsyncGeneratorContextManager[Cluster]: ...
 @asynccontextmanager
 async def cluster(
-    spec: ClusterSpec | None = None,
+    spec: ClusterSpec | str | None = None,
     /,
     *,
     keep: bool = False,
@@ -1113,33 +1152,34 @@ async def cluster(
 ) -> AsyncIterator[Cluster]:
     """Create a cluster for an ``async with`` block, verify that it works, and delete it when the block exits.
 
-    Without `spec`, the cluster has 6 nodes, 1 replica per primary, a random name and free ports. It is deleted even
+    By default, the cluster has 6 nodes, 1 replica per primary, a random name and free ports. It is deleted even
     after an exception or cancellation. If a cluster with this name already exists, it is reused and not deleted.
 
     Args:
-        spec: the cluster specification. `fields` override its individual values.
+        spec: the cluster's name, or a specification whose individual values `fields` override.
         keep: leave the cluster running when the block exits.
         observer: called with every event.
         timeout: seconds to wait for the cluster to become ready.
         password: short for ``login=Login(password)``.
         login: a password or `Login` to protect the cluster with. It applies to the `user` in the specification.
         certificates: the certificates to use if the specification enables `tls`. By default, they are generated.
-        compare: the fields that an existing cluster must match. Defaults to all fields of `spec`, or to the passed
-            `fields` if there is no `spec`.
+        compare: the fields that an existing cluster must match. Defaults to all fields of a `ClusterSpec`, or else to
+            the passed `fields`.
         from_: seed data for a new cluster; see `Cluster.load`. `Cluster.reset` restores it.
         from_login: the password or `Credentials` for the servers in `from_`.
 
     Raises:
         BootstrapError: see `create`.
     """
+    base, fields = move_name_to_fields(spec, fields)
     result = await _create(
-        make_spec(spec, fields),
+        make_spec(base, fields),
         observer,
         make_login(login, password),
         timeout=timeout,
         owner=None if keep else os.getpid(),
         certificates=certificates,
-        given=_fields_to_compare(spec, fields, compare),
+        given=_fields_to_compare(base, fields, compare),
         sources=make_sources(from_, from_login),
     )
     try:
@@ -1165,7 +1205,7 @@ def _fields_to_compare(
 
 @overload
 async def create(
-    spec: ClusterSpec | None = None,
+    spec: ClusterSpec | str | None = None,
     /,
     *,
     mode: ReplicationMode,
@@ -1174,10 +1214,15 @@ async def create(
 ) -> ReplicationGroup: ...
 @overload
 async def create(
-    spec: ClusterSpec | None = None, /, *, mode: Mode = ..., retain: bool = False, **arguments: Unpack[CreateArguments]
+    spec: ClusterSpec | str | None = None,
+    /,
+    *,
+    mode: Mode = ...,
+    retain: bool = False,
+    **arguments: Unpack[CreateArguments],
 ) -> Cluster: ...
 async def create(
-    spec: ClusterSpec | None = None,
+    spec: ClusterSpec | str | None = None,
     /,
     *,
     observer: Observer | None = None,
@@ -1197,15 +1242,15 @@ async def create(
     creates a new cluster, which remains until you delete it.
 
     Args:
-        spec: the cluster specification. `fields` override its individual values.
+        spec: the cluster's name, or a specification whose individual values `fields` override.
         observer: called with every event.
         timeout: seconds to wait for the cluster to become ready.
         retain: keep the servers of a new cluster if this call fails or is cancelled. By default, they are deleted.
         password: short for ``login=Login(password)``.
         login: a password or `Login` to protect the cluster with. It applies to the `user` in the specification.
         certificates: the certificates to use if the specification enables `tls`. By default, they are generated.
-        compare: the fields that an existing cluster must match. Defaults to all fields of `spec`, or to the passed
-            `fields` if there is no `spec`.
+        compare: the fields that an existing cluster must match. Defaults to all fields of a `ClusterSpec`, or else to
+            the passed `fields`.
         from_: seed data for a new cluster; see `Cluster.load`. `Cluster.reset` restores it.
         from_login: the password or `Credentials` for the servers in `from_`.
 
@@ -1217,14 +1262,15 @@ async def create(
         NodeFailed: a server died or rejected a command.
         NotConverged: the cluster was not ready in time.
     """
+    base, fields = move_name_to_fields(spec, fields)
     result = await _create(
-        make_spec(spec, fields),
+        make_spec(base, fields),
         observer,
         make_login(login, password),
         timeout=timeout,
         retain=retain,
         certificates=certificates,
-        given=_fields_to_compare(spec, fields, compare),
+        given=_fields_to_compare(base, fields, compare),
         sources=make_sources(from_, from_login),
     )
     return make_handle(result.deployment, result)
@@ -1373,11 +1419,6 @@ def make_sources(sources: Source | Sequence[Source], login: Credentials | str | 
 
     locations = [sources] if isinstance(sources, str | os.PathLike) else sources
     return Sources([os.fspath(location) for location in locations], make_access(login))
-
-
-def _to_tuple(refs: str | int | Sequence[str | int]) -> tuple[str | int, ...]:
-    """Normalise one or more node references to a tuple. A string counts as a single reference."""
-    return (refs,) if isinstance(refs, str | int) else tuple(refs)
 
 
 def _to_fraction(number: float, code: str) -> Fraction:

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from valkey_bootstrap import api
 from valkey_bootstrap.api import CreateArguments, Handle, Source, plan  # noqa: F401 - see below
+from valkey_bootstrap.api_arguments import NodeLike  # noqa: F401 - see below
 from valkey_bootstrap.errors import Conflict, UsageError
 
 # The wrappers copy the annotations of the asynchronous functions, and `typing.get_type_hints` evaluates them here.
@@ -269,7 +270,7 @@ class _ClusterFunction(Protocol):
     @overload
     def __call__(
         self,
-        spec: ClusterSpec | None = None,
+        spec: ClusterSpec | str | None = None,
         /,
         *,
         mode: ReplicationMode,
@@ -279,7 +280,7 @@ class _ClusterFunction(Protocol):
     @overload
     def __call__(
         self,
-        spec: ClusterSpec | None = None,
+        spec: ClusterSpec | str | None = None,
         /,
         *,
         mode: Mode = ...,
@@ -292,7 +293,7 @@ class _CreateFunction(Protocol):
     @overload
     def __call__(
         self,
-        spec: ClusterSpec | None = None,
+        spec: ClusterSpec | str | None = None,
         /,
         *,
         mode: ReplicationMode,
@@ -302,7 +303,7 @@ class _CreateFunction(Protocol):
     @overload
     def __call__(
         self,
-        spec: ClusterSpec | None = None,
+        spec: ClusterSpec | str | None = None,
         /,
         *,
         mode: Mode = ...,

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.events import Event, Observer
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
-    from valkey_bootstrap.operations.observe.status import NodeStatus
+    from valkey_bootstrap.operations.observe.node_status import NodeStatus
 
 
 def observe_creation(ctx: CliContext) -> Observer:

@@ -18,7 +18,8 @@ from valkey_bootstrap.text import listing, plural, short_id
 
 if TYPE_CHECKING:
     from valkey_bootstrap.events import Timeline
-    from valkey_bootstrap.operations.observe.status import NodeStatus, Status
+    from valkey_bootstrap.operations.observe.node_status import NodeStatus
+    from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.runtimes.base import Record
 
 

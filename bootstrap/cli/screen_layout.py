@@ -13,7 +13,8 @@ from valkey_bootstrap.planning.slots import SLOTS, count, gaps
 from valkey_bootstrap.text import listing, plural
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.observe.status import NodeStatus, Status
+    from valkey_bootstrap.operations.observe.node_status import NodeStatus
+    from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.reconcile.rules.history import Incident
 
 _MIN_INCIDENT_LINES = 3

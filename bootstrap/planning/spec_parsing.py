@@ -41,6 +41,8 @@ def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
 
 def override_spec(spec: ClusterSpec, arguments: Mapping[str, Any]) -> ClusterSpec:
     """Return `spec` with the keyword arguments of an API call applied. Raises `TypeError` for an unknown one."""
+    if not hasattr(spec, "replicas"):
+        raise TypeError(f"unexpected positional argument of type {type(spec).__name__}: use keywords, such as nodes=3")
     for name in arguments:
         if name not in INPUT_FIELDS:
             hint = "use password=, login= or certificates=" if _is_secret_field(name) else _unknown_field_hint(name)

@@ -275,3 +275,23 @@ def names_and_paths(root: Path) -> None:
     blocking.attach(state_root=root)
     blocking.clusters(state_root=root)
     blocking.delete("cache", state_root=root)
+
+
+async def obvious_arguments(node: valkey_bootstrap.Node, status: valkey_bootstrap.NodeStatus) -> None:
+    assert_type(valkey_bootstrap.plan("shop", nodes=3), valkey_bootstrap.Plan)
+    assert_type(await valkey_bootstrap.create("shop", mode="sentinel"), valkey_bootstrap.ReplicationGroup)
+    async with valkey_bootstrap.cluster("shop") as cluster, cluster.killed(node, status):
+        await cluster.call("EXPIRE", b"key", 60, 0.5, which=[node, status, 0])
+        await cluster.rebalance({node: 2, status: 1, "shop2": 0})
+        await cluster.scale(primaries=4)
+
+
+def obvious_blocking_arguments(node: valkey_bootstrap.Node, status: valkey_bootstrap.NodeStatus) -> None:
+    assert_type(blocking.create("shop", mode="standalone"), blocking.ReplicationGroup)
+    with blocking.cluster("shop") as cluster, cluster.killed(node, status):
+        cluster.call("EXPIRE", b"key", 60, 0.5, which=status)
+        weights = {node: 2.0}
+        cluster.rebalance(weights)
+        cluster.rebalance({0: 1, "shop2": 0})
+        cluster.reshard(node, sources=status, count=1)
+        cluster.scale(primaries=4)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -204,25 +203,13 @@ def scale(nodes: int | None, primaries: int | None, replicas: int | None, **flag
     If the command is interrupted, run it again to continue.
     """
     reject_positional_count(flags["words"], nodes or primaries)
-    if primaries is not None:
-        if nodes is not None:
-            raise UsageError("--primaries cannot be combined with --nodes", hint="omit one of them")
-        _change_topology(partial(_scale_primaries, primaries, replicas), flags)
-        return
-    if nodes is None:
+    if nodes is not None and primaries is not None:
+        raise UsageError("--primaries cannot be combined with --nodes", hint="omit one of them")
+    if nodes is None and primaries is None:
         raise UsageError(
             "--nodes is missing", hint=f"pass the new number of nodes: {with_option(raw_args(), '--nodes', 'N')}"
         )
-    _change_topology(lambda cluster, kwargs: cluster.scale(nodes, replicas, **kwargs), flags)
-
-
-async def _scale_primaries(primaries: int, replicas: int | None, cluster: Cluster, kwargs: Changing) -> ShapeChange:
-    from valkey_bootstrap.reconcile.deployment import require_managed
-
-    replicas_each = replicas
-    if replicas_each is None:
-        replicas_each = require_managed(cluster._deployment).spec.replicas_each  # noqa: SLF001 - not public
-    return await cluster.scale(primaries * (replicas_each + 1), replicas, **kwargs)
+    _change_topology(lambda cluster, kwargs: cluster.scale(nodes, replicas, primaries=primaries, **kwargs), flags)
 
 
 def _change_topology(

@@ -9,7 +9,8 @@ from typing import Any, Literal
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
-from valkey_bootstrap.operations.observe.status import NodeStatus, describe_nodes
+from valkey_bootstrap.operations.observe.node_status import NodeStatus
+from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.planning.plan import Node, Role
 from valkey_bootstrap.planning.slots import expand, key_slot
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message

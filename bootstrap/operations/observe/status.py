@@ -12,14 +12,14 @@ import anyio
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NotConverged, RuntimeUnavailable
 from valkey_bootstrap.operations.observe.announced_host import check_announced_host
+from valkey_bootstrap.operations.observe.node_status import NodeStatus
 from valkey_bootstrap.operations.security.auth_check import find_open_nodes, open_warning
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.operations.state.policy_table import Condition
-from valkey_bootstrap.planning.addressing import NodeAddresses
 from valkey_bootstrap.planning.modes import ModeInfo
-from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node, Role
-from valkey_bootstrap.planning.slots import SlotRange, common
+from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
+from valkey_bootstrap.planning.slots import common
 from valkey_bootstrap.reconcile.connections._compat_credentials import (
     LegacyCredentialFields,
     accepts_legacy_credentials,
@@ -52,56 +52,6 @@ if TYPE_CHECKING:
 
 MOVE_SECONDS = 1.0
 """The delay before polling again if nodes disagree only about slots. A single slot usually migrates in less time."""
-
-
-@dataclass(frozen=True, slots=True)
-class NodeStatus:
-    """The current state of one node.
-
-    If the node does not respond, `id`, `role`, `slots` and `primary` are what other nodes report about it.
-
-    Args:
-        name, index, host, zone, addresses: see `Node`.
-        id: the node id, "" if unknown.
-        role: the node's role, None if unknown.
-        slots: the slot ranges that the node serves.
-        primary: the name of the primary that the node replicates. It is None for a primary.
-        health: ``ok``, or what is wrong with the node. A node that only reports another one as failing is ``ok``.
-        server: the server software and version, such as ``valkey 9.1.0``; "" if the node does not respond.
-    """
-
-    name: str
-    index: int
-    host: str
-    zone: str
-    addresses: NodeAddresses
-    id: str
-    role: Role | None
-    slots: tuple[SlotRange, ...]
-    primary: str | None
-    health: str
-    server: str = ""
-
-    @property
-    def sentinel(self) -> bool:
-        """Whether the node is a Sentinel."""
-        return self.role == "sentinel"
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the JSON form."""
-        return {
-            "name": self.name,
-            "index": self.index,
-            "id": self.id or None,
-            "role": self.role,
-            "slots": [list(pair) for pair in self.slots],
-            "primary": self.primary,
-            "host": self.host,
-            "zone": self.zone or None,
-            "addresses": self.addresses.as_dict(),
-            "health": self.health,
-            "server": self.server or None,
-        }
 
 
 @accepts_legacy_credentials

@@ -29,9 +29,6 @@ if TYPE_CHECKING:
 NodeRef = str | int
 """A node as the user names it: by name, index, id prefix or address. See `resolve_node`."""
 
-Weights = Mapping[str, float] | Mapping[int, float] | Mapping[NodeRef, float]
-"""Primary -> weight. `Mapping` is invariant in its key type, so each key type is listed."""
-
 
 @dataclass(frozen=True, slots=True)
 class AddNodes:
