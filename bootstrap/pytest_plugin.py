@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import pickle
-import re
 import secrets
 import shutil
 import sys
@@ -18,7 +17,6 @@ import warnings
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
 from importlib.machinery import ModuleSpec, PathFinder
@@ -36,12 +34,11 @@ if TYPE_CHECKING:
     from valkey_bootstrap import BootstrapError, Certificates, ClusterSpec, Login, SpecFields
     from valkey_bootstrap.api import Source
     from valkey_bootstrap.blocking import Cluster, ReplicationGroup
-    from valkey_bootstrap.config.config_file import ConfigFile
     from valkey_bootstrap.planning.modes import Mode, ReplicationMode
     from valkey_bootstrap.planning.plan import Plan
     from valkey_bootstrap.planning.spec import CommonSpecFields, RuntimeKind, StateRoot
+    from valkey_bootstrap.pytest_config import ProjectConfig
     from valkey_bootstrap.reconcile.deployment import Deployment
-    from valkey_bootstrap.runtimes.base import Runtime
 
     class _FactoryArguments(CommonSpecFields, total=False):
         primaries: int
@@ -57,7 +54,7 @@ PREFIX = "pytest-"
 """The name prefix of all clusters that this plugin creates."""
 
 LOG_LINES = 8
-"""The number of log lines per node in the report of a failed test."""
+"""The maximum number of log lines per node in the report of a failed test."""
 
 PROGRAMMING_ERRORS = (AttributeError, ImportError, NameError, SyntaxError, TypeError)
 """Errors that indicate a bug in the code rather than a server problem."""
@@ -69,6 +66,8 @@ _FIXTURES = {
 _POOL_KEY = pytest.StashKey["Pool"]()
 _CONFIG_LABEL_KEY = pytest.StashKey[str]()
 _RUN_KEY = pytest.StashKey["Run"]()
+_PROJECT_KEY = pytest.StashKey["ProjectConfig"]()
+_TEST_KEY = pytest.StashKey[pytest.Item]()
 
 
 class ClusterFactory(Protocol):
@@ -227,6 +226,12 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     shutil.rmtree(run.directory, ignore_errors=True)
 
 
+def _real_time() -> float:
+    from valkey_bootstrap import clock
+
+    return clock.time()
+
+
 @dataclass(slots=True)
 class Pool:
     """The clusters of this process: one for each specification, and the one that it shares with other workers."""
@@ -241,6 +246,8 @@ class Pool:
     """The values of `valkey_cluster` and the fixtures that configure it, recorded when that cluster was created."""
     deployments: dict[str, Deployment] = field(default_factory=dict)  # of the `clusters`, by name
     orphans_deleted: bool = False
+    phase_start: float = field(default_factory=_real_time)
+    """When the current setup, call or teardown began. pytest's own timestamps follow a frozen clock."""
 
     @property
     def clusters(self) -> tuple[Cluster, ...]:
@@ -248,12 +255,20 @@ class Pool:
         return (*self.owned.values(), *filter(None, (self.shared, self.run_cluster)))
 
     def get(
-        self, spec: ClusterSpec, login: Login, data: Data = (), certificates: Certificates | None = None
+        self,
+        spec: ClusterSpec,
+        login: Login,
+        data: Data = (),
+        certificates: Certificates | None = None,
+        **inherited: Any,
     ) -> Cluster:
-        """Return this process's cluster for a specification. The first call creates it."""
-        key = (repr((spec, data)), login, certificates)
+        """Return this process's cluster for a specification. The first call creates it.
+
+        The `inherited` fields are a separate part of the key, so that different requests never share their data.
+        """
+        key = (repr((spec, data, inherited)), login, certificates)
         if key not in self.owned:
-            self.owned[key] = self._create(spec, login, data, secrets.token_hex(4), certificates)
+            self.owned[key] = self._create(replace(spec, **inherited), login, data, secrets.token_hex(4), certificates)
         return self.owned[key]
 
     def get_shared(self, spec: ClusterSpec, login: Login, data: Data = ()) -> Cluster:
@@ -299,9 +314,10 @@ class Pool:
         *,
         shared: bool = False,
     ) -> Cluster:
-        from valkey_bootstrap import RuntimeUnavailable, api, blocking
+        from valkey_bootstrap import BootstrapError, RuntimeUnavailable, api, blocking
         from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
         from valkey_bootstrap.pytest_handles import SharedHandle
+        from valkey_bootstrap.pytest_reports import recommend_state_home
 
         spec = replace(spec, name=_cluster_name(suffix))
         options = CreateOptions(
@@ -315,9 +331,11 @@ class Pool:
             self._delete_orphans(spec)
             self._record(spec)
             result = blocking.run(lambda: create(spec, api.make_access(), options=options))
-        except RuntimeUnavailable as error:
-            if _get_option(self.config, "skip"):
+        except BootstrapError as error:
+            if isinstance(error, RuntimeUnavailable) and _get_option(self.config, "skip"):
                 pytest.skip(error.message)
+            if spec.state_root is None:
+                recommend_state_home(error)
             raise
         self.deployments[spec.name] = result.deployment
         make_handle = SharedHandle if shared else api.make_handle
@@ -397,16 +415,20 @@ def valkey_cluster_spec(request: pytest.FixtureRequest) -> ClusterSpec | SpecFie
 
     All tests share the cluster, so put the override in the top-level ``conftest.py``.
     """
+    from valkey_bootstrap import BootstrapError
+    from valkey_bootstrap.pytest_reports import recommend_state_home
+
     _warn_of_ignored_parameter(request)
     config = request.config
-    file = _find_config_file(config)
+    try:
+        file = _get_project(config).read()
+    except BootstrapError as error:
+        recommend_state_home(error)
+        raise
     if file is None:
         return None
     config.stash[_CONFIG_LABEL_KEY] = file.label
     getattr(config, "workeroutput", {})["valkey_config"] = file.label
-    file = file.for_another_cluster().for_runtime(_get_option(config, "runtime"))
-    for message in file.warnings:
-        _warn(config, message)
     return cast("SpecFields", file.as_arguments(_spec_options(config)))
 
 
@@ -422,6 +444,8 @@ def valkey_cluster_factory(request: pytest.FixtureRequest) -> Iterator[ClusterFa
 
     Pass a `ClusterSpec`, some of its fields, or both. The plugin chooses the cluster's name and free ports. Data from
     earlier tests remains in a cluster until you call `cluster.reset()`.
+
+    Without a `ClusterSpec`, the configured `runtime`, `image` and `server` are the defaults.
     """
     pool = _get_pool(request.config)
 
@@ -435,7 +459,11 @@ def valkey_cluster_factory(request: pytest.FixtureRequest) -> Iterator[ClusterFa
         from_: Data = (),
         **fields: Unpack[SpecFields],
     ) -> Cluster:
-        return pool.get(_build_spec(request.config, spec, fields), _to_login(login, password), from_, certificates)
+        inherited = {}
+        if spec is None and not _is_spec_overridden(request.session):
+            inherited = _get_project(request.config).inherited_fields(fields)
+        requested = _build_spec(request.config, spec, fields)
+        return pool.get(requested, _to_login(login, password), from_, certificates, **inherited)
 
     yield cast("ClusterFactory", factory)
     pool.close()
@@ -675,26 +703,37 @@ def _get_timeout(config: pytest.Config) -> float:
     return float(config.getini("valkey_timeout"))
 
 
-def _find_config_file(config: pytest.Config) -> ConfigFile | None:
-    from valkey_bootstrap.config.config_file import ConfigFile
-    from valkey_bootstrap.config.project import find_project_config, refuse_insecure
+def _get_project(config: pytest.Config) -> ProjectConfig:
+    from valkey_bootstrap.pytest_config import ProjectConfig
 
-    directory = config.invocation_params.dir
-    if config.getoption("valkey_config"):
-        return ConfigFile.read(directory / config.getoption("valkey_config"))
-    if config.getini("valkey_config"):
-        return ConfigFile.read(config.rootpath / config.getini("valkey_config"))
-    if not directory.is_relative_to(config.rootpath):
-        directory = config.rootpath
-    file = find_project_config(directory, partial(_warn, config))
-    if file is not None:
-        refuse_insecure(file, "--valkey-config")
-    return file
+    return config.stash.setdefault(_PROJECT_KEY, ProjectConfig(config, _spec_options(config), partial(_warn, config)))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Record the current test, which a session-scoped fixture cannot get from its request."""
+    item.config.stash[_TEST_KEY] = item
+    return (yield)
+
+
+def _is_spec_overridden(session: pytest.Session) -> bool:
+    """Return whether the current test sees another `valkey_cluster_spec`.
+
+    pytest has no public API for this. Evaluating the fixture would fail if it is parametrized, or the file is invalid.
+    """
+    test = session.config.stash.get(_TEST_KEY, session)
+    location: Any = test if pytest.version_tuple >= (8, 1) else test.nodeid
+    with suppress(AttributeError, TypeError):
+        definitions = session._fixturemanager.getfixturedefs("valkey_cluster_spec", location)  # noqa: SLF001
+        return any(definition.func.__module__ != __name__ for definition in definitions or ())
+    return False
 
 
 def _spec_options(config: pytest.Config) -> dict[str, str]:
     """Return the fields that the plugin's options override."""
-    options = {name: _get_option(config, name) for name in ("runtime", "image", "server")}
+    from valkey_bootstrap.pytest_config import SERVER_FIELDS
+
+    options = {name: _get_option(config, name) for name in SERVER_FIELDS}
     return {name: value for name, value in options.items() if value}
 
 
@@ -756,63 +795,45 @@ def _warn(config: pytest.Config, message: str, test: str = "") -> None:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Attach the server logs from a failed test to its report, unless it failed with a programming error.
-
-    If a fixture failed with a `BootstrapError`, the report shows its message and hint instead of a traceback.
-    """
+    """Shorten the traceback of a `BootstrapError`, and attach the servers' warnings to the report of a failed test."""
     report = yield
-    used = _FIXTURES & set(getattr(item, "fixturenames", ()))
-    if not (report.failed and used) or call.excinfo is None:
-        return report
-    error = call.excinfo.value
-    if report.when == "setup":
-        from valkey_bootstrap import BootstrapError
-
-        if isinstance(error, BootstrapError):
-            report.longrepr = _format_error(error)
-    if isinstance(error, PROGRAMMING_ERRORS):
-        return report
-    pool = _get_pool(item.config)
-    for cluster in pool.clusters:
-        lines = _tail_logs(cluster, pool.deployments[cluster.name].runtime, call.start)
-        if lines:
-            report.sections.append((f"last log lines of {cluster.name}", lines))
+    is_package_used = "valkey_bootstrap.errors" in sys.modules
+    if report.failed and call.excinfo is not None and is_package_used:
+        try:
+            _shorten_error(report, item, call.excinfo.value)
+            if _uses_fixtures(item) and not isinstance(call.excinfo.value, PROGRAMMING_ERRORS):
+                _attach_warnings(report, _get_pool(item.config))
+        # The test's mocks are still active, and may raise anything. An exception here would end the session.
+        except (Exception, pytest.fail.Exception, pytest.skip.Exception) as error:  # noqa: BLE001
+            report.sections.append(("valkey-bootstrap", f"the server logs could not be read: {error!r}"))
+    if _POOL_KEY in item.config.stash:
+        item.config.stash[_POOL_KEY].phase_start = _real_time()
     return report
 
 
-def _format_error(error: BootstrapError) -> str:
-    from valkey_bootstrap.python_hints import flags_to_arguments
-
-    nodes = "".join(f"\n\n{node}:\n{text}" for node, text in error.nodes.items())
-    # Translate the CLI flags in hints to plugin options. In pytest, `--timeout` belongs to pytest-timeout.
-    hint = re.sub(r"--(runtime|image|server)\b", r"--valkey-\1", error.cli_hint)
-    hint = hint.replace("with --timeout", "with valkey_timeout in the ini file")
-    text = f"{error.message} ({error.code}){nodes}"
-    if hint:
-        text += f"\n\nhint: {flags_to_arguments(hint)}"
-    return text
+def _uses_fixtures(item: pytest.Item) -> bool:
+    return not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
 
 
-def _tail_logs(cluster: Cluster, runtime: Runtime | None, since: float) -> str:
-    """Return the last lines that each server has logged since a point in time."""
+def _shorten_error(report: pytest.TestReport, item: pytest.Item, error: BaseException) -> None:
     from valkey_bootstrap import BootstrapError
+    from valkey_bootstrap.pytest_reports import format_error, hide_internal_frames
 
-    lines = []
-    # Containers log in UTC, and local processes in local time.
-    zone = UTC if runtime is not None and runtime.kind == "docker" else None
-    start = datetime.fromtimestamp(since, zone).replace(tzinfo=None)
-    for node in cluster.nodes:
-        try:
-            text = cluster.logs(node.name, tail=LOG_LINES)
-        except BootstrapError as error:
-            text = error.message
-        lines += [f"{node.name} | {line}" for line in text.splitlines() if _is_logged_since(line, start)]
-    return "\n".join(lines)
+    if item.config.getoption("fulltrace", False):
+        return
+    if report.when == "setup" and _uses_fixtures(item) and isinstance(error, BootstrapError):
+        report.longrepr = format_error(error)
+    elif hide_internal_frames(error) and error.__traceback__ is not None:
+        excinfo = pytest.ExceptionInfo.from_exc_info((type(error), error, error.__traceback__))
+        report.longrepr = item.repr_failure(excinfo)
 
 
-def _is_logged_since(line: str, start: datetime) -> bool:
-    """Return whether a line like ``7:M 01 Jan 2026 12:00:00.000 * text`` is undated or no older than `start`."""
-    try:
-        return datetime.strptime(" ".join(line.split()[1:5]), "%d %b %Y %H:%M:%S.%f") >= start  # noqa: DTZ007
-    except ValueError:
-        return True
+def _attach_warnings(report: pytest.TestReport, pool: Pool) -> None:
+    from valkey_bootstrap.pytest_reports import read_warnings
+
+    for cluster in pool.clusters:
+        runtime = pool.deployments[cluster.name].runtime
+        in_containers = runtime is not None and runtime.kind == "docker"
+        lines = read_warnings(cluster, since=pool.phase_start, in_containers=in_containers, limit=LOG_LINES)
+        if lines:
+            report.sections.append((f"server warnings of {cluster.name}", lines))

@@ -47,11 +47,15 @@ class ConfigFile:
     overridden: tuple[Path, ...] = ()
 
     @classmethod
-    def read(cls, path: Path) -> ConfigFile:
+    def read(cls, path: Path, *, only: Collection[str] | None = None) -> ConfigFile:
+        """Read a file. With `only`, its other fields cause neither errors nor warnings."""
         document, warnings = read_config(path)
         is_project = "tool" in document or "project" in document
         if is_project:
             document = _project_table(path, document)
+        if only is not None:
+            document = {name: value for name, value in document.items() if name in only}
+            warnings = ()
         # Flags have hyphens, where fields have underscores.
         spellings = {name.replace("-", "_"): name for name in document}
         fields = {name: document[spelling] for name, spelling in spellings.items()}
@@ -99,14 +103,7 @@ class ConfigFile:
 
     def for_runtime(self, runtime: str | None) -> ConfigFile:
         """Return a copy that drops the fields of the other runtime with a warning."""
-        if runtime == "docker":
-            return self._ignoring(["server", "bind"])
-        if runtime != "process":
-            return self
-        names = set(CONTAINER_FIELDS)
-        if "bind" in self.fields:
-            names.remove("announce_host")
-        return self._ignoring(names)
+        return self._ignoring(fields_of_other_runtime(runtime, self.fields))
 
     def restrict_to(self, names: Collection[str]) -> ConfigFile:
         """Return a copy that drops other fields with a warning. Unknown fields are kept, to be rejected later."""
@@ -151,6 +148,18 @@ class ConfigFile:
         ignored = INPUT_FIELDS - {"name", "runtime"}
         with self.locating_problems():
             return parse_spec({name: value for name, value in self.fields.items() if name not in ignored})
+
+
+def fields_of_other_runtime(runtime: str | None, names: Collection[str]) -> set[str]:
+    """Return those of the field names that a runtime does not support."""
+    if runtime == "docker":
+        return {"server", "bind"}.intersection(names)
+    if runtime != "process":
+        return set()
+    unsupported = set(CONTAINER_FIELDS)
+    if "bind" in names:
+        unsupported.remove("announce_host")
+    return unsupported.intersection(names)
 
 
 def read_project_name(file: Path) -> str | None:

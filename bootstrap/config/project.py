@@ -27,14 +27,14 @@ _MAX_SEARCHED_BYTES = 64 * 10**6
 
 def find_project_config(start: Path, warn: Callable[[str], None]) -> ConfigFile | None:
     """Return the table of the project that contains a directory."""
-    file = _find_project_file(start, warn)
+    file = find_project_file(start, warn)
     return ConfigFile.read(file) if file else None
 
 
 def find_named_project(warn: Callable[[str], None]) -> Project | None:
     """Return the project of the working directory, if its table has a `name`. No other field has to be valid."""
     try:
-        file = _find_project_file(Path.cwd(), warn)
+        file = find_project_file(Path.cwd(), warn)
     except OSError:
         return None  # the working directory was deleted
     if file is None:
@@ -51,10 +51,10 @@ def find_named_project(warn: Callable[[str], None]) -> Project | None:
 
 def _is_in_project(directory: Path, file: Path) -> bool:
     """A subdirectory with its own table or repository is another project."""
-    return directory.is_relative_to(file.parent) and _find_project_file(directory, warn=lambda _: None) == file
+    return directory.is_relative_to(file.parent) and find_project_file(directory, warn=lambda _: None) == file
 
 
-def _find_project_file(start: Path, warn: Callable[[str], None]) -> Path | None:
+def find_project_file(start: Path, warn: Callable[[str], None]) -> Path | None:
     """Search `start` and its parents, up to the root of the repository."""
     for directory in (start, *start.parents):
         file = directory / PYPROJECT

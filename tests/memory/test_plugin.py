@@ -14,7 +14,8 @@ from filelock import FileLock, Timeout
 
 from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import BootstrapError, ClusterSpec, Login, NodeFailed, RuntimeUnavailable, blocking
-from valkey_bootstrap.pytest_plugin import _POOL_KEY, _RUN_KEY, Pool, Run, _format_error, pytest_sessionfinish
+from valkey_bootstrap.pytest_plugin import _POOL_KEY, _RUN_KEY, Pool, Run, pytest_sessionfinish
+from valkey_bootstrap.pytest_reports import format_error
 
 
 @pytest.fixture
@@ -150,5 +151,5 @@ def test_a_failed_deletion_at_the_end_of_the_session_is_only_a_warning(
 
 def test_hints_name_the_flags_of_the_plugin() -> None:
     error = RuntimeUnavailable("no engine", hint="use --runtime process, or allow more time with --timeout")
-    hint = _format_error(error).partition("hint: ")[2]
+    hint = format_error(error).partition("hint: ")[2]
     assert hint == "use --valkey-runtime process, or allow more time with valkey_timeout in the ini file"

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import importlib.metadata
 import json
 import os
 import re
 import signal
 import subprocess
-import sys
-import textwrap
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -21,75 +17,10 @@ from tests.support.engine.containers import image_of
 from tests.support.paths import PROJECT
 from tests.support.prerequisites import find_server
 from tests.support.raw_client import ask
+from tests.support.suites import Suite
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
-
-
-@dataclass(frozen=True, slots=True)
-class Suite:
-    """A directory with tests, and the state root that their clusters are kept under."""
-
-    directory: Path
-    command: Command
-    environment: Mapping[str, str] = field(default_factory=dict)
-    installed: bool = False
-    """Load all plugins that are installed, as users do. Without them, pytest starts three times as fast."""
-
-    def write(self, name: str, text: str) -> None:
-        """Write a file of the suite."""
-        (self.directory / name).write_text(textwrap.dedent(text))
-
-    def spec(self, **fields: object) -> None:
-        """Write a conftest.py with the specification of `valkey_cluster`."""
-        fields = {"nodes": 1, "replicas": 0, "runtime": "process", "state_root": str(self.command.root)} | fields
-        self.write(
-            "conftest.py",
-            f"""
-            import pytest
-
-            @pytest.fixture(scope="session")
-            def valkey_cluster_spec():
-                return {fields!r}
-            """,
-        )
-
-    def argv(self, *args: str) -> list[str]:
-        """The command line of a run."""
-        entry_points = self.installed and importlib.metadata.entry_points(group="pytest11", name="valkey_bootstrap")
-        plugins = [] if entry_points else ["valkey_bootstrap.pytest_plugin"]
-        plugins += ["no:asyncio"] if self.installed else ["anyio.pytest_plugin", "xdist"]
-        named = [word for each in (*plugins, "no:cacheprovider") for word in ("-p", each)]
-        # All output, so that nothing hides in a report.
-        return [sys.executable, "-m", "pytest", *named, "-q", "-rA", *args]
-
-    def env(self) -> dict[str, str]:
-        """The environment of a run."""
-        clean = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "VALKEY"))}
-        temporary = self.directory.parent / "tmp"
-        temporary.mkdir(exist_ok=True)
-        own = {
-            "PYTHONPATH": str(PROJECT), "TMPDIR": str(temporary),
-            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "" if self.installed else "1",
-        }  # fmt: skip
-        return {**clean, **own, **self.environment}
-
-    def __call__(self, *args: str, code: int = 0) -> str:
-        """Run the suite, which must exit with this code and leave nothing behind. Return its output."""
-        done = subprocess.run(
-            self.argv(*args),
-            cwd=self.directory,
-            env=self.env(),
-            capture_output=True,
-            text=True,
-            timeout=90,
-            check=False,
-        )
-        output = done.stdout + done.stderr
-        assert done.returncode == code, output
-        self.command.assert_nothing_left()
-        assert list((self.directory.parent / "tmp").glob("valkey-bootstrap-pytest-*")) == []
-        return output
 
 
 @pytest.fixture
@@ -227,32 +158,62 @@ def test_a_module_cannot_describe_the_cluster_of_all_tests(suite: Suite) -> None
     assert "1 passed, 1 error" in output
 
 
-def test_a_failed_test_shows_what_the_servers_logged(suite: Suite) -> None:
-    suite.spec(nodes=3)
-    suite.write(
-        "test_it.py",
-        """
-        def test_fails(valkey_cluster):
-            valkey_cluster.call("SAVE")
-            assert not valkey_cluster.status().healthy, "as it should not be"
+FAILURES = """
+import pytest
 
-        def test_nothing_happened(valkey_cluster):
-            assert False, "nothing was logged"
+WARN = "redis.log(redis.LOG_WARNING, 'a' .. ' warning')"
 
-        def test_mistaken(valkey_cluster):
-            valkey_cluster.call("SAVE")
-            valkey_cluster.no_such_method()
+def test_warning(valkey_cluster):
+    valkey_cluster.call("SAVE")
+    valkey_cluster.call("EVAL", WARN, 0)
+    assert False
 
-        def test_without_a_cluster():
-            assert False, "nothing to show"
-        """,
-    )
-    output = suite(code=1)
-    first, _, second = output.partition("test_nothing_happened")
-    assert "as it should not be" in first
-    assert re.search(r"-- last log lines of pytest-[0-9a-f]{8}x --", first)
-    assert set(re.findall(r"^pytest-[0-9a-f]{8}x([012]) \| .* \* ", first, re.MULTILINE)) == {"0", "1", "2"}
-    assert "last log lines" not in second.partition("short test summary")[0]
+def test_silence(valkey_cluster):
+    assert False
+
+def test_typo(valkey_cluster):
+    valkey_cluster.call("EVAL", WARN, 0)
+    valkey_cluster.no_such_method()
+
+def test_fault(valkey_cluster):
+    with valkey_cluster.killed(0, promote=True):
+        assert False
+
+def test_mock(valkey_cluster, monkeypatch):
+    monkeypatch.setattr(valkey_cluster, "logs", lambda *_, **__: pytest.fail("mocked"))
+    assert False
+
+def test_crash(valkey_cluster):
+    valkey_cluster.call("DEBUG", "SEGFAULT", which=1)
+    valkey_cluster.wait(timeout=0.1)
+
+def test_cause():
+    import valkey_bootstrap
+
+    try:
+        with valkey_bootstrap.blocking.cluster(nodes=0):
+            pass
+    except valkey_bootstrap.SpecError as error:
+        raise ValueError from error
+"""
+
+
+@pytest.mark.sampled("redis")
+@pytest.mark.parametrize("version", ["valkey-9.1", "redis-7.0"])
+def test_the_report_of_a_failed_test_is_about_the_failure(suite: Suite, version: str) -> None:
+    settings = {"enable-debug-command": "yes", "crash-memcheck-enabled": "no"}
+    suite.spec(nodes=2, replicas=1, server=find_server(version), settings=settings)
+    suite.write("test_it.py", FAILURES)
+    _, *parts = re.split(r"_+ test_(\w+) _+\n", suite("--tb=short", code=1))
+    reports = dict(zip(parts[::2], parts[1::2], strict=True))
+    assert re.findall(r"x(\d) \| .*(?:a warning|DB saved)", reports["warning"]) == ["0", "1"]
+    assert "a warning" not in reports["silence"] + reports["typo"]
+    assert not re.search(r"is starting|overcommit|Taking over| \* ", reports["fault"])
+    assert "the server logs could not be read: mocked" in reports["mock"]
+    assert "crashed by signal" in reports["crash"]
+    for name in ("crash", "cause"):
+        assert set(re.findall(r"(\w+)\.py:\d+: in ", reports[name])) == {"test_it"}
+        assert "hint: " in reports[name]
 
 
 NAMES = """
@@ -618,3 +579,47 @@ def test_an_indirect_parameter_chooses_the_mode(suite: Suite) -> None:
     assert "`valkey_clean_cluster` ignores this indirect parameter" in output
     assert "the `valkey_cluster` marker has no effect here" in output
     assert "5 passed, 2 warnings" in output
+
+
+def test_every_fixture_runs_the_configured_server(suite: Suite) -> None:
+    suite = replace(suite, environment={"XDG_STATE_HOME": str(suite.directory.parent / "home")})
+    suite.write("conftest.py", "")
+    suite.write("pyproject.toml", f'[tool.valkey-bootstrap]\nnodes = 1\nserver = "{find_server("redis-7.0")}"\n')
+    suite.write(
+        "test_it.py",
+        """
+        import pytest, valkey_bootstrap
+
+        def is_pinned(cluster):
+            return cluster.status().nodes[0].server.startswith("redis 7.0")
+
+        @pytest.mark.valkey_cluster(nodes=1, replicas=0)
+        def test_marker(valkey_cluster, valkey_standalone):
+            assert is_pinned(valkey_cluster) and is_pinned(valkey_standalone)
+
+        def test_factory(valkey_cluster, valkey_cluster_factory):
+            assert is_pinned(valkey_cluster_factory(nodes=1))
+            assert valkey_cluster_factory(nodes=1) is not valkey_cluster
+            assert not is_pinned(valkey_cluster_factory(valkey_bootstrap.ClusterSpec(mode="standalone")))
+
+        class TestOverride:
+            @pytest.fixture(name="valkey_cluster_spec")
+            def never_evaluated(self):
+                raise AssertionError
+
+            def test_it(self, valkey_standalone):
+                assert not is_pinned(valkey_standalone)
+        """,
+    )
+    assert "3 passed" in suite("--valkey-runtime=process")
+
+
+def test_hints_for_the_state_directory_name_the_variable_that_works(suite: Suite) -> None:
+    suite = replace(suite, environment={"HOME": os.devnull, "XDG_STATE_HOME": ""})
+    suite.write("conftest.py", "")
+    suite.write("pyproject.toml", '[tool.valkey-bootstrap]\nruntime = "process"\nstate_root = "state"\n')
+    suite.write("test_it.py", "def test_home(valkey_standalone): ...\ndef test_table(valkey_cluster): ...\n")
+    assert set(re.findall("^hint: (.*)", suite(code=1), re.MULTILINE)) == {
+        "choose another directory with the environment variable XDG_STATE_HOME",
+        "use the environment variable XDG_STATE_HOME instead",
+    }

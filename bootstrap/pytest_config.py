@@ -1,0 +1,96 @@
+"""Finds the pytest plugin's configuration file, and decides which of its fields all fixtures inherit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from valkey_bootstrap.config.config_file import ConfigFile, fields_of_other_runtime
+from valkey_bootstrap.config.project import find_project_file, refuse_insecure
+from valkey_bootstrap.errors import UsageError
+
+if TYPE_CHECKING:
+    import pytest
+
+SERVER_FIELDS = ("runtime", "image", "server")
+"""The fields that select the server."""
+
+
+@dataclass
+class ProjectConfig:
+    """The file of ``--valkey-config``, or else the table in ``pyproject.toml``.
+
+    Args:
+        options: the `SERVER_FIELDS` that the plugin's options set.
+    """
+
+    config: pytest.Config
+    options: Mapping[str, str]
+    warn: Callable[[str], None]
+
+    def read(self) -> ConfigFile | None:
+        """Return the configuration of `valkey_cluster`."""
+        if self._path is None:
+            return None
+        file = ConfigFile.read(self._path)
+        if self._explicit_path is None:
+            refuse_insecure(file, "--valkey-config")
+        file = file.for_another_cluster().for_runtime(self._requested_runtime)
+        for message in file.warnings:
+            self.warn(message)
+        return file
+
+    def inherited_fields(self, fields: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the configured `SERVER_FIELDS` for a cluster with these fields, unless they select a server too."""
+        if not fields.keys().isdisjoint(SERVER_FIELDS):
+            return {}
+        if fields_of_other_runtime(_implied_runtime(self._server_fields), fields):
+            return {}
+        return self._server_fields
+
+    @cached_property
+    def _server_fields(self) -> dict[str, Any]:
+        """The configured `SERVER_FIELDS` that no option overrides. No other field has to be valid."""
+        if self._path is None or self._path.is_fifo():  # a pipe can be read only once, for `valkey_cluster`
+            return {}
+        if "image" in self.options or "server" in self.options:
+            return {}
+        try:
+            file = ConfigFile.read(self._path, only=SERVER_FIELDS).for_runtime(self._requested_runtime)
+            fields = file.as_arguments(self.options)
+        except UsageError as error:
+            self.warn(f"ignoring the configured runtime, image and server: {error.message}")
+            return {}
+        for message in file.warnings:
+            self.warn(message)
+        return {name: value for name, value in fields.items() if name not in self.options}
+
+    @property
+    def _requested_runtime(self) -> str | None:
+        return self.options.get("runtime")
+
+    @property
+    def _explicit_path(self) -> Path | None:
+        if self.config.getoption("valkey_config"):
+            return Path(self.config.invocation_params.dir, self.config.getoption("valkey_config"))
+        if self.config.getini("valkey_config"):
+            return Path(self.config.rootpath, self.config.getini("valkey_config"))
+        return None
+
+    @cached_property
+    def _path(self) -> Path | None:
+        directory = self.config.invocation_params.dir
+        if not directory.is_relative_to(self.config.rootpath):
+            directory = self.config.rootpath
+        return self._explicit_path or find_project_file(directory, self.warn)
+
+
+def _implied_runtime(fields: Mapping[str, Any]) -> str | None:
+    if fields.get("image"):
+        return "docker"
+    if fields.get("server"):
+        return "process"
+    return fields.get("runtime")
