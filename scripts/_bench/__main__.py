@@ -233,7 +233,7 @@ def fixture(runs: int, server: str | None) -> None:
 @server_option
 @image_option
 def per_test(kinds: tuple[Kind, ...], runs: int, **where: str | None) -> None:
-    """Measure the time per test with the client fixtures, compared with a fixture that only sends FLUSHALL."""
+    """Measure the time per test with the client fixtures, compared with fixtures that only send FLUSHALL."""
     for line in run_per_test([spec for _, spec in _available_specs(kinds, **where)], runs, log_progress):
         click.echo(line)
 

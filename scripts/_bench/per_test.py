@@ -41,12 +41,27 @@ def minimal_cluster_client(urls):
 @pytest.fixture
 def minimal_standalone_client(urls):
     yield from flushed(redis.Redis.from_url(urls["standalone"]))
+
+@pytest.fixture(scope="session")
+def clients(urls):
+    with redis.RedisCluster.from_url(urls["cluster"]) as cluster, redis.Redis.from_url(urls["standalone"]) as server:
+        yield {"cluster": cluster, "standalone": server}
+
+@pytest.fixture
+def session_cluster_client(clients):
+    clients["cluster"].flushall()
+    return clients["cluster"]
+
+@pytest.fixture
+def session_standalone_client(clients):
+    clients["standalone"].flushall()
+    return clients["standalone"]
 """
 # The fixtures alternate in blocks of ten tests, so that a change in the machine's speed affects all of them.
 SUITE = """\
 import pytest
 
-FIXTURES = [f"{kind}_{mode}_client" for mode in ("cluster", "standalone") for kind in ("valkey", "minimal")]
+FIXTURES = [f"{kind}_{mode}_client" for mode in ("cluster", "standalone") for kind in ("valkey", "minimal", "session")]
 
 @pytest.mark.parametrize("fixture", [name for name in FIXTURES for _ in range(10)] * 5)
 def test_it_starts_empty(request, fixture):
@@ -63,7 +78,7 @@ def measure_per_test(spec: ClusterSpec) -> dict[str, float]:
 
 def run_per_test(specs: Sequence[ClusterSpec], runs: int, log: Callable[[str], None]) -> list[str]:
     """Return the table rows."""
-    lines = [f"{'runtime':8} {'mode':10} {'fixture':>8} {'minimal':>8}  ratio"]
+    lines = ["runtime  mode        fixture  minimal  session  fixture/minimal      fixture/session"]
     for spec in specs:
         results = []
         for number in range(runs):
@@ -72,6 +87,12 @@ def run_per_test(specs: Sequence[ClusterSpec], runs: int, log: Callable[[str], N
         for mode in ("cluster", "standalone"):
             plugin = [result[f"valkey_{mode}_client"] for result in results]
             minimal = [result[f"minimal_{mode}_client"] for result in results]
-            ratios = spread(slow / fast for slow, fast in zip(plugin, minimal, strict=True))
-            lines.append(f"{spec.runtime:8} {mode:10} {median(plugin):8.0f} {median(minimal):8.0f}  {ratios}")
+            session = [result[f"session_{mode}_client"] for result in results]
+            medians = " ".join(f"{median(times):8.1f}" for times in (plugin, minimal, session))
+            ratios = f"{_ratio(plugin, minimal):20} {_ratio(plugin, session)}"
+            lines.append(f"{spec.runtime:8} {mode:10} {medians}  {ratios}")
     return lines
+
+
+def _ratio(times: Sequence[float], baseline: Sequence[float]) -> str:
+    return str(spread(slow / fast for slow, fast in zip(times, baseline, strict=True)))
