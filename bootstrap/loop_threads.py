@@ -40,6 +40,9 @@ _open_contexts: set[ThreadedContext[Any]] = set()
 class _EventLoop(asyncio.SelectorEventLoop):
     """An event loop that ignores a frozen clock, works at interpreter exit, and can be suspended."""
 
+    # nest_asyncio's replacement in the parent class does not call `run_forever`, so it could not resume.
+    run_until_complete = asyncio.BaseEventLoop.run_until_complete
+
     def __init__(self) -> None:
         super().__init__()
         self._own_thread = threading.get_ident()
@@ -185,7 +188,7 @@ class ThreadedContext(Generic[T]):
             value = await self._manager.__aenter__()
             exit_request.remove_done_callback(cancel)
             self._entered.set_result(value)
-            if is_patched_by_gevent("threading"):  # with nest_asyncio, a loop that has stopped cannot resume
+            if is_patched_by_gevent("threading"):
                 cast("_EventLoop", asyncio.get_running_loop()).suspend_until(self._exit_request)
             return await self._manager.__aexit__(*await exit_request)
         # If the exit handler cancelled the entry, a daemon thread is still waiting in `__enter__`. Make it exit

@@ -7,11 +7,13 @@ tests patch all three for the whole process, and niquests replaces urllib3. This
 from __future__ import annotations
 
 import io
+import json
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse, IncompleteRead
 from typing import Any, TypeAlias
 
@@ -47,7 +49,7 @@ class DirectAdapter(BaseAdapter):
             reply = on_failure.enter_context(HTTPResponse(connection, method=request.method))
             reply.begin()
             on_failure.pop_all()
-        response = _build_response(request, reply)
+        response = _EngineResponse(request, reply)
         response.raw = _ResponseBody(reply, partial(self._release, connection))
         if not stream:
             with response.raw as body:
@@ -110,6 +112,33 @@ class NamedPipeAdapter(DirectAdapter):
         return True  # the SDK's pipe cannot be polled
 
 
+class _EngineResponse(Response):
+    """A response with its own `json` and `raise_for_status`, since tests often patch those of `Response`."""
+
+    def __init__(self, request: PreparedRequest, reply: HTTPResponse) -> None:
+        super().__init__()
+        self.request = request
+        self.url = request.url or ""
+        self.status_code = reply.status
+        self.reason = reply.reason
+        self.headers.update(reply.getheaders())
+        self.encoding = "utf-8"
+
+    def json(self, **options: Any) -> Any:
+        try:
+            return json.loads(self.text, **options)
+        except json.JSONDecodeError as error:
+            raise _InvalidJSON(error) from error
+
+    def raise_for_status(self) -> None:
+        if self.status_code >= HTTPStatus.BAD_REQUEST:
+            raise exceptions.HTTPError(f"{self.status_code} {self.reason} for {self.url}", response=self)
+
+
+class _InvalidJSON(exceptions.RequestException, ValueError):
+    """The SDK expects a `ValueError`, and `engine_errors` an error of `requests`."""
+
+
 class _ResponseBody(io.RawIOBase):
     """The `raw` stream of a response. It releases the connection at its end, or when it is closed."""
 
@@ -148,17 +177,6 @@ def _encode_request(request: PreparedRequest) -> bytes:
 
 def _to_bytes(value: Any) -> bytes:
     return value.encode() if isinstance(value, str) else bytes(value)
-
-
-def _build_response(request: PreparedRequest, reply: HTTPResponse) -> Response:
-    response = Response()
-    response.request = request
-    response.url = request.url or ""
-    response.status_code = reply.status
-    response.reason = reply.reason
-    response.headers.update(reply.getheaders())
-    response.encoding = "utf-8"
-    return response
 
 
 @contextmanager

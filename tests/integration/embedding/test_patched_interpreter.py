@@ -1,5 +1,7 @@
 """The blocking API under libraries that patch the interpreter: freezegun, time-machine and gevent."""
 
+import sys
+
 import pytest
 
 from tests.support.applications import run_application
@@ -70,6 +72,13 @@ with valkey_bootstrap.blocking.cluster(**SPEC) as server, server.client() as cli
 def test_a_block_works_under_gevent(rig, first_line):
     assert run_application(first_line + GREENLETS, rig.spec(mode="standalone")) == "0 True\n"
     rig.assert_nothing_left()
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="nest_asyncio breaks `asyncio.current_task` on Python 3.14")
+def test_a_block_works_under_gevent_and_nest_asyncio(processes):
+    code = GREENLETS.replace("patch_all()", "patch_all(); import nest_asyncio; nest_asyncio.apply()")
+    assert run_application(code, processes.spec(mode="standalone")) == "0 True\n"
+    processes.assert_nothing_left()
 
 
 NATIVE_THREADS = """

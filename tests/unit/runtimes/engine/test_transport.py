@@ -57,6 +57,8 @@ def client(engine):
     "target",
     [
         *(f"requests.Session.{name}" for name in ("get", "post", "delete", "request", "send", "get_adapter", "mount")),
+        "requests.Response.json",
+        "requests.Response.raise_for_status",
         "requests.adapters.HTTPAdapter.send",
         "urllib3.HTTPConnectionPool.urlopen",
         *(f"http.client.HTTPConnection.{name}" for name in ("__init__", "putrequest", "getresponse")),
