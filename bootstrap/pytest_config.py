@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -20,19 +21,40 @@ SERVER_FIELDS = ("runtime", "image", "server")
 
 
 @dataclass
+class InvalidFields(Mapping[str, Any]):
+    """The fields of an invalid file. Reading them raises its error, but a test with a marker needs only the mode."""
+
+    error: UsageError
+    mode: str
+
+    def __getitem__(self, name: str) -> Any:
+        if name != "mode":
+            raise self.error
+        return self.mode
+
+    def __iter__(self) -> Iterator[str]:
+        raise self.error
+
+    def __len__(self) -> int:
+        raise self.error
+
+
+@dataclass
 class ProjectConfig:
     """The file of ``--valkey-config``, or else the table in ``pyproject.toml``.
 
     Args:
         options: the `SERVER_FIELDS` that the plugin's options set.
+        on_use: called with the file's label when its fields are used.
     """
 
     config: pytest.Config
     options: Mapping[str, str]
     warn: Callable[[str], None]
+    on_use: Callable[[str], None]
 
-    def read(self) -> ConfigFile | None:
-        """Return the configuration of `valkey_cluster`."""
+    def read(self) -> dict[str, Any] | None:
+        """Return the fields of `valkey_cluster`."""
         if self._path is None:
             return None
         file = ConfigFile.read(self._path)
@@ -41,7 +63,16 @@ class ProjectConfig:
         file = file.for_another_cluster().for_runtime(self._requested_runtime)
         for message in file.warnings:
             self.warn(message)
-        return file
+        self.on_use(file.label)
+        return file.as_arguments(self.options)
+
+    def defer(self, error: UsageError) -> InvalidFields:
+        """Return a substitute for the result of `read`. Raises its error if not even the mode can be read."""
+        if self._path is not None and self._path.is_file():
+            with suppress(UsageError):
+                fields = ConfigFile.read(self._path, only=["mode"]).as_arguments({})
+                return InvalidFields(error, fields.get("mode", "cluster"))
+        raise error
 
     def inherited_fields(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """Return the configured `SERVER_FIELDS` for a cluster with these fields, unless they select a server too."""
@@ -66,6 +97,8 @@ class ProjectConfig:
             return {}
         for message in file.warnings:
             self.warn(message)
+        if file.fields:
+            self.on_use(file.label)
         return {name: value for name, value in fields.items() if name not in self.options}
 
     @property

@@ -415,21 +415,18 @@ def valkey_cluster_spec(request: pytest.FixtureRequest) -> ClusterSpec | SpecFie
 
     All tests share the cluster, so put the override in the top-level ``conftest.py``.
     """
-    from valkey_bootstrap import BootstrapError
+    from valkey_bootstrap import UsageError
     from valkey_bootstrap.pytest_reports import recommend_state_home
 
     _warn_of_ignored_parameter(request)
-    config = request.config
+    project = _get_project(request.config)
     try:
-        file = _get_project(config).read()
-    except BootstrapError as error:
+        return cast("SpecFields | None", project.read())
+    except UsageError as error:
         recommend_state_home(error)
-        raise
-    if file is None:
-        return None
-    config.stash[_CONFIG_LABEL_KEY] = file.label
-    getattr(config, "workeroutput", {})["valkey_config"] = file.label
-    return cast("SpecFields", file.as_arguments(_spec_options(config)))
+        if _is_spec_overridden(request.session):
+            raise  # the override builds on these fields
+        return cast("SpecFields", project.defer(error))
 
 
 @pytest.fixture(scope="session")
@@ -485,9 +482,9 @@ def valkey_cluster(
     mode.
     """
     spec: ClusterSpec | None = None
-    fields: dict[str, Any] = {}
+    fields: Mapping[str, Any] = {}
     if isinstance(valkey_cluster_spec, Mapping):
-        fields = {**valkey_cluster_spec}
+        fields = valkey_cluster_spec
     else:
         spec = valkey_cluster_spec
     pool = _get_pool(request.config)
@@ -497,6 +494,7 @@ def valkey_cluster(
     if requested != {"mode": configured_mode}:
         cluster = valkey_cluster_factory(**{"login": valkey_cluster_login, **requested})
     elif pool.run.worker and _get_option(request.config, "shared"):
+        fields = dict(fields)
         data = fields.pop("from_", ())
         login = _to_login(valkey_cluster_login, fields.pop("password", None))
         cluster = pool.get_shared(_build_spec(request.config, spec, fields), login, data)
@@ -706,7 +704,13 @@ def _get_timeout(config: pytest.Config) -> float:
 def _get_project(config: pytest.Config) -> ProjectConfig:
     from valkey_bootstrap.pytest_config import ProjectConfig
 
-    return config.stash.setdefault(_PROJECT_KEY, ProjectConfig(config, _spec_options(config), partial(_warn, config)))
+    def record_label(label: str) -> None:
+        config.stash[_CONFIG_LABEL_KEY] = label
+        getattr(config, "workeroutput", {})["valkey_config"] = label
+
+    if _PROJECT_KEY not in config.stash:
+        config.stash[_PROJECT_KEY] = ProjectConfig(config, _spec_options(config), partial(_warn, config), record_label)
+    return config.stash[_PROJECT_KEY]
 
 
 @pytest.hookimpl(wrapper=True)

@@ -109,14 +109,15 @@ def select_warnings(log: str, *, start: datetime, limit: int) -> list[str]:
 
 
 def _warnings_since(log: str, start: datetime) -> list[str]:
-    warnings = []
+    """Return the warnings that are not routine. A repeated one is returned once."""
+    line_by_message: dict[str, str] = {}
     for line in log.splitlines():
         match = _WARNING.search(line)
         if match is None or line.startswith(_ROUTINE_MESSAGES, match.end()):
             continue
         if not _is_before(match["time"] or "", start):
-            warnings.append(line)
-    return warnings
+            line_by_message.setdefault(line[match.end() :], line)
+    return list(line_by_message.values())
 
 
 def _is_before(timestamp: str, start: datetime) -> bool:

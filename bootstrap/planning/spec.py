@@ -384,6 +384,7 @@ def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
     yield from first_port_problems("base_port", spec.base_port)
     if not isinstance(spec.extra_replica_of, tuple):
         yield Problem("extra_replica_of", f"{spec.extra_replica_of!r} is not a list of names", "use a tuple of names")
+    yield from _server_problems(spec.server)
     yield from _container_problems(spec)
     yield from zone_problems(spec.zones)
     if spec.user is not None and not matches_pattern(USER_PATTERN, spec.user):
@@ -391,6 +392,11 @@ def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
     yield from module_problems(spec.modules)
     yield from setting_problems("settings", spec.settings, RESERVED_AT_CREATION)
     yield from _sentinel_problems(spec)
+
+
+def _server_problems(server: object) -> Iterator[Problem]:
+    if server and not isinstance(server, str | bytes | PathLike):
+        yield Problem("server", f"{server!r} is not a path", "use the path of a server binary")
 
 
 def _sentinel_problems(spec: ClusterSpec) -> Iterator[Problem]:

@@ -15,7 +15,7 @@ def inherit(tmp_path):
             getoption={}.get, getini={}.get, rootpath=tmp_path, invocation_params=SimpleNamespace(dir=tmp_path)
         )
         warnings = []
-        return ProjectConfig(config, options, warnings.append).inherited_fields(fields), warnings
+        return ProjectConfig(config, options, warnings.append, [].append).inherited_fields(fields), warnings
 
     return inherit
 
@@ -51,6 +51,7 @@ def test_inherited_fields(inherit, table, fields, options, expected):
         ('runtime = "podman"', {}),
         ('image = "i"\nserver = "s"', {}),
         ("image = ", {}),
+        ("server = 7", {}),
         ('image = "i"', {"runtime": "process"}),
     ],
 )

@@ -11,6 +11,7 @@ LOG = """\
 7:M 01 Jan 2026 12:00:01.000 # WARNING Memory overcommit must be enabled!
 7:M 01 Jan 2026 12:00:01.000 * a notice with # in it
 7:M 01 Jan 2026 12:00:01.000 # first
+7:M 01 Jan 2026 12:00:02.000 # first
 8:X 01 Jan 2026 12:00:01.000 # +new-epoch 2
 7:M 2026-01-01T12:00:01.000+00:00 # second
 pid=7 role=primary level=warning message=third

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
@@ -185,11 +186,9 @@ async def find_node(deployment: Deployment, ref: str | int) -> Node:
     """Return the node that a name, an index, a ``host:port`` or a node id prefix refers to."""
     names = await resolve_host_refs(deployment, [ref])
     ref = names.get(ref, ref)
-    try:
+    with suppress(UsageError):
         return resolve_node(ref, deployment.nodes)
-    except UsageError:
-        # The reference may be a node id. Ids are queried only as a fallback, since a name must work even if no node
-        # responds.
-        async with deployment.clients() as clients:
-            rows = describe_nodes(deployment, await clients.poll())
-        return resolve_node(ref, deployment.nodes, {row.name: row.id for row in rows})
+    # The reference may be a node id. Ids are queried only as a fallback: a name must work even if no node responds.
+    async with deployment.clients() as clients:
+        rows = describe_nodes(deployment, await clients.poll())
+    return resolve_node(ref, deployment.nodes, {row.name: row.id for row in rows})

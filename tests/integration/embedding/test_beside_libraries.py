@@ -64,18 +64,18 @@ LIBRARIES = {
 TESTS = """
 import valkey_bootstrap
 
-def log_warning(cluster):
-    cluster.call("EVAL", "redis.log(redis.LOG_WARNING, 'a warning')", 0, which="primaries")
+def log_warning(cluster, text):
+    cluster.call("EVAL", "redis.log(redis.LOG_WARNING, ARGV[1])", 0, text.upper(), which="primaries")
 
 def test_failover(valkey_cluster, valkey_clean_cluster):
-    log_warning(valkey_cluster)
+    log_warning(valkey_cluster, "stale warning")
     with valkey_cluster.client(socket_connect_timeout=1) as client:
         client.set("order:1", "paid")
         with valkey_cluster.killed(key="order:1", promote=True):
             assert client.get("order:1") == b"paid"
 
 def test_mistake(valkey_cluster):
-    log_warning(valkey_cluster)
+    log_warning(valkey_cluster, "new warning")
     assert valkey_cluster.name == "a mistake"
 
 def test_reset(valkey_cluster_client, library):
@@ -112,7 +112,7 @@ def test_a_failover_a_failure_and_a_reset(rig, tmp_path, library, scope):
     output = suite(code=1, timeout=300)
 
     assert re.search(r"^1 failed, 3 passed(, \d+ warnings?)? in ", output, re.MULTILINE), output
-    assert output.count(" a warning") == 1, "only that of the failed test"
+    assert re.findall("(STALE|NEW) WARNING", output) == ["NEW"]
     [name] = re.findall(r"server warnings of (\S+)", output)
     assert not blocking.delete(name, **rig.where)
     rig.assert_nothing_left()

@@ -612,6 +612,11 @@ def test_every_fixture_runs_the_configured_server(suite: Suite) -> None:
         """,
     )
     assert "3 passed" in suite("--valkey-runtime=process")
+    suite.write("pyproject.toml", (suite.directory / "pyproject.toml").read_text() + "typo = 1\n")
+    output = suite("-k", "marker or factory", code=1)
+    assert "PASSED test_it.py::test_marker" in output
+    assert "ERROR test_it.py::test_factory" in output
+    assert "typo: no such field" in output
 
 
 def test_hints_for_the_state_directory_name_the_variable_that_works(suite: Suite) -> None:
