@@ -106,7 +106,7 @@ def test_the_tests_in_the_documentation(reader: DocReader) -> None:
         (reader.directory / f"test_{number}.py").write_text(code + application)
     done = run_suite(reader, reader.directory, "-o", "asyncio_default_fixture_loop_scope=function")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "5 passed" in done.stdout
+    assert "6 passed" in done.stdout
 
 
 @pytest.mark.core
