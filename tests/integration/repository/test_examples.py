@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -40,11 +41,16 @@ def uvicorn(reader: DocReader, directory: Path, port: int) -> Iterator[Path]:
     with log.open("wb") as output:
         process = subprocess.Popen(argv, cwd=directory, env=reader.env(), stdout=output, stderr=output)
     try:
-        until(lambda: log.read_text().count("Application startup complete") == 1)
+        until(lambda: is_listening(port))  # uvicorn logs "startup complete" before it listens
         yield log
     finally:
         process.terminate()
         process.wait(60)
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def request_app(port: int, path: str, method: str = "GET") -> Any:
