@@ -6,6 +6,7 @@ import re
 from typing import NamedTuple
 
 from valkey_bootstrap.planning.server_config import ACL_FILE
+from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER_ADDRESS
 
 UNREADABLE_DATA = "append-only"
 """The name shared by all causes that prevent a server from loading its own data files, including RDB snapshots."""
@@ -75,6 +76,11 @@ _SHUTDOWN_REQUEST = re.compile("shutdown", re.IGNORECASE)
 _CRASH_REPORT = re.compile(r"^-{6} STACK TRACE -{6}$.*?(?=^\S+ .* is starting oO0|\Z)", re.MULTILINE | re.DOTALL)
 """Matches the stack trace and debug output, over a hundred lines, that follow the reason for a crash."""
 
+_PLACEHOLDER_SYNC = re.compile(
+    rf"^.* Connecting to \w+ {re.escape(PLACEHOLDER_ADDRESS)}$(?:\n.*(?:sync started|socket for SYNC).*)*", re.MULTILINE
+)
+"""Matches a new server's attempts to replicate the placeholder primary, which always fail."""
+
 _SENTINEL_STARTUP_NOISE = re.compile(r"^.*<lua> Unable to determine .*$", re.MULTILINE)
 """Logged by every Valkey 9.1 Sentinel at startup. It contains "unknown command", but is harmless."""
 
@@ -105,6 +111,10 @@ def exit_evidence(log: str) -> list[str]:
     return [re.sub(rf"^{_LINE_PREFIX}[#*] ", "", line).rstrip() for line in lines]
 
 
+def has_finished_starting(log: str) -> bool:
+    return _LOADED in _last_run(log)
+
+
 def _last_run(log: str) -> str:
     _, _, last_run = log.rpartition(_STARTING)
     return _SENTINEL_STARTUP_NOISE.sub("", _CRASH_REPORT.sub("", last_run))
@@ -120,5 +130,5 @@ def _exited_while_loading(log: str) -> bool:
 
 def last_log_lines(log: str, count: int) -> list[str]:
     """Return the last non-empty lines of a log. After a crash, these are the lines that give its reason."""
-    lines = _CRASH_REPORT.sub("", log).splitlines()
+    lines = _PLACEHOLDER_SYNC.sub("", _CRASH_REPORT.sub("", log)).splitlines()
     return [line.rstrip() for line in lines if line.strip()][-count:]

@@ -9,17 +9,17 @@ from functools import partial
 import anyio
 
 from valkey_bootstrap.concurrency import run_concurrently, run_per_node
-from valkey_bootstrap.errors import NotConverged, PortTaken
+from valkey_bootstrap.errors import PortTaken
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.context import Deadline, ManagedContext
-from valkey_bootstrap.operations.observe.liveness import check_alive, log_excerpt
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.nodes.start_timeout import start_timeout_error
+from valkey_bootstrap.operations.observe.liveness import check_alive
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.ports import without_time_wait
 from valkey_bootstrap.planning.server_config import has_shared_socket_path
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
-from valkey_bootstrap.runtimes.base import Runtime
-from valkey_bootstrap.text import listing, plural
+from valkey_bootstrap.text import listing
 
 LISTEN_SECONDS = 10.0
 """How long a running server may refuse connections and still count as starting."""
@@ -105,7 +105,7 @@ async def launch(
     with anyio.move_on_after(deadline.remaining) as scope:
         await run_concurrently([*(partial(bring_up, node) for node in nodes), monitor_liveness])
     if scope.cancelled_caught:
-        raise await _start_timeout_error(runtime, plan.name, waiting or unfinished, deadline)
+        raise await start_timeout_error(ctx, waiting or unfinished)
     # Another server may have bound a port first and replied in place of the planned server, which has then exited.
     await check_alive(plan, {node.name for node in nodes}, runtime, fresh=ctx.fresh)
 
@@ -144,19 +144,6 @@ async def _is_ready(clients: Clients, name: str) -> bool:
         return False
     # A server that is still loading its data replies with an error, and is not ready.
     return not (isinstance(reply, ServerError) and reply.text.startswith("LOADING"))
-
-
-async def _start_timeout_error(
-    runtime: Runtime, cluster: str, unresponsive: Sequence[str], deadline: Deadline
-) -> NotConverged:
-    """Return the error for servers that did not respond before the deadline, with the tails of their logs."""
-    logs = {name: await log_excerpt(runtime, cluster, name) for name in unresponsive}
-    return NotConverged(
-        f"{plural(len(unresponsive), 'server')} did not respond within {deadline.seconds:g} s",
-        code="no-answer",
-        nodes={name: log or "does not respond" for name, log in logs.items()},
-        hint="allow more time with --timeout",
-    )
 
 
 async def await_listening(ctx: ManagedContext, running: Collection[str]) -> None:

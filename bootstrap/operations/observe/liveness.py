@@ -142,7 +142,3 @@ def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
 
 async def read_exit_causes(runtime: Runtime, cluster: str, names: Iterable[str]) -> dict[str, ExitCause]:
     return {name: find_exit_cause(await runtime.logs(cluster, name, tail=LOG_LINES)) for name in names}
-
-
-async def log_excerpt(runtime: Runtime, cluster: str, node: str) -> str:
-    return "\n".join(last_log_lines(await runtime.logs(cluster, node, tail=LOG_LINES), EXCERPT_LINES))

@@ -42,6 +42,7 @@ from valkey_bootstrap.reconcile.rules.views import (
 
 PLACEHOLDER = "0" * 40
 """The placeholder's node id."""
+PLACEHOLDER_ADDRESS = "127.0.0.1:1"
 _HIDING_RULE = "-cluster|info"
 
 
@@ -51,7 +52,7 @@ def initial_nodes_conf(node_id: str, address: Address, bus_port: int) -> bytes:
     The transaction replaces its id. Only the port of its address is written: a server learns its host from other nodes.
     """
     lines = (
-        f"{PLACEHOLDER} 127.0.0.1:1@10001 master - 0 0 1 connected {SLOTS - 2}-{SLOTS - 1}",
+        f"{PLACEHOLDER} {PLACEHOLDER_ADDRESS}@10001 master - 0 0 1 connected {SLOTS - 2}-{SLOTS - 1}",
         f"{node_id} :{address.port}@{bus_port} myself,slave {PLACEHOLDER} 0 0 0 connected",
         "vars currentEpoch 1 lastVoteEpoch 0",
     )
