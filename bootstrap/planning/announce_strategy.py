@@ -157,10 +157,11 @@ def _auto_announcement(spec: ClusterSpec, site: Site, engine: Engine) -> Announc
     if engine.place == "nested":
         return Announcement("gateway", "this command runs in a container")
     if engine.place == "remote":
+        host = engine.machine or "NAME"
         raise UsageError(
             "Docker runs on another machine: the cluster's ports would have to be open to its network",
             code="remote-engine",
-            hint=f"open them with --announce-host {engine.machine or 'NAME'}, or use Docker on this machine",
+            hint=f"use --runtime process, or Docker on this machine; or open them with --announce-host {host}",
         )
     # The other engines are reached through published ports only.
     reason = _LOCATIONS[engine.place]

@@ -148,7 +148,9 @@ def _make_choices(spec: ClusterSpec, site: Site, retained: RetainedChoices | Non
     if site.engine is None:
         return _ClusterChoices(retained)
     announcement = retained.announcement or choose_announcement(spec, site)
-    network = retained.network or choose_network(spec.name, spec.nodes, site.engine.taken_subnets)
+    network = retained.network or choose_network(
+        spec.name, spec.nodes, site.engine.taken_subnets, networks=site.engine.networks
+    )
     notes = announcement_notes(announcement, spec, site.engine)
     return _ClusterChoices(replace(retained, announcement=announcement, network=network), notes)
 
@@ -160,7 +162,7 @@ def _make_initial_choices(spec: ClusterSpec, site: Site) -> _ClusterChoices:
     warnings: tuple[str, ...] = ()
     if site.engine is not None:
         announcement = choose_announcement(spec, site)
-        network = choose_network(spec.name, spec.nodes, site.engine.taken_subnets)
+        network = choose_network(spec.name, spec.nodes, site.engine.taken_subnets, networks=site.engine.networks)
         notes = announcement_notes(announcement, spec, site.engine)
         warnings = announcement_warnings(announcement, spec, site.engine)
     elif require_password_for_bind(spec) and spec.user and not spec.tls:

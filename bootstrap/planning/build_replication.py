@@ -103,7 +103,9 @@ def _make_initial_choices(spec: ClusterSpec, site: Site, messages: _PlanMessages
         messages.warnings += bind_warnings(spec)
     else:
         announcement = choose_announcement(spec, site)
-        network = choose_network(spec.name, spec.nodes + spec.sentinel_count, site.engine.taken_subnets)
+        network = choose_network(
+            spec.name, spec.nodes + spec.sentinel_count, site.engine.taken_subnets, networks=site.engine.networks
+        )
         messages.warnings += announcement_warnings(announcement, spec, site.engine)
     if ports_used(announcement, publish=spec.publish) == "none":
         site = replace(site, taken_ports={}, reserved_ports={})

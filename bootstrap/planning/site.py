@@ -9,6 +9,7 @@ from typing import Literal
 
 from valkey_bootstrap.planning.server_versions import Version, has_bundled_modules, is_optional_setting, listed_settings
 from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
+from valkey_bootstrap.planning.subnets import EngineNetwork
 
 ASSUMED_SERVER: Version = (9, 1, 0)
 """The Valkey version assumed for a server that was not queried."""
@@ -113,6 +114,7 @@ class Engine:
         neighbours: how many more entries the kernel's neighbour table can take, 0 if unknown. The limit is
             `gc_thresh3` of arp(7), for all network namespaces together.
         product: the product, if it needs other choices or advice than Docker does.
+        networks: the engine's networks, whose subnets are among `taken_subnets`.
     """
 
     place: EngineLocation
@@ -121,6 +123,7 @@ class Engine:
     taken_subnets: tuple[str, ...] = ()
     neighbours: int = 0
     product: EngineProduct = field(default="docker", repr=False)
+    networks: tuple[EngineNetwork, ...] = field(default=(), repr=False)
 
     @property
     def major(self) -> int:

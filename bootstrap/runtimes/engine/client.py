@@ -17,6 +17,7 @@ from requests.adapters import BaseAdapter, HTTPAdapter
 from requests.models import PreparedRequest, Request, Response
 
 from valkey_bootstrap.runtimes.engine.connection import docker_environment, is_loopback_url
+from valkey_bootstrap.runtimes.engine.facts import is_snap
 from valkey_bootstrap.runtimes.engine.ssh import SSHAdapter
 from valkey_bootstrap.runtimes.engine.transport import DirectAdapter, NamedPipeAdapter, UnixSocketAdapter
 
@@ -41,8 +42,21 @@ class EngineClient(APIClient):
         self._endpoint = environment["DOCKER_HOST"]
         self._tls_settings = (environment.get("DOCKER_CERT_PATH"), environment.get("DOCKER_TLS_VERIFY"))
         self._direct_adapter: DirectAdapter | None = None
+        self._last_info: dict[str, Any] | None = None
         # `use_ssh_client` keeps the SDK from opening an SSH connection for the adapter that `mount` replaces.
         super().__init__(timeout=timeout, use_ssh_client=True, **kwargs_from_env(environment))
+
+    def info(self) -> dict[str, Any]:
+        info: dict[str, Any] = super().info()
+        self._last_info = info
+        return info
+
+    def security_options(self) -> list[str]:
+        """Return the `security_opt` of a new container."""
+        if is_snap(self._last_info or self.info()):
+            # The snap changes the AppArmor profile when it executes the entry point, which the option would forbid.
+            return []
+        return ["no-new-privileges"]
 
     def mount(self, prefix: Any, adapter: BaseAdapter) -> None:
         """Mount the shared adapter instead of the one that the SDK's constructor passes."""

@@ -12,7 +12,6 @@ from http import HTTPStatus
 from pathlib import PurePosixPath
 from typing import Any
 
-from docker import APIClient
 from docker.errors import NotFound
 from docker.types import LogConfig, Mount
 
@@ -28,6 +27,7 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.runtimes.base import ControlAction
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.archives import SERVER_UID, pack_files, unpack_file, unpack_file_head
+from valkey_bootstrap.runtimes.engine.client import EngineClient
 from valkey_bootstrap.runtimes.engine.facts import namespace_owner
 from valkey_bootstrap.runtimes.engine.infra import ensure_infra, start_infra
 from valkey_bootstrap.runtimes.engine.inventory import UP_STATES, find_container, find_infra, find_network
@@ -40,7 +40,7 @@ from valkey_bootstrap.runtimes.records import dump_binary_info
 MAX_LOG_SIZE = "10m"
 
 
-def remove_stopped_container(api: APIClient, name: str, node: str) -> dict[str, bytes]:
+def remove_stopped_container(api: EngineClient, name: str, node: str) -> dict[str, bytes]:
     """Remove a node's container if it is stopped, keeping its volume. Return repaired files for its replacement."""
     with engine_errors(f"replace the container for {node}"):
         container = find_container(api, name, node)
@@ -52,7 +52,7 @@ def remove_stopped_container(api: APIClient, name: str, node: str) -> dict[str, 
 
 
 def start_node(
-    api: APIClient,
+    api: EngineClient,
     name: str,
     node: PlannedNode,
     files: Mapping[str, bytes],
@@ -84,7 +84,7 @@ def start_node(
         api.start(container_id)
 
 
-def ensure_container(api: APIClient, name: str, node: PlannedNode, server: ServerInfo | None) -> None:
+def ensure_container(api: EngineClient, name: str, node: PlannedNode, server: ServerInfo | None) -> None:
     """Create a node's container if it does not exist."""
     network = find_network(api, name)
     if network is None or node.container is None:
@@ -94,7 +94,7 @@ def ensure_container(api: APIClient, name: str, node: PlannedNode, server: Serve
             _create_container(api, network, node, node.container, server)
 
 
-def _find_usable_container(api: APIClient, name: str, node: PlannedNode) -> dict[str, Any] | None:
+def _find_usable_container(api: EngineClient, name: str, node: PlannedNode) -> dict[str, Any] | None:
     """Return a node's container. If it can never start because its infra container is gone, remove it instead."""
     container = find_container(api, name, node.name)
     if container is None or container["State"] in UP_STATES or node.container is None or node.container.infra is None:
@@ -106,7 +106,7 @@ def _find_usable_container(api: APIClient, name: str, node: PlannedNode) -> dict
     return None
 
 
-def control_node(api: APIClient, name: str, node: str, action: ControlAction) -> Callable[[], bool]:
+def control_node(api: EngineClient, name: str, node: str, action: ControlAction) -> Callable[[], bool]:
     """Stop, kill, pause or resume a node's container. Return a function that checks whether the server has exited."""
     with engine_errors(f"{action} {node}", map_error=partial(control_error, name, node)):
         container = find_container(api, name, node)
@@ -125,13 +125,13 @@ def control_node(api: APIClient, name: str, node: str, action: ControlAction) ->
     return partial(_has_exited, api, container["Id"], node)
 
 
-def _has_exited(api: APIClient, container: str, node: str) -> bool:
+def _has_exited(api: EngineClient, container: str, node: str) -> bool:
     with engine_errors(f"inspect {node}"), suppress(NotFound):
         return not api.inspect_container(container)["State"]["Running"]
     return True
 
 
-def put_files(api: APIClient, name: str, node: str, files: Mapping[str, bytes]) -> None:
+def put_files(api: EngineClient, name: str, node: str, files: Mapping[str, bytes]) -> None:
     with engine_errors(f"copy files to {node}"):
         container = find_container(api, name, node)
         if container is None:
@@ -140,7 +140,7 @@ def put_files(api: APIClient, name: str, node: str, files: Mapping[str, bytes]) 
         _copy_files(api, container["Id"], files, has_volume=VOLUME_DIR in volumes)
 
 
-def read_node_file(api: APIClient, name: str, node: str, file: str) -> bytes:
+def read_node_file(api: EngineClient, name: str, node: str, file: str) -> bytes:
     with engine_errors(f"read {file} from {node}"):
         container = find_container(api, name, node)
         if not container:
@@ -148,7 +148,7 @@ def read_node_file(api: APIClient, name: str, node: str, file: str) -> bytes:
         return _read_file(api, container["Id"], file)
 
 
-def read_node_file_head(api: APIClient, name: str, node: str, file: str, size: int) -> bytes:
+def read_node_file_head(api: EngineClient, name: str, node: str, file: str, size: int) -> bytes:
     """Return the first bytes of a file in a node's directory, or empty bytes if it does not exist."""
     with engine_errors(f"read {file} from {node}"):
         container = find_container(api, name, node)
@@ -165,7 +165,7 @@ def read_node_file_head(api: APIClient, name: str, node: str, file: str, size: i
             return unpack_file_head(response.raw, size)
 
 
-def node_file_mtime(api: APIClient, name: str, node: str, file: str) -> float:
+def node_file_mtime(api: EngineClient, name: str, node: str, file: str) -> float:
     """Return the modification time of a file in a node's directory, or 0 if it does not exist."""
     with engine_errors(f"stat {file} on {node}"):
         container = find_container(api, name, node)
@@ -182,21 +182,21 @@ def node_file_mtime(api: APIClient, name: str, node: str, file: str) -> float:
     return max(1.0, datetime.fromisoformat(stat["mtime"]).timestamp())
 
 
-def _read_file(api: APIClient, container: str, file: str) -> bytes:
+def _read_file(api: EngineClient, container: str, file: str) -> bytes:
     with suppress(NotFound):
         chunks, _ = api.get_archive(container, f"{DATA_DIR}/{file}")
         return unpack_file(chunks)
     return b""
 
 
-def _copy_files(api: APIClient, container: str, files: Mapping[str, bytes], *, has_volume: bool) -> None:
+def _copy_files(api: EngineClient, container: str, files: Mapping[str, bytes], *, has_volume: bool) -> None:
     # A container with a volume has a read-only root file system, so files can be copied only into the volume.
     root = PurePosixPath(VOLUME_DIR if has_volume else "/")
     directory = str(PurePosixPath(DATA_DIR).relative_to(root))
     api.put_archive(container, str(root), pack_files(directory, files))
 
 
-def _repaired_files(api: APIClient, container: str, *, same_image: bool = True) -> dict[str, bytes]:
+def _repaired_files(api: EngineClient, container: str, *, same_image: bool = True) -> dict[str, bytes]:
     """Return the repaired `nodes.conf` of a stopped container, or no files if it needs no repair.
 
     Unnecessary writes are avoided because the engine does not replace files atomically: a full disk would leave the
@@ -212,7 +212,7 @@ def _repaired_files(api: APIClient, container: str, *, same_image: bool = True) 
 
 
 def _create_container(
-    api: APIClient, network: Mapping[str, Any], node: PlannedNode, planned: Container, server: ServerInfo | None
+    api: EngineClient, network: Mapping[str, Any], node: PlannedNode, planned: Container, server: ServerInfo | None
 ) -> str:
     node_labels = labels.node_labels(network["Labels"], node)
     mounts = []
@@ -240,7 +240,7 @@ def _create_container(
         restart_policy={"Name": "no"},
         # A server needs no Linux capabilities.
         cap_drop=["ALL"],
-        security_opt=["no-new-privileges"],
+        security_opt=api.security_options(),
         # A server writes only to its volume. Without one, its files are on the root file system, which stays writable.
         read_only=bool(planned.volume),
         log_config=LogConfig(type=LogConfig.types.JSON, config={"max-size": MAX_LOG_SIZE, "max-file": "2"}),
@@ -259,7 +259,7 @@ def _create_container(
     return str(container["Id"])
 
 
-def _image_reference(api: APIClient, server: ServerInfo) -> str:
+def _image_reference(api: EngineClient, server: ServerInfo) -> str:
     """Return the image's name, which `docker ps` shows, or its id if the name now refers to a different image."""
     with suppress(NotFound):
         if api.inspect_image(server.path)["Id"] == server.build:  # type: ignore[no-untyped-call]
@@ -267,7 +267,7 @@ def _image_reference(api: APIClient, server: ServerInfo) -> str:
     return server.build
 
 
-def _has_volume(api: APIClient, volume: str) -> bool:
+def _has_volume(api: EngineClient, volume: str) -> bool:
     """Return whether a node's volume, which may hold its data, exists. An empty name means no volume."""
     if not volume:
         return False

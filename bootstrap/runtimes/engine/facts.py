@@ -13,6 +13,7 @@ from typing import Any
 
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.site import EngineLocation, EngineProduct
+from valkey_bootstrap.planning.subnets import EngineNetwork
 from valkey_bootstrap.runtimes import local_ports
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.connection import engine_endpoint, engine_hostname
@@ -38,6 +39,12 @@ PUBLISHES_LOCALLY: frozenset[EngineLocation] = frozenset({"local", "rootless", "
 
 def is_docker_desktop(info: Mapping[str, Any]) -> bool:
     return "Docker Desktop" in str(info.get("OperatingSystem"))
+
+
+def is_snap(info: Mapping[str, Any]) -> bool:
+    """Return whether the engine is Ubuntu's snap, which reports the snap's base as its operating system."""
+    has_default_root = str(info.get("DockerRootDir")).startswith("/var/snap/")
+    return has_default_root or str(info.get("OperatingSystem")).startswith("Ubuntu Core")
 
 
 def engine_product(info: Mapping[str, Any]) -> EngineProduct:
@@ -140,6 +147,21 @@ def network_subnets(networks: Sequence[Mapping[str, Any]]) -> set[str]:
     configs = [config for entry in networks for config in entry["IPAM"]["Config"] or ()]
     # Engines before version 25 accept a subnet with host bits set, and report it unchanged.
     return {str(ipaddress.ip_network(entry["Subnet"], strict=False)) for entry in configs if entry.get("Subnet")}
+
+
+def describe_networks(
+    networks: Sequence[Mapping[str, Any]], containers: Sequence[Mapping[str, Any]]
+) -> tuple[EngineNetwork, ...]:
+    """Return an entry for each subnet of the engine's networks."""
+    in_use = {"bridge"}  # the default network is never pruned
+    for container in containers:
+        if container["State"] not in ("created", "exited"):
+            in_use.update((container.get("NetworkSettings") or {}).get("Networks") or ())
+    return tuple(
+        EngineNetwork(network["Name"], subnet, unused=network["Name"] not in in_use)
+        for network in networks
+        for subnet in sorted(network_subnets([network]))
+    )
 
 
 def namespace_owner(container: Mapping[str, Any]) -> str:

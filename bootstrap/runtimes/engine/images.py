@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, Literal
 
 import anyio.from_thread
-from docker import APIClient
 from docker.errors import APIError, ImageNotFound, NotFound
 
 from valkey_bootstrap import clock
@@ -36,6 +35,7 @@ from valkey_bootstrap.runtimes.binary_probes import (
     wait_for_rdb_version,
 )
 from valkey_bootstrap.runtimes.engine.archives import unpack_file
+from valkey_bootstrap.runtimes.engine.client import EngineClient
 from valkey_bootstrap.runtimes.engine.sdk_errors import (
     API_SECONDS,
     engine_errors,
@@ -60,12 +60,12 @@ _FLAVORS: tuple[Literal["valkey"], Literal["redis"]] = ("valkey", "redis")
 class Images:
     """The engine's images. All methods block. Without `probe`, an image's contents are inferred from its tag."""
 
-    def __init__(self, api: Callable[[], APIClient], *, probe: bool = True) -> None:
+    def __init__(self, api: Callable[[], EngineClient], *, probe: bool = True) -> None:
         self._get_api = api
         self._probe = probe
 
     @property
-    def _api(self) -> APIClient:
+    def _api(self) -> EngineClient:
         return self._get_api()
 
     def must_pull(self, image: str, pull: Pull) -> bool:

@@ -11,12 +11,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from docker import APIClient
 from docker.errors import NotFound
 
 from valkey_bootstrap.planning.plan import Container
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.archives import SERVER_UID
+from valkey_bootstrap.runtimes.engine.client import EngineClient
 from valkey_bootstrap.runtimes.engine.inventory import UP_STATES, find_infra, list_containers
 from valkey_bootstrap.runtimes.engine.networks import own_namespace_options, reconnect
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
@@ -28,7 +28,7 @@ _lock = threading.Lock()
 """Nodes start and stop concurrently, but only one of them may do so with the infra container."""
 
 
-def ensure_infra(api: APIClient, network: Mapping[str, Any], planned: Container, image: str) -> str:
+def ensure_infra(api: EngineClient, network: Mapping[str, Any], planned: Container, image: str) -> str:
     """Create the infra container of a node if it does not exist, and return its id."""
     infra = planned.infra
     assert infra is not None
@@ -39,7 +39,7 @@ def ensure_infra(api: APIClient, network: Mapping[str, Any], planned: Container,
             return str(existing["Id"])
         options = own_namespace_options(api, infra.name, replace(planned, published=infra.published), infra.aliases)
         host_config = api.create_host_config(
-            cap_drop=["ALL"], security_opt=["no-new-privileges"], read_only=True, **options.host_config
+            cap_drop=["ALL"], security_opt=api.security_options(), read_only=True, **options.host_config
         )
         created = api.create_container(
             image=image,
@@ -54,7 +54,7 @@ def ensure_infra(api: APIClient, network: Mapping[str, Any], planned: Container,
         return str(created["Id"])
 
 
-def start_infra(api: APIClient, network: Mapping[str, Any], planned: Container) -> None:
+def start_infra(api: EngineClient, network: Mapping[str, Any], planned: Container) -> None:
     """Start the infra container of a node, unless it is running."""
     assert planned.infra is not None
     with _lock:
@@ -65,7 +65,7 @@ def start_infra(api: APIClient, network: Mapping[str, Any], planned: Container) 
             api.start(container["Id"])
 
 
-def stop_unused_infra(api: APIClient, cluster: str) -> None:
+def stop_unused_infra(api: EngineClient, cluster: str) -> None:
     """Stop a cluster's infra container if no node is running. That frees the ports."""
     with engine_errors(f"stop the infra container of {cluster}"), suppress(NotFound):
         infra = find_infra(api, cluster)

@@ -19,19 +19,19 @@ from docker.errors import APIError, NotFound
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import Engine, EngineLocation, EngineProduct, Host, ServerInfo, Site
-from valkey_bootstrap.planning.subnets import infra_name
+from valkey_bootstrap.planning.subnets import EngineNetwork, infra_name
 from valkey_bootstrap.runtimes import addresses, local_ports
 from valkey_bootstrap.runtimes.base import LOG_LINES, Record
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.connection import engine_endpoint, engine_hostname
 from valkey_bootstrap.runtimes.engine.facts import (
     PUBLISHES_LOCALLY,
+    describe_networks,
     detect_location,
     engine_product,
     is_in_namespace_of,
     is_reachable_at,
     namespace_owner,
-    network_subnets,
     server_from_inspect,
     taken_ports,
 )
@@ -87,6 +87,7 @@ def survey_engine(
     machine = engine_hostname(engine_endpoint())
     server, assumptions = images.detect_server(image, recorded.build if recorded else "")
     modules = recorded.modules if recorded else images.list_modules(server)
+    engine_networks = describe_networks(networks, containers)
     return Site(
         runtime=RUNTIME_KIND,
         hosts=(Host(info.get("Name") or machine),),
@@ -96,19 +97,20 @@ def survey_engine(
         ephemeral_ports=local_ports.ephemeral_ports(),
         seed=secrets.randbelow(2**32),
         assumptions=assumptions,
-        engine=_describe_engine(location, version, machine, network_subnets(networks), engine_product(info)),
+        engine=_describe_engine(location, version, machine, engine_networks, engine_product(info)),
         names=addresses.resolve_hosts(names),
     )
 
 
 def _describe_engine(
-    location: EngineLocation, version: str, machine: str, used_subnets: set[str], product: EngineProduct
+    location: EngineLocation, version: str, machine: str, networks: tuple[EngineNetwork, ...], product: EngineProduct
 ) -> Engine:
+    used_subnets = {network.subnet for network in networks}
     free_neighbours = 0
     if location == "local":
         used_subnets = used_subnets.union(addresses.routed_subnets())
         free_neighbours = addresses.free_neighbour_entries()
-    return Engine(location, version, machine, tuple(sorted(used_subnets)), free_neighbours, product)
+    return Engine(location, version, machine, tuple(sorted(used_subnets)), free_neighbours, product, networks)
 
 
 def list_records(api: APIClient, name: str | None = None) -> tuple[Record, ...]:

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar, get_args
 
 import anyio
-from docker import APIClient
 
 from valkey_bootstrap.concurrency import (
     in_cancellable_thread,
@@ -126,7 +125,7 @@ class EngineRuntime:
         self._replaces_server = False
         self._has_removed_cluster = False
         self._server: ServerInfo | None = None
-        self._client: APIClient | None = None
+        self._client: EngineClient | None = None
         self._client_pid = 0
         self._client_lock = threading.Lock()
         self._location: EngineLocation | None = None
@@ -135,7 +134,7 @@ class EngineRuntime:
         self._images = Images(lambda: self._api, probe=probe)
 
     @property
-    def _api(self) -> APIClient:
+    def _api(self) -> EngineClient:
         """The engine's API client. The first access connects, and blocks until the engine responds.
 
         A forked process reconnects: on a shared connection, it would read replies meant for its parent.
@@ -149,7 +148,7 @@ class EngineRuntime:
                 self._client_pid = os.getpid()
             return self._client
 
-    async def _call(self, function: Callable[Concatenate[APIClient, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _call(self, function: Callable[Concatenate[EngineClient, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a blocking function in a worker thread, passing the API client as its first argument."""
         if self._client is None:
             await in_daemon_thread(lambda: self._api)  # Ctrl-C need not wait for an engine that hangs

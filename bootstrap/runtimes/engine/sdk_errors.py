@@ -34,6 +34,8 @@ API_SECONDS = 30
 _MAX_LISTED_NAMES = 4
 _REMOVE_COMMANDS = {"network": "network rm", "container": "rm", "volume": "volume rm"}
 _SDK_PREFIX = "Error while fetching server API version: "
+_POLICY_REFUSAL = re.compile("authorization denied|forbidden by administrative rules")
+"""Matches the refusals of authorization plugins and socket proxies. The engine also uses status 403 for conflicts."""
 
 
 @contextmanager
@@ -72,11 +74,10 @@ def _refused_error(action: str, error: APIError) -> BootstrapError:
     message = engine_message(error)
     if is_disk_full(message):
         return _disk_full_error(action)
-    return RuntimeUnavailable(
-        f"Docker refused to {action}: {message}",
-        code="engine-refused",
-        hint="check the Docker daemon logs, for example with `journalctl -u docker`",
-    )
+    hint = "check the Docker daemon logs, for example with `journalctl -u docker`"
+    if _POLICY_REFUSAL.search(message):
+        hint = platforms.or_local_processes("use an engine whose policy allows this")
+    return RuntimeUnavailable(f"Docker refused to {action}: {message}", code="engine-refused", hint=hint)
 
 
 def is_disk_full(message: str) -> bool:

@@ -13,13 +13,13 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-import docker
 from docker.errors import NotFound
 
 from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.runtimes.base import ProbeTransport
 from valkey_bootstrap.runtimes.engine import labels
+from valkey_bootstrap.runtimes.engine.client import EngineClient
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
 from valkey_bootstrap.runtimes.server_state import ProbeOutcome, ProbeResult
 
@@ -69,7 +69,7 @@ class SidecarOrigin:
         self,
         name: str,
         node: str,
-        api: Callable[[], docker.APIClient],
+        api: Callable[[], EngineClient],
         inspect_node: Callable[[], Mapping[str, Any] | None],
     ) -> None:
         self.name = name
@@ -94,7 +94,7 @@ class SidecarOrigin:
                 user=container["Config"]["User"] or None,
                 labels={PROBE_LABEL: container["Config"]["Labels"][labels.CLUSTER]},
                 host_config=api.create_host_config(
-                    network_mode=f"container:{container['Id']}", cap_drop=["ALL"], security_opt=["no-new-privileges"]
+                    network_mode=f"container:{container['Id']}", cap_drop=["ALL"], security_opt=api.security_options()
                 ),
             )
             try:
@@ -126,7 +126,7 @@ def _probe_arguments(host: str, port: int, timeout: float) -> list[str]:
     return [*args, "--replicaof", host, str(port)]
 
 
-def _wait_for_result(api: docker.APIClient, container: str, timeout: float) -> ProbeResult:
+def _wait_for_result(api: EngineClient, container: str, timeout: float) -> ProbeResult:
     deadline = clock.monotonic() + timeout + START_SECONDS
     while clock.monotonic() < deadline:
         log = api.logs(container).decode(errors="replace")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.support.hypothesis_examples import examples
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.planning.subnets import FALLBACK_POOL, POOL, Network, choose_network
+from valkey_bootstrap.planning.subnets import LAST_POOL, POOL, POOLS, EngineNetwork, Network, choose_network
 
 names = st.from_regex(r"[a-z][a-z0-9]{0,20}", fullmatch=True)
 sizes = st.integers(1, 1000)
@@ -42,7 +42,7 @@ def check_capacity(network: Network, nodes: int) -> IPv4Network:
     # Besides two reserved addresses, there is room for twice the nodes, and for as many clients.
     assert lower.num_addresses - 2 >= 2 * nodes
     assert clients.num_addresses - 2 >= 2 * nodes
-    assert subnet.subnet_of(POOL) or subnet.subnet_of(FALLBACK_POOL)
+    assert any(map(subnet.subnet_of, POOLS))
     return subnet
 
 
@@ -92,11 +92,35 @@ def test_the_pool_is_used_up_to_the_last_subnet(nodes: int) -> None:
 
     with pytest.raises(Conflict) as caught:
         fill()
-    assert sum(IPv4Network(each).num_addresses for each in taken) == POOL.num_addresses + FALLBACK_POOL.num_addresses
+    assert sum(IPv4Network(each).num_addresses for each in taken) == sum(pool.num_addresses for pool in POOLS)
     assert len({IPv4Network(each) for each in taken}) == len(taken)
     assert caught.value.code == "no-free-subnet"
     assert caught.value.exit_code == 4
     assert f"{nodes} nodes" in caught.value.message
-    assert "docker network prune" in caught.value.hint
     # A smaller subnet fits as soon as there is a gap.
     assert IPv4Network(choose_network("small", 1, taken[1:]).subnet).subnet_of(IPv4Network(taken[0]))
+
+
+VPN_ROUTES = ("10.0.0.0/255.0.0.0", "172.16.0.0/255.240.0.0")
+
+
+@pytest.mark.parametrize("nodes", [1, 1000])
+def test_a_vpn_leaves_the_last_pool(nodes):
+    taken = (*VPN_ROUTES, "192.168.0.0/20", "192.168.178.0/24")
+    assert IPv4Network(choose_network("valkey", nodes, taken).subnet).subnet_of(LAST_POOL)
+
+
+@pytest.mark.parametrize(
+    ("route", "unused", "remedies"),
+    [
+        ("192.168.208.0/255.255.240.0", True, ["prune"]),
+        ("192.168.208.0/255.255.240.0", False, ["VPN", "remove one"]),
+        ("192.168.0.0/255.255.0.0", True, ["VPN"]),
+    ],
+)
+def test_only_remedies_that_free_a_subnet_are_advised(route, unused, remedies):
+    networks = [EngineNetwork("shop", str(LAST_POOL), unused), EngineNetwork("elsewhere", "192.168.0.0/20", True)]
+    taken = [*VPN_ROUTES, route, *(network.subnet for network in networks)]
+    with pytest.raises(Conflict, match=r"routes to 10.0.0.0/8.* 172.16.0.0/12.*networks \(shop\)") as caught:
+        choose_network("valkey", 6, taken, networks=networks)
+    assert [word for word in ("prune", "VPN", "remove one") if word in caught.value.hint] == remedies
