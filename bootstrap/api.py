@@ -1432,8 +1432,8 @@ def _to_fraction(number: float, code: str) -> Fraction:
 
 
 async def _create(spec: ClusterSpec, observer: Observer | None, login: Login, **options: Any) -> CreateResult:
-    from valkey_bootstrap.operations.lifecycle.create import CreateOptions
     from valkey_bootstrap.operations.lifecycle.create import create as run
+    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 
     create_options = CreateOptions(login=login, **options)
     return await run(spec, make_access(), observer=observer, options=create_options)

@@ -315,7 +315,8 @@ class Pool:
         shared: bool = False,
     ) -> Cluster:
         from valkey_bootstrap import BootstrapError, RuntimeUnavailable, api, blocking
-        from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
+        from valkey_bootstrap.operations.lifecycle.create import create
+        from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
         from valkey_bootstrap.pytest_handles import SharedHandle
         from valkey_bootstrap.pytest_reports import recommend_state_home
 

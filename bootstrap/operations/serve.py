@@ -20,7 +20,8 @@ from valkey_bootstrap.operations.context import (
     begin_operation,
 )
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped, stop_nodes
-from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
+from valkey_bootstrap.operations.lifecycle.create import create
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.lifecycle.start import start
 from valkey_bootstrap.operations.maintain.config_checks import NewSettings, check_config_risks

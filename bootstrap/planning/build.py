@@ -36,7 +36,7 @@ from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, failover_requir
 from valkey_bootstrap.planning.members import assign_slots_and_replicas, check_members, new_node, with_epochs
 from valkey_bootstrap.planning.placement import explicit_placement, place_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
-from valkey_bootstrap.planning.ports import choose_block
+from valkey_bootstrap.planning.ports import PortBlock, choose_block
 from valkey_bootstrap.planning.server_config import server_modules, server_settings
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
@@ -66,7 +66,7 @@ def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices
         replace(spec, base_port=None).check()
         risks = ()
     spec = replace(spec, replicas=spec.replicas_each)
-    choices, notes, warnings = _make_choices(spec, site, retained)
+    choices, notes, warnings, port_blocks = _make_choices(spec, site, retained)
     members = _plan_nodes(spec, site, choices)
     check_members(spec.name, members)
     nodes = with_epochs([_configure_node(node, spec, site, choices) for node in members])
@@ -92,6 +92,7 @@ def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices
         network=choices.network,
         announcement=choices.announcement,
         base_port=choices.base_port,
+        port_blocks=port_blocks,
     )
 
 
@@ -139,6 +140,7 @@ class _ClusterChoices(NamedTuple):
     retained: RetainedChoices
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    port_blocks: tuple[PortBlock, ...] = ()
 
 
 def _make_choices(spec: ClusterSpec, site: Site, retained: RetainedChoices | None) -> _ClusterChoices:
@@ -177,7 +179,7 @@ def _make_initial_choices(spec: ClusterSpec, site: Site) -> _ClusterChoices:
         warnings = (block.warning, *warnings)
     warnings += bind_warnings(spec)
     warnings += _module_warnings(spec, site.server)
-    return _ClusterChoices(RetainedChoices(block.base, announcement, network), notes, warnings)
+    return _ClusterChoices(RetainedChoices(block.base, announcement, network), notes, warnings, (block,))
 
 
 def _plan_nodes(spec: ClusterSpec, site: Site, choices: RetainedChoices) -> list[PlannedNode]:

@@ -26,7 +26,7 @@ from valkey_bootstrap.planning.build_common import (
 from valkey_bootstrap.planning.members import new_node
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, GLOBAL_SENTINEL_SETTINGS, PER_PRIMARY_SETTINGS
 from valkey_bootstrap.planning.plan import InfraContainer, Plan, PlannedNode, RetainedChoices
-from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, choose_data_block
+from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, PortBlock, choose_data_block
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.server_config import (
     CONTAINER_SETTINGS,
@@ -76,15 +76,17 @@ def build_replication_plan(spec: ClusterSpec, site: Site, retained: RetainedChoi
         network=retained.network,
         announcement=retained.announcement,
         base_port=retained.base_port,
+        port_blocks=messages.port_blocks,
     )
 
 
 @dataclass(slots=True)
 class _PlanMessages:
-    """The notes and warnings collected while planning."""
+    """The notes and warnings collected while planning, and the port blocks that some of them describe."""
 
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    port_blocks: tuple[PortBlock, ...] = ()
 
 
 def _check_sentinel_options(spec: ClusterSpec) -> None:
@@ -120,6 +122,7 @@ def _make_initial_choices(spec: ClusterSpec, site: Site, messages: _PlanMessages
         if requested is None and spec.base_port == "auto":
             requested = "auto"
         blocks.append(choose_data_block(requested, spec.sentinel_count, DEFAULT_SENTINEL_PORT, site, "--sentinel-port"))
+    messages.port_blocks = tuple(blocks)
     messages.notes += [block.note for block in blocks if block.note]
     messages.warnings += [block.warning for block in blocks if block.warning]
     nodes = (*_new_servers(spec, site, servers.base), *_new_sentinels(spec, site, blocks[-1].base))

@@ -16,6 +16,7 @@ from valkey_bootstrap._compat_arguments import accepts_legacy_kwargs
 from valkey_bootstrap.planning.addressing import Address, Announcement, NodeAddresses
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_SETTINGS
+from valkey_bootstrap.planning.ports import PortBlock
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import ALL_SLOTS, SlotRange
@@ -225,6 +226,7 @@ class Plan:
         underway: the unfinished change that has this plan as its goal, None if the cluster is not being changed.
         sources: the full names of a new cluster's seed data sources. None keeps the recorded ones.
         working_directory: the directory to record for a new cluster; see `Record`.
+        port_blocks: the blocks of ports that were chosen for a new cluster.
     """
 
     spec: ClusterSpec
@@ -243,6 +245,7 @@ class Plan:
     underway: UnfinishedChange | None = None
     sources: tuple[str, ...] | None = field(default=None, repr=False, compare=False)
     working_directory: str = field(default="", repr=False, compare=False)
+    port_blocks: tuple[PortBlock, ...] = field(default=(), repr=False, compare=False)
 
     @property
     def name(self) -> str:

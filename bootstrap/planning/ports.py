@@ -14,18 +14,20 @@ from valkey_bootstrap.text import listing, plural
 DEFAULT_BASE_PORT = 6379
 TIME_WAIT_HOLDER = "a closed connection (TIME_WAIT)"
 """The holder reported for a port in TIME-WAIT: no process uses it, and it becomes free within a minute."""
-MOVED_PORTS_NOTE = "ports start at"
-"""The beginning of the note about a block that does not start at its default port."""
 _MIN_RANDOM_PORT = 10000
 
 
 @dataclass(frozen=True, slots=True)
 class PortBlock:
-    """A port block, identified by its first data port, with an optional note and warning about the choice."""
+    """A port block, identified by its first data port. `obstacle` says why that is not the default port."""
 
     base: int
-    note: str = ""
+    obstacle: str = ""
     warning: str = ""
+
+    @property
+    def note(self) -> str:
+        return f"ports start at {self.base}: {self.obstacle}" if self.obstacle else ""
 
 
 PortUse = Literal["all", "data", "none"]
@@ -124,7 +126,7 @@ def _preferred_block(default: int, nodes: int, site: Site, use: PortUse) -> Port
     taken = _in_use(block_ports(default, nodes, use), {**site.reserved_ports, **site.taken_ports})
     # Mention only a holder in the default block, since that explains why the ports do not start there.
     port, holder = min(taken.items())
-    return PortBlock(base, note=f"{MOVED_PORTS_NOTE} {base}: {port} is held by {holder}")
+    return PortBlock(base, obstacle=f"{port} is held by {holder}")
 
 
 def _first_free_base(bases: Iterable[int], nodes: int, site: Site, use: PortUse) -> int:

@@ -61,9 +61,7 @@ def sentinel_lines(plan: Plan, node: PlannedNode, record: PrimaryRecord) -> list
         ("monitor", name, *_address_args(primary_address(plan, record.primary)), str(effective_quorum(plan.spec))),
         ("config-epoch", name, str(record.epoch)),
     ]
-    settings = effective_sentinel_settings(plan)
-    lines += [(key, name, value) for key, value in settings.items() if key in PER_PRIMARY_SETTINGS]
-    lines += [(key, value) for key, value in settings.items() if key in GLOBAL_SENTINEL_SETTINGS]
+    lines += sentinel_setting_args(name, effective_sentinel_settings(plan))
     for server in plan.servers:
         if server.name != record.primary:
             lines.append(("known-replica", name, *_address_args(server.addresses.handed_out)))
@@ -71,6 +69,12 @@ def sentinel_lines(plan: Plan, node: PlannedNode, record: PrimaryRecord) -> list
         if peer.name != node.name:
             lines.append(("known-sentinel", name, *_address_args(peer.addresses.handed_out), _sentinel_id(peer)))
     return [("sentinel", *args) for args in lines]
+
+
+def sentinel_setting_args(primary_name: str, settings: Mapping[str, str]) -> list[ConfigLine]:
+    """Return the arguments of a ``sentinel`` directive for each setting that needs one."""
+    per_primary = [(key, primary_name, value) for key, value in settings.items() if key in PER_PRIMARY_SETTINGS]
+    return [*per_primary, *((key, value) for key, value in settings.items() if key in GLOBAL_SENTINEL_SETTINGS)]
 
 
 def hello_message(plan: Plan, sender: PlannedNode, record: PrimaryRecord) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, cast
 
-from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.plan import Plan, PlannedNode
+from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 
@@ -24,6 +25,9 @@ class _LaterMethods:
 
     async def port_holders(self, _ports: Collection[int]) -> Mapping[int, str]:
         return {}
+
+    async def probe_config(self, _server: ServerInfo, _node: PlannedNode, _files: Mapping[str, bytes]) -> str | None:
+        return None
 
     async def join_network(self, _record: Record) -> None:
         pass

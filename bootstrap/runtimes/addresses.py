@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import socket
 import struct
@@ -34,6 +35,16 @@ def resolve_hosts(names: Iterable[str]) -> dict[str, ResolvedAddress]:
         else:
             resolved[name] = ResolvedAddress(address, "elsewhere")
     return resolved
+
+
+def is_foreign_address(address: str) -> bool:
+    """Return whether a server could not bind this IPv4 address, because this machine does not have it."""
+    with socket.socket() as probe:
+        try:
+            probe.bind((address, 0))
+        except OSError as error:
+            return error.errno == errno.EADDRNOTAVAIL
+    return False
 
 
 def find_in_hosts_file(hosts: str, name: str) -> str | None:

@@ -213,6 +213,12 @@ class Runtime(Protocol):
     async def ask_format(self, server: ServerInfo) -> int:
         """Run a server binary briefly, and return its RDB version, or 0 if it cannot be run."""
 
+    async def probe_config(self, server: ServerInfo, node: PlannedNode, files: Mapping[str, bytes]) -> str | None:
+        """Run a server as this node, in a temporary directory with these files, and return its output once it exits.
+
+        Return None if it does not exit in time, or if this runtime cannot probe.
+        """
+
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         """List all clusters that this tool created, including stopped and partial ones, or only the named one.
 

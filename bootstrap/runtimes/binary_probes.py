@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap import clock, platforms
 from valkey_bootstrap.data.rdb_format import HEADER_BYTES, parse_rdb_version
+from valkey_bootstrap.planning.quoting import quote_arg
+from valkey_bootstrap.planning.server_config import CONFIG_FILE
 
 if TYPE_CHECKING:
     import subprocess
@@ -42,18 +44,43 @@ def wait_for_rdb_version(read_header: Callable[[], bytes], has_exited: Callable[
     return 0
 
 
+def wait_for_probe(has_exited: Callable[[], bool]) -> bool:
+    """Return whether a server exits within `PROBE_SECONDS`."""
+    deadline = clock.monotonic() + PROBE_SECONDS
+    while not has_exited():
+        if clock.monotonic() >= deadline:
+            return False
+        time.sleep(_POLL_SECONDS)
+    return True
+
+
 def accepts_settings(binary: str, environment: Mapping[str, str], settings: Mapping[str, str]) -> bool:
-    """Return whether a local binary accepts these settings."""
-    with _run_probe(binary, environment, {**NO_LISTEN_SETTINGS, **settings}) as (process, directory):
-        deadline = clock.monotonic() + PROBE_SECONDS
-        while process.poll() is None and clock.monotonic() < deadline:
-            time.sleep(_POLL_SECONDS)
-        return NO_LISTEN_MESSAGE in (directory / "log").read_text(errors="replace")
+    """Return whether a local binary accepts settings of this tool. Those of users need `planning.probe_config`."""
+    output = run_until_exit(binary, environment, _config_files({**NO_LISTEN_SETTINGS, **settings}))
+    return output is not None and NO_LISTEN_MESSAGE in output
+
+
+def run_until_exit(
+    binary: str,
+    environment: Mapping[str, str],
+    files: Mapping[str, bytes],
+    *,
+    arguments: Sequence[str] = (CONFIG_FILE,),
+) -> str | None:
+    """Run a local binary in a directory with these files. Return its output, or None if it does not exit in time."""
+    with _run_probe(binary, environment, files, arguments) as (process, directory):
+        if not wait_for_probe(lambda: process.poll() is not None):
+            return None
+        return (directory / "log").read_text(errors="replace")
+
+
+def _config_files(settings: Mapping[str, str]) -> dict[str, bytes]:
+    return {CONFIG_FILE: "".join(f"{key} {quote_arg(value)}\n" for key, value in settings.items()).encode()}
 
 
 def probe_rdb_version(binary: str, environment: Mapping[str, str]) -> int:
     """Return the RDB version that a local binary writes, or 0 if it writes no snapshot."""
-    with _run_probe(binary, environment, WRITE_RDB_SETTINGS) as (process, directory):
+    with _run_probe(binary, environment, _config_files(WRITE_RDB_SETTINGS), [CONFIG_FILE]) as (process, directory):
 
         def read_header() -> bytes:
             with suppress(FileNotFoundError):
@@ -65,7 +92,7 @@ def probe_rdb_version(binary: str, environment: Mapping[str, str]) -> int:
 
 @contextmanager
 def _run_probe(
-    binary: str, environment: Mapping[str, str], settings: Mapping[str, str]
+    binary: str, environment: Mapping[str, str], files: Mapping[str, bytes], arguments: Sequence[str]
 ) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
     """Run a binary in a temporary directory, with its output in the file ``log``. Kill it when the block exits."""
     import subprocess
@@ -73,11 +100,12 @@ def _run_probe(
 
     with tempfile.TemporaryDirectory(prefix="valkey-bootstrap-trial-", ignore_cleanup_errors=True) as name:
         directory = Path(name)
-        config = directory / "trial.conf"
-        config.write_text("".join(f"{key} {value}\n" for key, value in settings.items()))
+        for file, content in files.items():
+            (directory / file).write_bytes(content)
+        config, *flags = arguments
         with (directory / "log").open("wb") as log:
             process = subprocess.Popen(
-                [binary, str(config)],
+                [binary, str(directory / config), *flags],
                 cwd=directory,
                 env=environment,
                 stdin=subprocess.DEVNULL,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
@@ -79,6 +80,22 @@ def create_state_root(root: Path) -> bool:
     except OSError as error:
         raise state_error(root, error) from error
     return True
+
+
+def check_state_root(root: Path) -> None:
+    """Raise `RuntimeUnavailable` if files could not be stored in this directory, without creating it."""
+    import tempfile
+
+    existing = next((path for path in (root, *root.parents) if os.path.lexists(path)), root)
+    try:
+        if sys.platform == "win32":
+            # There, `tempfile` would retry endlessly in a directory that denies access.
+            os.scandir(existing).close()
+        else:
+            tempfile.TemporaryFile(dir=os.path.realpath(existing)).close()
+    except OSError as error:
+        error.filename = root
+        raise state_error(root, error) from error
 
 
 def state_error(path: Path, error: OSError) -> RuntimeUnavailable:

@@ -51,7 +51,7 @@ from valkey_bootstrap.runtimes.base import (
     no_network_error,
 )
 from valkey_bootstrap.runtimes.binaries import find_server, server_environment
-from valkey_bootstrap.runtimes.binary_probes import probe_rdb_version
+from valkey_bootstrap.runtimes.binary_probes import probe_rdb_version, run_until_exit
 from valkey_bootstrap.runtimes.exit_wait import wait_for_exit
 from valkey_bootstrap.runtimes.file_locks import (
     cluster_deleted_error,
@@ -171,6 +171,10 @@ class ProcessRuntime:
     @_threaded
     def ask_format(self, server: ServerInfo) -> int:
         return probe_rdb_version(server.path, server_environment())
+
+    @_threaded
+    def probe_config(self, server: ServerInfo, node: PlannedNode, files: Mapping[str, bytes]) -> str | None:
+        return run_until_exit(server.path, server_environment(), files, arguments=server_arguments(node, "."))
 
     @_threaded
     def inventory(self, name: str | None = None) -> Sequence[Record]:

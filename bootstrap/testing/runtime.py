@@ -146,6 +146,11 @@ class FakeRuntime:
         await anyio.lowlevel.checkpoint()
         return rdb_version_of(server)
 
+    async def probe_config(self, server: ServerInfo, node: PlannedNode, files: Mapping[str, bytes]) -> str | None:
+        """Return None, because fake servers do not validate their configuration."""
+        del server, node, files
+        return None
+
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         await anyio.lowlevel.checkpoint()
         return tuple(self._load_record(cluster) for cluster in sorted(self._clusters) if name in (None, cluster))

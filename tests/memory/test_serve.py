@@ -17,7 +17,8 @@ from valkey_bootstrap.api import make_access
 from valkey_bootstrap.cli.commands.serve import HealthyFile, _ForegroundMonitor
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.events import Event, Observer, Timeline
-from valkey_bootstrap.operations.lifecycle.create import CreateOptions, CreateResult
+from valkey_bootstrap.operations.lifecycle.create import CreateResult
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.serve import ServeStatus, monitor_cluster, serve_cluster
 from valkey_bootstrap.planning.site import ServerInfo
 

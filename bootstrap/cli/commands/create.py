@@ -28,7 +28,8 @@ from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint
 from valkey_bootstrap.operations.lookup.server_addresses import parse_servers
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.lifecycle.create_preview import CreateRequest
+    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
+    from valkey_bootstrap.planning.spec import ClusterSpec
 
 _SECONDS_PER_NODE = 1.0
 _DEFAULT_TIMEOUT_HELP = "1 per node, and at least 60"
@@ -41,7 +42,7 @@ _DEFAULT_TIMEOUT_HELP = "1 per node, and at least 60"
 @options.timeout_option(default=_DEFAULT_TIMEOUT_HELP)
 @click.option(
     "--survey", is_flag=True,
-    help="With --dry-run: inspect this machine instead of assuming that Docker and all ports are available.",
+    help="With --dry-run: plan for this machine, let the server check the settings, and fail if `create` would.",
 )  # fmt: skip
 @click.option("--retain", is_flag=True, help="Keep the unfinished cluster if creation fails or is interrupted.")
 @options.output_options("text", "json", "env")
@@ -59,17 +60,18 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     spec, explicit_fields = options.read_spec(flags, ctx.output)
     if survey and not dry_run:
         raise UsageError("--survey needs --dry-run", hint="add --dry-run")
-    if dry_run:
-        from valkey_bootstrap.operations.lifecycle.create_preview import CreateRequest
-        from valkey_bootstrap.operations.security.protection import with_default_user
-
-        if sources["from_"]:
-            ctx.output.print_message("note: a dry run does not read the --from sources")
-        request = CreateRequest(with_default_user(spec, login), explicit_fields, login, certificates)
-        _dry_run(ctx, request, survey=survey)
-        return
     from valkey_bootstrap import api
 
+    if dry_run:
+        from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
+        from valkey_bootstrap.operations.security.protection import with_default_user
+
+        seed_data = api.make_sources(sources["from_"])
+        if seed_data:
+            ctx.output.print_message("note: a dry run does not read the --from sources")
+        requested = CreateOptions(login=login, certificates=certificates, given=explicit_fields, sources=seed_data)
+        _dry_run(ctx, with_default_user(spec, login), requested, survey=survey)
+        return
     work = partial(
         api.create,
         spec,
@@ -194,12 +196,12 @@ def pop_name(flags: dict[str, Any]) -> str | None:
     return names[0] if names else None
 
 
-def _dry_run(ctx: CliContext, request: CreateRequest, *, survey: bool) -> None:
+def _dry_run(ctx: CliContext, spec: ClusterSpec, requested: CreateOptions, *, survey: bool) -> None:
     from valkey_bootstrap import api
     from valkey_bootstrap.cli.dry_run_check import report_assumptions
     from valkey_bootstrap.operations.lifecycle.create_preview import survey_creation
 
-    plan = ctx.run(partial(survey_creation, request, api.make_access())) if survey else api.plan(request.spec)
-    show_plan(plan, ctx.output, has_acl_file=request.login.acl is not None)
+    plan = ctx.run(partial(survey_creation, spec, requested, api.make_access())) if survey else api.plan(spec)
+    show_plan(plan, ctx.output, has_acl_file=requested.login.acl is not None)
     if not survey and ctx.output.format == "text" and ctx.output.shows_messages:
-        report_assumptions(plan, request, ctx.output)
+        report_assumptions(plan, spec, requested, ctx.output)

@@ -65,7 +65,7 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
     spec, explicit_fields = options.read_spec(flags, output)
     marker = HealthyFile(healthy_file)
     from valkey_bootstrap.api import Cluster, make_access, make_sources
-    from valkey_bootstrap.operations.lifecycle.create import CreateOptions
+    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
     from valkey_bootstrap.operations.serve import serve_cluster
 
     tracker = _InUseTracker(ctx.progress)

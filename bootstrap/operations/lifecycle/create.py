@@ -5,20 +5,20 @@ An existing cluster goes through the same steps, which start it, complete it or 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
 
-from valkey_bootstrap.concurrency import in_thread, run_shielded
+from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.errors import Conflict, PortTaken, Taken
 from valkey_bootstrap.events import LEGACY_READY_FIELDS, Observer, Reporter
 from valkey_bootstrap.operations.context import Deadline, ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_nodes
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateInputs, CreateOptions, check_creation
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, report_plan
 from valkey_bootstrap.operations.lifecycle.delete import delete_locked, delete_temporary
 from valkey_bootstrap.operations.lifecycle.rollback import RollbackPolicy, rollback
@@ -26,28 +26,22 @@ from valkey_bootstrap.operations.nodes.certificate_reload import reload_certific
 from valkey_bootstrap.operations.nodes.port_conflicts import naming_orphans
 from valkey_bootstrap.operations.observe.announced_host import check_announced_host
 from valkey_bootstrap.operations.observe.liveness import monitor_liveness
-from valkey_bootstrap.operations.plan_inputs import plan_for_site, prepare_resources
+from valkey_bootstrap.operations.plan_inputs import prepare_resources
 from valkey_bootstrap.operations.security.auth_check import verify_client_auth, warn_if_open
 from valkey_bootstrap.operations.security.protection import (
-    Login,
-    build_secrets,
     credentials_from_secrets,
     open_deployment,
     use_new_password,
     with_default_user,
-    with_saved_users,
 )
 from valkey_bootstrap.operations.security.tls_files import (
-    Certificates,
-    check_user_certificate,
     ensure_certificates,
     has_new_certificate,
-    verification_warnings,
+    has_user_certificate,
 )
-from valkey_bootstrap.operations.state.cluster_state import loading_command, loading_subject
-from valkey_bootstrap.operations.state.policy_table import Condition, Intent
+from valkey_bootstrap.operations.state.cluster_state import loading_command
+from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
 from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment, find_record, require_record
 from valkey_bootstrap.reconcile.rules.views import Views
@@ -57,44 +51,9 @@ from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.source_summary import SourceData
-    from valkey_bootstrap.operations.transfer.sources import Sources
 
 PORT_ATTEMPTS = 5
 """The maximum number of attempts if another process takes a planned port or the planned subnet first."""
-
-
-def _never() -> bool:
-    return False
-
-
-@dataclass(frozen=True, slots=True)
-class CreateOptions:
-    """The options of `create` that are not part of the cluster's specification.
-
-    Args:
-        timeout: the time limit in seconds. Pulling an image does not count.
-        retain: keep what was created if the creation fails or is interrupted.
-        owner: the id of the process that owns the cluster. The cluster becomes an orphan when that process exits. An
-            orphan of the same name is deleted first. None creates a persistent cluster, and adopts such an orphan.
-        login: the password or ACL file that protects the cluster.
-        given: the spec fields that the user set explicitly. An existing cluster is compared on these fields only. None
-            compares all fields.
-        certificates: the certificates to use if `ClusterSpec.tls` is set. None uses the cluster's stored certificates,
-            or creates new ones.
-        sources: the seed data, which is loaded before a new cluster counts as ready.
-        command: the running command, as named in `POLICY_TABLE`.
-        in_use: returns whether clients may have written to the cluster. If so, an interruption does not remove it.
-    """
-
-    timeout: float = 60.0
-    retain: bool = False
-    owner: int | None = None
-    login: Login = field(default_factory=Login)
-    certificates: Certificates | None = None
-    given: frozenset[str] | None = None
-    sources: Sources | None = None
-    command: str = "create"
-    in_use: Callable[[], bool] = field(default=_never)
 
 
 async def create(
@@ -152,31 +111,6 @@ async def create_locked(
 
 
 @dataclass(frozen=True, slots=True)
-class _CreateInputs:
-    """Everything that `create` determines before it makes any change.
-
-    Args:
-        record: the record of the cluster, None if there is none yet.
-        fresh: whether no server of the cluster has ever run. Creation then starts from scratch even if there is a
-            record: the earlier attempt was killed early, so its password and keys may be missing.
-        old_secrets: the secret files that the cluster had before.
-        secrets: the secret files that it will have.
-        data: the seed data that remains to be loaded.
-    """
-
-    plan: Plan
-    record: Record | None
-    fresh: bool
-    old_secrets: Secrets
-    secrets: Secrets
-    data: SourceData | None
-
-    @property
-    def new(self) -> bool:
-        return self.record is None
-
-
-@dataclass(frozen=True, slots=True)
 class _ClusterCreator:
     """Carries out one call of `create`. The caller holds the cluster's lock.
 
@@ -209,16 +143,10 @@ class _ClusterCreator:
             return await self._report(ctx, views, new=inputs.new, changed=changed)
 
     async def admit(self, record: Record) -> ManagedContext:
-        """Read the state of an existing cluster. Raises `Conflict` if other work has to be finished first."""
         cluster = await open_deployment(record, self.runtime, self.access)
-        subject = loading_subject(await self._source_names())
         ctx = OperationContext(cluster, self.reporter, self.deadline)
-        await ctx.admit(Intent(self.options.command, subject))
+        await ctx.admit(await self.options.intent())
         return ctx
-
-    async def _source_names(self) -> tuple[str, ...]:
-        sources = self.options.sources
-        return await sources.full_names() if sources else ()
 
     async def run_on_free_ports(self, ctx: ManagedContext | None) -> CreateResult:
         """Call `run`. If another process takes a planned port or subnet first, retry with a new plan."""
@@ -244,39 +172,24 @@ class _ClusterCreator:
         # The error of the last attempt propagates to the user.
         return await self.run(ctx, busy_ports)
 
-    async def _plan(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> _CreateInputs:
+    async def _plan(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> CreateInputs:
         """Build the plan, and validate the credentials, the certificates and the seed data. Nothing is changed."""
-        options = self.options
-        record = ctx.deployment.record if ctx else None
-        fresh = record is None or record.blank
-        old_secrets = await self.runtime.stored_secrets(self.spec.name)
-        values = SecretValues.from_files(old_secrets.files)
-        spec = values.conceal_spec(self.spec, record.spec if record else None)
-        plan = await plan_for_site(spec, self.runtime, record, explicit_fields=options.given, busy=busy_ports)
-        if record is None:
-            plan = replace(plan, working_directory=await in_thread(_working_directory))
-        if fresh:
-            plan = replace(plan, sources=await self._source_names())
-        if spec.allow_eviction:
-            # This also applies to an existing cluster, whose seed data may have outgrown its memory.
-            plan = replace(plan, spec=replace(plan.spec, allow_eviction=True))
-        known = replace(old_secrets, files={**old_secrets.files, **values.files})
-        secrets = build_secrets(plan.spec, options.login, options.certificates, known, exists=not fresh)
-        if ctx is not None:
-            secrets = await with_saved_users(secrets, ctx.deployment)
-        partly_loaded = ctx is not None and ctx.stored.loading is not None
-        data = await self._read_seed_data(plan, fresh=fresh, partly_loaded=partly_loaded)
+        inputs = await check_creation(self.spec, self.runtime, self.options, ctx, busy_ports=busy_ports)
+        data = await self._read_seed_data(inputs)
         if data is not None:
             self.deadline.restart()  # the time for reading the data does not count
-        report_plan(plan, self.reporter, exists=record is not None)
-        return _CreateInputs(plan, record, fresh, old_secrets, secrets, data)
+        report_plan(inputs.plan, self.reporter, exists=not inputs.new)
+        for warning in inputs.warnings:
+            self.reporter.warn(warning)
+        return replace(inputs, data=data)
 
-    async def _read_seed_data(self, plan: Plan, *, fresh: bool, partly_loaded: bool) -> SourceData | None:
+    async def _read_seed_data(self, inputs: CreateInputs) -> SourceData | None:
         """Read and validate the seed data that remains to be loaded, if any."""
+        plan = inputs.plan
         sources = self.options.sources
         if sources is None:
             return None
-        if not (fresh or partly_loaded):
+        if not inputs.loads_sources:
             load_command = f"`valkey-bootstrap load SOURCE -c {plan.name}`"
             message = f"the cluster already exists and keeps its data; to load more: {load_command}"
             self.reporter.emit("note.made", message=message, important=True)
@@ -284,7 +197,7 @@ class _ClusterCreator:
         from valkey_bootstrap.operations.lifecycle.seed_data import read_seed_data
 
         data = await read_seed_data(sources, plan, self.runtime, self.reporter, self.options.timeout)
-        if data.scripts and not fresh:
+        if data.scripts and not inputs.fresh:
             reset_command = loading_command("reset", plan.name, await sources.full_names())
             if self.spec.allow_eviction:
                 reset_command += " --allow-eviction"
@@ -295,7 +208,7 @@ class _ClusterCreator:
             )
         return data
 
-    async def _prepare(self, ctx: ManagedContext | None, inputs: _CreateInputs) -> ManagedContext:
+    async def _prepare(self, ctx: ManagedContext | None, inputs: CreateInputs) -> ManagedContext:
         """Create what the servers need before they start. Return the context, with the plan and the secrets."""
         plan = await self._record_cluster(inputs)
         secrets = await self._issue_secrets(inputs, plan)
@@ -305,7 +218,7 @@ class _ClusterCreator:
         await self._record_sources(ctx, inputs)
         return ctx
 
-    async def _record_cluster(self, inputs: _CreateInputs) -> Plan:
+    async def _record_cluster(self, inputs: CreateInputs) -> Plan:
         """Record the cluster, and create its directory or network. Return the plan with its symbols resolved."""
         plan = inputs.plan
         if inputs.new and plan.network is not None:
@@ -322,13 +235,12 @@ class _ClusterCreator:
             await self.runtime.amend(plan)
         return plan
 
-    async def _issue_secrets(self, inputs: _CreateInputs, plan: Plan) -> Secrets:
+    async def _issue_secrets(self, inputs: CreateInputs, plan: Plan) -> Secrets:
         """Return the secrets with a valid certificate for each node. For a fresh cluster, store them immediately."""
-        secrets = await ensure_certificates(inputs.secrets, plan.nodes)
-        if has_new_certificate(secrets, inputs.old_secrets):
-            await check_user_certificate(secrets, plan)
-            for warning in verification_warnings(secrets):
-                self.reporter.warn(warning)
+        secrets = inputs.secrets
+        if not has_user_certificate(secrets):
+            # This needs the plan's symbols: a certificate also covers the address of the engine's host.
+            secrets = await ensure_certificates(secrets, plan.nodes)
         if inputs.fresh:
             await self.runtime.store_secrets(plan.name, secrets.files)
         return secrets
@@ -345,13 +257,13 @@ class _ClusterCreator:
         await ctx.switch_to(cluster)
         return ctx.with_plan(plan)
 
-    async def _record_sources(self, ctx: ManagedContext, inputs: _CreateInputs) -> None:
+    async def _record_sources(self, ctx: ManagedContext, inputs: CreateInputs) -> None:
         """Record the sources before any server starts, so that a killed creation is never reported as ready."""
         sources = self.options.sources
         if sources is not None and inputs.fresh:
             await ctx.store_state(replace(ctx.stored, loading=await sources.full_names()))
 
-    async def _start(self, ctx: ManagedContext, inputs: _CreateInputs) -> bool:
+    async def _start(self, ctx: ManagedContext, inputs: CreateInputs) -> bool:
         """Update the running servers, and start the others. Return whether any were started."""
         plan = ctx.plan
         if not ctx.fresh:
@@ -368,7 +280,7 @@ class _ClusterCreator:
         await ctx.undo_blocking_faults()
         return await start_nodes(ctx) > 0
 
-    async def _load(self, ctx: ManagedContext, inputs: _CreateInputs) -> None:
+    async def _load(self, ctx: ManagedContext, inputs: CreateInputs) -> None:
         if inputs.data is None or self.options.sources is None:
             return
         from valkey_bootstrap.operations.transfer.load import LoadOptions, load_data
@@ -412,13 +324,6 @@ class _ClusterCreator:
             unprotected=unprotected,
             unresolved=str(stale_host or ""),
         )
-
-
-def _working_directory() -> str:
-    try:
-        return str(Path.cwd())
-    except OSError:
-        return ""  # it was deleted
 
 
 def _are_user_specified(ports: Collection[int], spec: ClusterSpec) -> bool:

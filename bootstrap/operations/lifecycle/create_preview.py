@@ -5,32 +5,24 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from valkey_bootstrap.concurrency import in_thread
+from valkey_bootstrap.doctor.rules.exit_causes import ExitCause
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.context import DEFAULT_TIMEOUT, Deadline, OperationContext
+from valkey_bootstrap.operations.context import Deadline, OperationContext
+from valkey_bootstrap.operations.lifecycle.config_probe import predicted_exit_error, probe_configuration
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateInputs, CreateOptions, check_creation
+from valkey_bootstrap.operations.nodes.binary_compat import check_binary
 from valkey_bootstrap.operations.nodes.port_conflicts import naming_orphans, require_free_ports
-from valkey_bootstrap.operations.plan_inputs import plan_for_site
-from valkey_bootstrap.operations.security.protection import Login, build_secrets, open_deployment
-from valkey_bootstrap.operations.security.tls_files import Certificates
-from valkey_bootstrap.operations.state.policy_table import Intent
+from valkey_bootstrap.operations.security.protection import open_deployment
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.ports import MOVED_PORTS_NOTE
-from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access, find_record
 from valkey_bootstrap.runtimes import choose_runtime
+from valkey_bootstrap.runtimes.addresses import is_foreign_address
 from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.runtimes.file_locks import check_state_root, resolve_state_root
 from valkey_bootstrap.text import plural
-
-
-@dataclass(frozen=True, slots=True)
-class CreateRequest:
-    """What the user asked `create` for. `explicit_fields` are the spec fields that they set."""
-
-    spec: ClusterSpec
-    explicit_fields: frozenset[str]
-    login: Login
-    certificates: Certificates | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,11 +40,22 @@ class CheckResult:
     error: BootstrapError | None = None
 
 
-async def survey_creation(request: CreateRequest, access: Access) -> Plan:
+async def survey_creation(spec: ClusterSpec, options: CreateOptions, access: Access) -> Plan:
     """Return the plan that `create` would follow on this machine, or raise the error that it would raise."""
-    choice = await choose_runtime(request.spec)
-    record = await find_record(request.spec.name, choice.runtime)
-    plan = await _plan_creation(request, access, choice.runtime, record)
+    spec.check()
+    choice = await choose_runtime(spec)
+    runtime = choice.runtime
+    record = await find_record(spec.name, runtime)
+    inputs = await _check_without_server(spec, options, access, runtime, record)
+    plan = replace(inputs.plan, warnings=(*inputs.plan.warnings, *inputs.warnings))
+    stopped = _stopped_nodes(plan, record)
+    if stopped and record is not None:
+        cluster = await open_deployment(record, runtime, access)
+        async with cluster.all_clients() as clients:
+            await check_binary(plan, stopped, record, runtime, clients, Reporter(spec.name, nested=True))
+    if stopped:
+        assumptions = await probe_configuration(inputs, runtime, must_pull=_must_pull(spec, plan))
+        plan = replace(plan, assumptions=(*plan.assumptions, *assumptions))
     if choice.reason:
         plan = replace(plan, notes=(choice.reason, *plan.notes))
     if record is not None:
@@ -60,54 +63,63 @@ async def survey_creation(request: CreateRequest, access: Access) -> Plan:
     return plan
 
 
-async def check_assumptions(assumed: Plan, request: CreateRequest, access: Access) -> CheckResult:
+async def check_assumptions(assumed: Plan, spec: ClusterSpec, options: CreateOptions, access: Access) -> CheckResult:
     """Survey this machine without running a binary or a container, and compare the result with the assumed plan."""
-    spec = request.spec
     differences = []
     try:
         runtime = (await choose_runtime(spec, probe=False)).runtime
         record = await find_record(spec.name, runtime)
         if record is None and runtime.kind != assumed.runtime:
             differences.append("Docker is not available, so `create` would use local processes")
-        plan = await _plan_creation(request, access, runtime, record)
+        plan = (await _check_without_server(spec, options, access, runtime, record)).plan
     except BootstrapError as error:
         return CheckResult(tuple(differences), error=error)
     if record is None:
         differences += describe_differences(assumed, plan)
     else:
         differences.append(_describe_existing(plan, record))
+    return CheckResult(tuple(differences), pull=plan.server.path if _must_pull(spec, plan) else "")
+
+
+def _must_pull(spec: ClusterSpec, plan: Plan) -> bool:
     # Only an image that the engine has comes with an id.
-    must_pull = plan.network is not None and (spec.pull == "always" or not plan.server.build)
-    return CheckResult(tuple(differences), pull=plan.server.path if must_pull else "")
+    return plan.network is not None and (spec.pull == "always" or not plan.server.build)
 
 
-async def _plan_creation(request: CreateRequest, access: Access, runtime: Runtime, record: Record | None) -> Plan:
-    """Run the checks of `create` that change nothing, and return its plan."""
-    spec = request.spec
+async def _check_without_server(
+    spec: ClusterSpec, options: CreateOptions, access: Access, runtime: Runtime, record: Record | None
+) -> CreateInputs:
+    """Run the checks of `create`. Also look for the obstacles that it would only meet by trying, in the same order."""
     reporter = Reporter(spec.name, nested=True)
+    await in_thread(check_state_root, resolve_state_root(spec.state_root))
+    existing = None
     if record is not None:
         cluster = await open_deployment(record, runtime, access)
-        await OperationContext(cluster, reporter, Deadline.after(DEFAULT_TIMEOUT), dry_run=True).admit(Intent("create"))
+        existing = OperationContext(cluster, reporter, Deadline.after(options.timeout), dry_run=True)
+        await existing.admit(await options.intent())
     if spec.pull == "never":
         await runtime.fetch(record, reporter)  # with this policy, it only checks that the image exists
-    secrets = await runtime.stored_secrets(spec.name)
-    values = SecretValues.from_files(secrets.files)
-    concealed = values.conceal_spec(spec, record.spec if record else None)
     async with naming_orphans(spec.name, runtime, spec.state_root):
-        plan = await plan_for_site(concealed, runtime, record, explicit_fields=request.explicit_fields)
+        inputs = await check_creation(spec, runtime, options, existing)
+        plan = inputs.plan
+        if options.sources is not None and inputs.loads_sources:
+            await in_thread(options.sources.check_paths)
         await runtime.check_names(plan)
+        stopped = _stopped_nodes(plan, record)
         if record is not None:
-            known = replace(secrets, files={**secrets.files, **values.files})
-            build_secrets(plan.spec, request.login, request.certificates, known, exists=not record.blank)
-            await require_free_ports(plan, runtime, _stopped_nodes(plan, record))
-    return plan
+            await require_free_ports(plan, runtime, stopped)
+    bind = plan.spec.bind
+    if stopped and bind is not None and await in_thread(is_foreign_address, bind):
+        cause = ExitCause("no-address", f"its bind address {bind} does not exist on this machine")
+        raise predicted_exit_error(inputs, plan.nodes[0], cause)
+    return inputs
 
 
 def describe_differences(assumed: Plan, actual: Plan) -> Iterator[str]:
     """Describe how the plan of a new cluster on this machine differs from the assumed one, apart from the runtime."""
-    for note in actual.notes:
-        if note.startswith(MOVED_PORTS_NOTE) and note not in assumed.notes:
-            yield f"ports would start at{note.removeprefix(MOVED_PORTS_NOTE)}"
+    for block in actual.port_blocks:
+        if block.obstacle and block not in assumed.port_blocks:
+            yield f"ports would start at {block.base}: {block.obstacle}"
     if not (assumed.announcement and assumed.network and actual.announcement and actual.network):
         return
     announcement = actual.announcement
@@ -124,8 +136,8 @@ def describe_differences(assumed: Plan, actual: Plan) -> Iterator[str]:
         yield f"the subnet would be {actual.network.subnet}: {assumed.network.subnet} is in use"
 
 
-def _stopped_nodes(plan: Plan, record: Record) -> list[str]:
-    return [node.name for node in plan.nodes if node.name not in record.running]
+def _stopped_nodes(plan: Plan, record: Record | None) -> list[str]:
+    return [node.name for node in plan.nodes if record is None or node.name not in record.running]
 
 
 def _describe_existing(plan: Plan, record: Record) -> str:

@@ -8,7 +8,8 @@ from dataclasses import replace
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_if_stopped
-from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create_locked
+from valkey_bootstrap.operations.lifecycle.create import create_locked
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.nodes.port_conflicts import naming_orphans

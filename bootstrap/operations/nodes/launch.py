@@ -14,6 +14,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.start_timeout import start_timeout_error
 from valkey_bootstrap.operations.observe.liveness import check_alive
+from valkey_bootstrap.operations.security.acl_file import ACL_PASSWORD_HINT
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.ports import without_time_wait
 from valkey_bootstrap.planning.server_config import has_shared_socket_path
@@ -139,7 +140,7 @@ async def _is_ready(clients: Clients, name: str) -> bool:
     except Unreachable as error:
         if error.code == "login-failed":
             # The server has just started with the stored password. Only an ACL file can set a different one.
-            error.cli_hint = "pass the password from the ACL file to `create` with --password-file"
+            error.cli_hint = ACL_PASSWORD_HINT
             raise
         return False
     # A server that is still loading its data replies with an error, and is not ready.

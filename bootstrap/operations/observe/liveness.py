@@ -80,9 +80,7 @@ async def _exit_error(
     message = f"{first.name} stopped unexpectedly"
     if cause != "died":
         message += f": {explanation}"
-    hint = _exit_hint(cause, plan, fresh=fresh)
-    if first.sentinel and cause == "bad-setting":
-        hint = "fix the setting passed with --sentinel-set"
+    hint = exit_hint(cause, plan, first, fresh=fresh)
     return NodeFailed(message + suffix, code=f"server-{cause}", nodes=describe_exits(logs), hint=hint)
 
 
@@ -105,7 +103,9 @@ def describe_exits(logs: Mapping[str, str]) -> dict[str, str]:
     return details
 
 
-def _exit_hint(cause: str, plan: Plan, *, fresh: bool) -> str:
+def exit_hint(cause: str, plan: Plan, node: PlannedNode, *, fresh: bool) -> str:
+    if node.sentinel and cause == "bad-setting":
+        return "fix the setting passed with --sentinel-set"
     if cause == "no-address":
         if fresh:
             return "pass one of this machine's addresses to --bind"

@@ -12,6 +12,7 @@ from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules, Users
 from valkey_bootstrap.text import listing
 
+ACL_PASSWORD_HINT = "pass the password from the ACL file to `create` with --password-file"  # noqa: S105 - a hint
 _EXAMPLE = "user app on >PASSWORD ~* &* +@all"
 
 
@@ -84,6 +85,21 @@ def require_enabled_user(text: str, own_user: str) -> None:
     message = f"the ACL file disables the user {own_user}, which this tool and the replicas authenticate as"
     # Scripts get the same error code and exit code as when a server rejects the user.
     raise Unreachable(message, code="login-failed", hint=hint)
+
+
+def require_matching_password(text: str, own_user: str, password: str) -> None:
+    """Raise `Unreachable` if the file gives this tool's user only other passwords."""
+    rules = parse_acl_users(text).get(own_user)
+    if rules is None or "nopass" in map(str.lower, rules.tokens) or rules.hashed().has_password(password):
+        return
+    raise Unreachable(
+        f"the ACL file does not give the user {own_user} this password", code="login-failed", hint=ACL_PASSWORD_HINT
+    )
+
+
+def without_passwords(content: bytes) -> bytes:
+    """Remove the passwords and their digests from an ACL file. Invalid digests remain."""
+    return re.sub(rb" (?:[><]\S*|[#!][0-9a-f]{64})(?!\S)", b"", content)
 
 
 def render_acl_file(users: Users) -> bytes:

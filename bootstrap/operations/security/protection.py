@@ -20,6 +20,7 @@ from valkey_bootstrap.operations.security.acl_file import (
     complete_acl_file,
     parse_acl_users,
     require_enabled_user,
+    require_matching_password,
     users_at_start,
 )
 from valkey_bootstrap.operations.security.tls_files import (
@@ -353,6 +354,7 @@ def _checksum(content: bytes) -> bytes:
 
 def _new_acl_files(spec: ClusterSpec, acl: str, password_files: Mapping[str, bytes]) -> dict[str, bytes]:
     require_enabled_user(acl, spec.user or DEFAULT_USER)
+    require_matching_password(acl, spec.user or DEFAULT_USER, _decode_file(password_files, PASSWORD_FILE))
     own_rules = AclRules.for_admin(_accepted_passwords(password_files))
     return {ACL_FILE: complete_acl_file(acl, spec.user or DEFAULT_USER, own_rules), **acl_digest_file(acl)}
 

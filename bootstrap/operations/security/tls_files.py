@@ -138,6 +138,10 @@ def _key_passphrase(spec: ClusterSpec, secrets: Secrets) -> str:
     return SecretValues.from_files(secrets.files).reveal(spec.settings.get(KEY_PASSPHRASE_SETTING, ""))
 
 
+def has_user_certificate(secrets: Secrets) -> bool:
+    return CERTIFICATE_FILE in secrets.files
+
+
 def has_new_certificate(secrets: Secrets, stored: Secrets) -> bool:
     """Return whether the user supplied a CA, certificate or key that differs from the stored one."""
     return any(secrets.files.get(name) != stored.files.get(name) for name in (CA_FILE, CERTIFICATE_FILE, KEY_FILE))
@@ -203,6 +207,15 @@ def _generated_files(spec: ClusterSpec) -> dict[str, bytes]:
     if uses_client_certificates(spec.settings):
         files[CLIENT_CERTIFICATE_FILE], files[CLIENT_KEY_FILE] = make_client_certificate((certificate, key))
     return files
+
+
+def throwaway_certificate_files() -> dict[str, bytes]:
+    """Return `certificate_files` that protect nothing, with which a server can try its TLS settings."""
+    from valkey_bootstrap.operations.security.certificates import make_ca, make_certificate
+
+    ca, ca_key = make_ca("probe")
+    certificate, key = make_certificate((ca, ca_key), "probe", ["localhost"])
+    return {CA_FILE: ca, CERTIFICATE_FILE: certificate, KEY_FILE: key}
 
 
 def verification_warnings(secrets: Secrets) -> Iterator[str]:

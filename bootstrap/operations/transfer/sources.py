@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -35,6 +36,20 @@ class Sources:
     async def full_names(self) -> tuple[str, ...]:
         """Return the sources in a form that works from any directory."""
         return tuple([await in_thread(canonical_source, source) for source in self.places])
+
+    def check_paths(self) -> None:
+        """Raise the error of `read` for a path that is missing or forbidden. No file is opened: it may be a pipe."""
+        unreadable = []
+        for source in self.places:
+            if is_standard_input(source) or parse_remote_source(source) is not None:
+                continue
+            try:
+                Path(source).stat()
+                if not os.access(source, os.R_OK):
+                    unreadable.append(_describe_unreadable(source, PermissionError("Permission denied")))
+            except (OSError, ValueError) as error:
+                unreadable.append(_describe_unreadable(source, error))
+        _refuse_unreadable(unreadable)
 
     async def read(self, reporter: Reporter, timeout: float, *, keep_going: bool = False) -> SourceData:
         """Return the data. The sources are read once, and later calls return the cached result."""
@@ -94,7 +109,7 @@ class _OpenedSources:
             else:
                 self._add_file(Path(source))
         except OSError as error:
-            self._record_unreadable(source, error)
+            self.unreadable.append(_describe_unreadable(source, error))
 
     def _add_directory(self, path: Path) -> None:
         directory = read_directory(path)
@@ -110,11 +125,12 @@ class _OpenedSources:
         try:
             self.files.append(open_file(path))
         except (OSError, ValueError) as error:  # ValueError: the name contains a null byte
-            self._record_unreadable(str(path), error)
+            self.unreadable.append(_describe_unreadable(str(path), error))
 
-    def _record_unreadable(self, source: str, error: Exception) -> None:
-        name = getattr(error, "filename", None) or source
-        self.unreadable.append(f"`{name}` cannot be read: {getattr(error, 'strerror', None) or error}")
+
+def _describe_unreadable(source: str, error: Exception) -> str:
+    name = getattr(error, "filename", None) or source
+    return f"`{name}` cannot be read: {getattr(error, 'strerror', None) or error}"
 
 
 def _refuse_unreadable(reasons: Sequence[str]) -> None:

@@ -12,10 +12,13 @@ from typing import Any, Literal
 
 import anyio.from_thread
 from docker.errors import APIError, ImageNotFound, NotFound
+from docker.types import LogConfig
 
 from valkey_bootstrap import clock
 from valkey_bootstrap.errors import BootstrapError, RuntimeUnavailable
 from valkey_bootstrap.events import PhaseReporter
+from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.server_config import DATA_DIR, server_arguments
 from valkey_bootstrap.planning.server_versions import MIN_SERVER_VERSION, probe_optional_settings
 from valkey_bootstrap.planning.site import (
     ASSUMED_SERVER,
@@ -32,9 +35,10 @@ from valkey_bootstrap.runtimes.binary_probes import (
     NO_LISTEN_SETTINGS,
     PROBE_RDB_FILE,
     WRITE_RDB_SETTINGS,
+    wait_for_probe,
     wait_for_rdb_version,
 )
-from valkey_bootstrap.runtimes.engine.archives import unpack_file
+from valkey_bootstrap.runtimes.engine.archives import SERVER_UID, pack_files, unpack_file
 from valkey_bootstrap.runtimes.engine.client import EngineClient
 from valkey_bootstrap.runtimes.engine.sdk_errors import (
     API_SECONDS,
@@ -167,6 +171,36 @@ class Images:
     def _accepts_settings(self, server: ServerInfo, settings: Mapping[str, str]) -> bool:
         with self._run_probe(server, {**NO_LISTEN_SETTINGS, **settings}) as container:
             return NO_LISTEN_MESSAGE in self._wait_for_output(container)
+
+    def probe_config(self, server: ServerInfo, node: PlannedNode, files: Mapping[str, bytes]) -> str | None:
+        """See `Runtime.probe_config`. The container has a node's restrictions, which an engine's policy may refuse."""
+        api = self._api
+        with (
+            engine_errors(f"start the server in {server.path} to check its configuration"),
+            self._temporary_container(
+                server.build,
+                entrypoint=[server.program],
+                command=server_arguments(node, DATA_DIR),
+                user=f"{SERVER_UID}:{SERVER_UID}",
+                working_dir=DATA_DIR,
+                network_disabled=True,
+                host_config=api.create_host_config(
+                    cap_drop=["ALL"],
+                    security_opt=api.security_options(),
+                    log_config=LogConfig(type=LogConfig.types.JSON),
+                ),
+            ) as container,
+        ):
+            api.put_archive(container, "/", pack_files(DATA_DIR.removeprefix("/"), files))
+            try:
+                api.start(container)
+            except APIError as error:
+                if is_binary_missing(error):
+                    raise no_server_error(server.path) from error
+                raise
+            if not wait_for_probe(lambda: not api.inspect_container(container)["State"]["Running"]):
+                return None
+            return self._wait_for_output(container)
 
     def probe_rdb_version(self, server: ServerInfo) -> int:
         """Return the RDB version of an image's server, or 0 if the image is missing or no snapshot is written."""

@@ -194,6 +194,9 @@ class EngineRuntime:
     async def ask_format(self, server: ServerInfo) -> int:
         return await in_thread(self._images.probe_rdb_version, server)
 
+    async def probe_config(self, server: ServerInfo, node: PlannedNode, files: Mapping[str, bytes]) -> str | None:
+        return await in_thread(self._images.probe_config, server, node, files)
+
     async def inventory(self, name: str | None = None) -> Sequence[Record]:
         return await self._call(list_records, name)
 

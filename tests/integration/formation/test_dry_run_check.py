@@ -127,3 +127,18 @@ def test_a_slow_engine_is_not_reported_as_absent(command):
     assert done.returncode == 0
     (line,) = done.stderr.splitlines()
     assert line.startswith("not checked: Docker")
+
+
+@pytest.mark.parametrize(
+    ("flags", "ending"),
+    [
+        ("--user app", "(password-missing)"),
+        ("--bind 203.0.113.9 --insecure", "(server-no-address)"),
+        ("--state-root /dev/null/state", "(state-root)"),
+        ("--from /nonexistent.rdb", "(bad-source)"),
+        ("--set maxmemmory=1 --tls", "are free; only --survey checks the settings and TLS support"),
+    ],
+)
+def test_mistakes_in_the_input(processes, flags, ending):
+    (line,) = [line for line in checked(processes, *flags.split()) if line.startswith("checked:")]
+    assert line.endswith(ending)

@@ -19,7 +19,7 @@ from tests.support.commands.model_world import ELECTION_SECONDS, ModelWorld
 from valkey_bootstrap import BootstrapError, ClusterSpec, Plan
 from valkey_bootstrap.api import make_access
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.lifecycle.create import CreateOptions
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.lifecycle.reset import reset
 from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources
 from valkey_bootstrap.operations.serve import serve_cluster

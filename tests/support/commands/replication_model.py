@@ -16,7 +16,7 @@ import anyio
 import valkey_bootstrap
 from valkey_bootstrap import BootstrapError, Cluster, NodeFailed, NotConverged
 from valkey_bootstrap.api import make_access
-from valkey_bootstrap.operations.lifecycle.create import CreateOptions
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.serve import serve_cluster
 from valkey_bootstrap.reconcile.connections.resp import NodeConnection
 from valkey_bootstrap.runtimes.process import ProcessRuntime

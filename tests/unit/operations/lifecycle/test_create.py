@@ -15,7 +15,8 @@ import pytest
 from tests.support.commands.in_memory import is_mutating
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, NotConverged, PortTaken, SpecError, UsageError
 from valkey_bootstrap.events import Event, Reporter
-from valkey_bootstrap.operations.lifecycle.create import CreateOptions, CreateResult, create
+from valkey_bootstrap.operations.lifecycle.create import CreateResult, create
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.rules.commands import Command

@@ -4,7 +4,8 @@ import asyncio
 
 import anyio
 
-from valkey_bootstrap.operations.lifecycle.create import CreateOptions, create
+from valkey_bootstrap.operations.lifecycle.create import create
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.testing import FakeRuntime, FakeServers

@@ -1,0 +1,144 @@
+"""Plans and checks a request for a cluster without changing anything. Both `create` and its dry run begin here."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from valkey_bootstrap.concurrency import in_thread
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.plan_inputs import plan_for_site
+from valkey_bootstrap.operations.security.protection import Login, build_secrets, with_saved_users
+from valkey_bootstrap.operations.security.tls_files import (
+    Certificates,
+    check_user_certificate,
+    ensure_certificates,
+    has_new_certificate,
+    has_user_certificate,
+    verification_warnings,
+)
+from valkey_bootstrap.operations.state.cluster_state import loading_subject
+from valkey_bootstrap.operations.state.policy_table import Intent
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.secret_values import SecretValues
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.transfer.source_summary import SourceData
+    from valkey_bootstrap.operations.transfer.sources import Sources
+
+
+def _never() -> bool:
+    return False
+
+
+@dataclass(frozen=True, slots=True)
+class CreateOptions:
+    """The options of `create` that are not part of the cluster's specification.
+
+    Args:
+        timeout: the time limit in seconds. Pulling an image does not count.
+        retain: keep what was created if the creation fails or is interrupted.
+        owner: the id of the process that owns the cluster. The cluster becomes an orphan when that process exits. An
+            orphan of the same name is deleted first. None creates a persistent cluster, and adopts such an orphan.
+        login: the password or ACL file that protects the cluster.
+        given: the spec fields that the user set explicitly. An existing cluster is compared on these fields only. None
+            compares all fields.
+        certificates: the certificates to use if `ClusterSpec.tls` is set. None uses the cluster's stored certificates,
+            or creates new ones.
+        sources: the seed data, which is loaded before a new cluster counts as ready.
+        command: the running command, as named in `POLICY_TABLE`.
+        in_use: returns whether clients may have written to the cluster. If so, an interruption does not remove it.
+    """
+
+    timeout: float = 60.0
+    retain: bool = False
+    owner: int | None = None
+    login: Login = field(default_factory=Login)
+    certificates: Certificates | None = None
+    given: frozenset[str] | None = None
+    sources: Sources | None = None
+    command: str = "create"
+    in_use: Callable[[], bool] = field(default=_never)
+
+    async def source_names(self) -> tuple[str, ...]:
+        return await self.sources.full_names() if self.sources else ()
+
+    async def intent(self) -> Intent:
+        return Intent(self.command, loading_subject(await self.source_names()))
+
+
+@dataclass(frozen=True, slots=True)
+class CreateInputs:
+    """Everything that `create` determines before it makes any change.
+
+    Args:
+        record: the record of the cluster, None if there is none yet.
+        fresh: whether no server of the cluster has ever run. Creation then starts from scratch even if there is a
+            record: the earlier attempt was killed early, so its password and keys may be missing.
+        old_secrets: the secret files that the cluster had before.
+        secrets: the secret files that it will have, apart from generated node certificates.
+        warnings: the warnings about the user's certificate.
+        loads_sources: whether seed data would be loaded. Otherwise the cluster keeps its data.
+        data: that seed data, once `create` has read it.
+    """
+
+    plan: Plan
+    record: Record | None
+    fresh: bool
+    old_secrets: Secrets
+    secrets: Secrets
+    warnings: tuple[str, ...]
+    loads_sources: bool
+    data: SourceData | None = None
+
+    @property
+    def new(self) -> bool:
+        return self.record is None
+
+
+async def check_creation(
+    spec: ClusterSpec,
+    runtime: Runtime,
+    options: CreateOptions,
+    existing: ManagedContext | None,
+    *,
+    busy_ports: Mapping[int, str] | None = None,
+) -> CreateInputs:
+    """Build the plan, and validate the credentials and the certificates. No source is read or contacted."""
+    record = existing.deployment.record if existing else None
+    fresh = record is None or record.blank
+    old_secrets = await runtime.stored_secrets(spec.name)
+    values = SecretValues.from_files(old_secrets.files)
+    spec = values.conceal_spec(spec, record.spec if record else None)
+    plan = await plan_for_site(spec, runtime, record, explicit_fields=options.given, busy=busy_ports)
+    if record is None:
+        plan = replace(plan, working_directory=await in_thread(_working_directory))
+    if fresh:
+        plan = replace(plan, sources=await options.source_names())
+    if spec.allow_eviction:
+        # This also applies to an existing cluster, whose seed data may have outgrown its memory.
+        plan = replace(plan, spec=replace(plan.spec, allow_eviction=True))
+
+    known = replace(old_secrets, files={**old_secrets.files, **values.files})
+    secrets = build_secrets(plan.spec, options.login, options.certificates, known, exists=not fresh)
+    if existing is not None:
+        secrets = await with_saved_users(secrets, existing.deployment)
+    warnings: tuple[str, ...] = ()
+    if has_user_certificate(secrets):
+        secrets = await ensure_certificates(secrets, plan.nodes)
+        if has_new_certificate(secrets, old_secrets):
+            await check_user_certificate(secrets, plan)
+            warnings = tuple(verification_warnings(secrets))
+    partly_loaded = existing is not None and existing.stored.loading is not None
+    return CreateInputs(plan, record, fresh, old_secrets, secrets, warnings, loads_sources=fresh or partly_loaded)
+
+
+def _working_directory() -> str:
+    try:
+        return str(Path.cwd())
+    except OSError:
+        return ""  # it was deleted
