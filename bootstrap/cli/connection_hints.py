@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import shlex
 import shutil
+import sys
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.cli.style import format_table
 from valkey_bootstrap.exports.client_access import client_address
-from valkey_bootstrap.operations.observe.node_status import NodeStatus
 from valkey_bootstrap.operations.observe.status import Status
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.modes import entry_nodes
@@ -23,10 +23,11 @@ from valkey_bootstrap.planning.server_config import (
     DATA_DIR,
     KEY_FILE,
 )
-from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
 from valkey_bootstrap.reconcile.connections.credentials import Credentials, must_relax_verification
 from valkey_bootstrap.reconcile.connections.urls import format_public_url
+
+_COLUMN_GAP = 2
 
 # Printed commands read the password from its file or from the environment, and never contain it.
 
@@ -120,14 +121,28 @@ def connection_hint_lines(status: Status, plan: Plan, *, program: str, lookup_fl
         commands.setdefault("network", f"{export} --audience network")
     if status.discovery.primary_name:
         commands["sentinel"] = f"{clients.sentinel} SENTINEL GET-MASTER-ADDR-BY-NAME {status.discovery.primary_name}"
-    if clients.replica:
-        commands["replica"] = f"(echo READONLY; echo GET key) | {clients.replica}"
     if status.runtime != "none":
         if credentials.password_file:
             commands["password"] = f"cat {shlex.quote(credentials.password_file)}"
         commands["status"] = f"{program} status {status.name}{lookup_flags}"
         commands["delete"] = f"{program} delete {status.name}{lookup_flags}"
-    yield from format_table(list(commands.items()), has_header=False)
+    # In a pipe without $COLUMNS, each command stays on one line.
+    width = shutil.get_terminal_size(fallback=(sys.maxsize, 0)).columns
+    rows: list[tuple[str, str]] = []
+    for label, command in commands.items():
+        lines = [command]
+        if label == "network":
+            lines = _continue_lines(command, width - max(map(len, commands)) - _COLUMN_GAP, before=plan.server.cli)
+        rows += zip([label, ""], lines, strict=False)
+    yield from format_table(rows, has_header=False)
+
+
+def _continue_lines(command: str, width: int, *, before: str) -> list[str]:
+    """Split a shell command that is too wide into two lines, joined by a backslash."""
+    head, found, tail = command.rpartition(f" {before} ")
+    if len(command) <= width or not found:
+        return [command]
+    return [f"{head} \\", f"  {before} {tail}"]
 
 
 def _redirect_flag(plan: Plan) -> str:
@@ -136,11 +151,10 @@ def _redirect_flag(plan: Plan) -> str:
 
 
 class _ClientCommands(NamedTuple):
-    """The command lines that connect to the cluster, to a Sentinel, and to a replica ("" if there is none)."""
+    """The command lines that connect to the cluster, and to a Sentinel."""
 
     shell: str
     sentinel: str
-    replica: str
 
 
 def _valkey_cli_commands(status: Status, plan: Plan, seed: Address) -> _ClientCommands:
@@ -148,22 +162,17 @@ def _valkey_cli_commands(status: Status, plan: Plan, seed: Address) -> _ClientCo
         cli = f"{credentials.cli_variable}{plan.server.cli} {credentials.cli_flags()}"
         return f"{cli}{flags}-h {address.host} -p {address.port}"
 
-    replica = _replica_for_key("key", status)
     sentinel_credentials = replace(status.credentials, user=DEFAULT_USER if status.discovery.sentinel_auth else None)
     return _ClientCommands(
         shell=connect(seed, status.credentials, _redirect_flag(plan)),
         sentinel=connect(entry_nodes(status.nodes)[0].addresses.host, sentinel_credentials),
-        replica=connect(replica.addresses.host, status.credentials) if replica else "",
     )
 
 
 def _builtin_cli_commands(status: Status, cli: str) -> _ClientCommands:
     if status.runtime == "none":
         cli = " ".join([cli, *map(shlex.quote, status.credentials.flags)])
-    replica = _replica_for_key("key", status)
-    return _ClientCommands(
-        shell=cli, sentinel=cli, replica=f"{cli} --node {shlex.quote(replica.name)}" if replica else ""
-    )
+    return _ClientCommands(shell=cli, sentinel=cli)
 
 
 def _container_commands(plan: Plan, node: PlannedNode, credentials: Credentials) -> dict[str, str]:
@@ -203,12 +212,3 @@ def _docker_exec(plan: Plan, node: PlannedNode, credentials: Credentials) -> str
     if node.addresses.network:
         flags += _redirect_flag(plan)
     return f"{credentials.cli_variable}docker exec {options} {node.name} {plan.server.cli} {flags}-p {node.port}"
-
-
-def _replica_for_key(key: str, status: Status) -> NodeStatus | None:
-    """Return a replica that serves a key. Replicas of other primaries would reply with MOVED."""
-    slot = key_slot(key)
-    owners = [node.name for node in status.nodes if any(first <= slot <= last for first, last in node.slots)]
-    if not owners:
-        return None
-    return next((node for node in status.nodes if node.primary == owners[0]), None)

@@ -349,6 +349,19 @@ def _name_conflict_error(config: ConfigFile, name: str, other: str) -> UsageErro
     return UsageError(f'`{config.path}` specifies the cluster "{name}", but {other}', code="which-cluster", hint=hint)
 
 
+_NEVER_CLUSTER_NAMES = {"cluster", "sentinel"}
+"""Server commands that are also likely names of clusters. As the first argument, they mean the command."""
+
+
+def begins_with_cluster(args: Sequence[str], flags: Mapping[str, Any]) -> bool:
+    """Return whether the arguments of `call` or `cli` begin with a cluster instead of the server command."""
+    if not args or is_from_command_line("cluster") or flags["config"] or args[0] in _NEVER_CLUSTER_NAMES:
+        return False
+    if "--" in raw_args()[: -len(args)]:
+        return False
+    return is_address(args[0]) or is_existing_cluster(args[0], flags)
+
+
 def is_existing_cluster(name: str, flags: Mapping[str, Any], *, optional_engine: bool = False) -> bool:
     """Return whether a managed cluster has this name. See `list_clusters` for `optional_engine`."""
     import anyio

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from difflib import get_close_matches
-from itertools import pairwise, takewhile
+from itertools import islice, pairwise, takewhile
 
 import click
 
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.options import CLUSTER_FLAGS
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, is_address
+from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, is_address, misplaced_cluster_error
 from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE
 
 _MIN_SIMILARITY = 0.8
@@ -201,21 +201,48 @@ def _synonym_hint(name: str, args: Sequence[str]) -> str:
 
 
 def misplaced_options_error(
-    server_args: Sequence[str], argv: Sequence[str], flags: Collection[str]
+    server_args: Sequence[str],
+    argv: Sequence[str],
+    flags: Collection[str],
+    *,
+    begins_with_cluster: Callable[[], bool] | None = None,
 ) -> UsageError | None:
     """Return the error for options after the command that `call` sends, such as ``call PING --name shop``.
 
     Args:
         server_args: the trailing arguments, which would be sent to the nodes.
+        begins_with_cluster: returns whether the first names a cluster, as in ``call shop --primaries DBSIZE``.
     """
     position = next((index for index, arg in enumerate(server_args) if arg.partition("=")[0] in flags), None)
     if position is None or "--" in argv:
         return None
-    suggestion = format_command_hint(
-        *argv[: len(argv) - len(server_args)], *server_args[position:], *server_args[:position]
-    )
+    options, later_words = _separate_options(server_args[position:])
+    words = [*server_args[:position], *later_words]
+    corrected = [*argv[: len(argv) - len(server_args)], *options, *words]
+    if begins_with_cluster is not None and begins_with_cluster():
+        return misplaced_cluster_error(corrected, server_args[0])
+    suggestion = format_command_hint(*corrected)
     hint = f"use {suggestion}, or put `--` before the command to send it as is"
     return UsageError(f"{server_args[position]} must come before the server command", hint=hint)
+
+
+def _separate_options(args: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the current command's options with their values, and the other arguments."""
+    params = click.get_current_context().command.params
+    known = {flag: param for param in params for flag in (*param.opts, *param.secondary_opts)}
+    options: list[str] = []
+    words = []
+    remaining = iter(args)
+    for arg in remaining:
+        flag, equals, _ = arg.partition("=")
+        param = known.get(flag)
+        if not isinstance(param, click.Option):
+            words.append(arg)
+        elif equals or param.is_flag or param.count:
+            options.append(arg)
+        else:
+            options += [arg, *islice(remaining, 1)]
+    return options, words
 
 
 _VALKEY_CLI_COMMANDS: Mapping[str, tuple[str, ...]] = {

@@ -160,6 +160,14 @@ MISTAKES = {
     "call shop DBSIZE": (
         'the cluster "shop" must be passed with a flag: -c shop (usage)', "use `valkey-bootstrap call -c shop DBSIZE`",
     ),
+    "call shop --primaries DBSIZE": (
+        'the cluster "shop" must be passed with a flag: -c shop (usage)',
+        "use `valkey-bootstrap call -c shop --primaries DBSIZE`",
+    ),
+    "call shop GET --node 1 key --json": (
+        'the cluster "shop" must be passed with a flag: -c shop (usage)',
+        "use `valkey-bootstrap call -c shop --node 1 --json GET key`",
+    ),
     "status shop blog": (
         "expected one cluster, got 2: shop, blog (usage)", "specify only one",
     ),

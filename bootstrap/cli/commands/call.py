@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from valkey_bootstrap._compat import REFUSED_AFTER_COMMAND
 from valkey_bootstrap.cli import options, style
-from valkey_bootstrap.cli.context import ClusterCliContext, Exit, raw_args
+from valkey_bootstrap.cli.context import ClusterCliContext, Exit, begins_with_cluster, raw_args
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.suggestions import ClientCommand, misplaced_options_error
 from valkey_bootstrap.errors import NodeFailed, UsageError
@@ -48,9 +49,10 @@ def call(
 
     The exit code is 5 if a node rejects the command or does not respond.
     """
+    has_cluster = partial(begins_with_cluster, command, dict(flags))
     ctx = ClusterCliContext(flags, *nodes)
     refuse_database(ctx.urls, "call")
-    flag_error = misplaced_options_error(command, raw_args(), REFUSED_AFTER_COMMAND)
+    flag_error = misplaced_options_error(command, raw_args(), REFUSED_AFTER_COMMAND, begins_with_cluster=has_cluster)
     if flag_error:
         raise flag_error
     if command and is_address(command[0]):

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterCliContext, Exit, is_existing_cluster, is_from_command_line, raw_args
+from valkey_bootstrap.cli.context import (
+    ClusterCliContext,
+    Exit,
+    begins_with_cluster,
+    raw_args,
+)
 from valkey_bootstrap.cli.suggestions import ClientCommand, misplaced_options_error
 from valkey_bootstrap.errors import NodeFailed
-from valkey_bootstrap.operations.lookup.cluster_query import is_address
 from valkey_bootstrap.reconcile.connections.urls import parse_url
-
-_NEVER_CLUSTER_NAMES = {"cluster", "sentinel"}
-"""Server commands that are also likely names of clusters. As the first argument, they mean the command."""
 
 
 @click.command(
@@ -48,7 +49,7 @@ def cli(
 
     Flags must come before the server command. The exit code is 5 if a reply is an error, except at the prompt.
     """
-    if _begins_with_cluster(command, flags):
+    if begins_with_cluster(command, flags):
         _reparse_with_cluster_flag(command)
         return
     long_flags = [flag for param in cli.params for flag in (*param.opts, *param.secondary_opts) if flag[:2] == "--"]
@@ -73,14 +74,6 @@ def cli(
     session_options = SessionOptions(timeout, node, db or 0, address, at_terminal=sys.stdout.isatty())
     if not run_session(deployment, session_options, ReplyPrinter(ctx.output, raw=raw), command):
         raise Exit(NodeFailed.exit_code)
-
-
-def _begins_with_cluster(args: Sequence[str], flags: Mapping[str, Any]) -> bool:
-    if not args or is_from_command_line("cluster") or flags["config"] or args[0] in _NEVER_CLUSTER_NAMES:
-        return False
-    if "--" in raw_args()[: -len(args)]:
-        return False
-    return is_address(args[0]) or is_existing_cluster(args[0], flags)
 
 
 def _reparse_with_cluster_flag(positionals: Sequence[str]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import sys
 from pathlib import Path
 
 import click
@@ -27,6 +28,7 @@ def completion(context: click.Context, shell: str | None, only_print: bool) -> N
     """Install tab completion for commands, flags, clusters and nodes. Defaults to your current shell.
 
     This writes one file. For bash and zsh, it also adds a line to ~/.bashrc or ~/.zshrc that sources that file.
+    If stdout is redirected, the script is also printed.
     """
     shell = shell or Path(os.environ.get("SHELL", "")).name
     completion_class = get_completion_class(shell) if shell in SHELLS else None
@@ -37,8 +39,9 @@ def completion(context: click.Context, shell: str | None, only_print: bool) -> N
     script = completion_class(context.find_root().command, {}, PROGRAM, "_VALKEY_BOOTSTRAP_COMPLETE").source()
     if shell == "zsh":
         script = f"(( $+functions[compdef] )) || {{ autoload -Uz compinit && compinit }}\n{script}"
-    if only_print:
+    if only_print or not sys.stdout.isatty():
         print_verbatim([script])
+    if only_print:
         return
     try:
         file = _install_script(shell, script)

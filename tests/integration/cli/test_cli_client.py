@@ -181,7 +181,7 @@ def test_the_printed_commands_work_without_valkey_cli(processes, tmp_path):
     assert commands["url"] == f"redis://127.0.0.1:{rig.ports()[0]}"
     assert run(commands["shell"]) == "PONG\n"
     if rig.mode == "cluster":
-        assert run(commands["replica"]) == "OK\n\n"
+        assert run(f"(echo READONLY; echo GET key) | {commands['shell']} --node 1") == "OK\n\n"
     if rig.mode == "sentinel":
         assert run(commands["sentinel"]) == f"127.0.0.1\n{rig.ports()[0]}\n"
 
@@ -268,3 +268,15 @@ def test_config_set_names_its_one_node_at_a_terminal(shop):
     with prompt(shop) as (_, type_keys):
         type_keys("config set hz 10\n", "This changed only valkey0", "set valkey KEY=VALUE", "> ")
     assert shop("cli", "CONFIG", "SET", "hz", 10).stderr == ""
+
+
+@pytest.mark.docker
+def test_the_result_fits_a_narrow_terminal(containers):
+    env = containers.command.env() | {"COLUMNS": "80", "VALKEY_BOOTSTRAP_PROGRAM": "valkey-bootstrap"}
+    argv = containers.command.argv("--nodes", 1)
+    result = subprocess.run(argv, env=env, capture_output=True, text=True, check=True).stdout
+    # The names of a test's cluster and image are longer than the defaults.
+    usual = result.replace(containers.name, "valkey").replace(env["VALKEY_BOOTSTRAP_IMAGE"], "valkey/valkey:9.1")
+    assert [line for line in usual.splitlines() if len(line) > 80] == []
+    command = result.partition("\nnetwork")[2].partition("\nstatus")[0].replace(" -it ", " ")
+    assert subprocess.check_output(f"{command} PING", shell=True, text=True) == "PONG\n"

@@ -330,7 +330,9 @@ def test_a_shell_completes_names(processes, tmp_path):
     environment = {**processes.command.env(), "HOME": str(tmp_path)}
     environment.pop("XDG_CONFIG_HOME", None)
     script = """
-        valkey-bootstrap completion bash; valkey-bootstrap completion bash; . ~/.bashrc; grep -c completion ~/.bashrc
+        valkey-bootstrap completion bash >/dev/null; valkey-bootstrap completion bash >~/printed
+        valkey-bootstrap completion bash --print | cmp - ~/printed 2>&1
+        . ~/.bashrc; grep -c completion ~/.bashrc
         function=$(complete -p valkey-bootstrap | sed -E 's/.* -F ([^ ]+) .*/\\1/')
         for line in "upg" "stop val" "failover val"; do
             COMP_WORDS=(valkey-bootstrap $line) COMPREPLY=(); COMP_CWORD=$((${#COMP_WORDS[@]} - 1))

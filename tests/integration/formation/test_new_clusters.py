@@ -274,8 +274,8 @@ def test_the_table_of_containers(made):
 def test_the_lines_to_copy_work(made):
     lines, strategy = made.lines, made.announced.strategy
     containers = ["exec", "network"] if strategy else []
-    assert list(lines) == ["url", "python", "shell", *containers, "replica", "status", "delete"]
-    for label in ("shell", *containers, "replica") if strategy else ():
+    assert list(lines) == ["url", "python", "shell", *containers, "status", "delete"]
+    for label in ("shell", *containers) if strategy else ():
         if (label, strategy) == ("network", "client-address"):
             assert "address_remap=" in made.shell(lines[label], "")
         else:
@@ -285,7 +285,6 @@ def test_the_lines_to_copy_work(made):
     output = made.shell(lines["shell"], "SET b 2\nGET key\nGET b\n")
     assert [line for line in output.splitlines() if not line.startswith("-> ")] == ["OK", "there", "2"]
     assert "-> Redirected" in output
-    until(lambda: made.shell(lines["replica"]).split() == ["OK", "there"])
     assert f"is healthy: {len(made.nodes)} of {len(made.nodes)} nodes answered" in made.shell(lines["status"])
 
 
@@ -337,7 +336,7 @@ def test_keys_from_a_container(made, library):
 @pytest.mark.sampled("fixed-address-valkey-9.1")
 @reachable_from_containers
 def test_the_client_of_the_image_reads_from_a_replica_and_follows_redirections(made):
-    until(lambda: made.shell(made.lines["replica"]).split() == ["OK", "there"])
+    until(lambda: made.cli_inside(2, "-c", lines="READONLY\nGET key\n").split() == ["OK", "there"])
     output = made.cli_inside(2, "-c", lines="READONLY\nGET key\nSET b 3\nSET key there\nGET b\n").splitlines()
     assert [line[:13] for line in output] == ["OK", "there", *("-> Redirected", "OK") * 2, "-> Redirected", "3"]
 
