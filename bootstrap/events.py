@@ -35,7 +35,7 @@ from valkey_bootstrap import clock
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.redaction import redact
 
-LEGACY_READY_FIELDS = {"floor": None}
+LEGACY_READY_FIELDS: Mapping[str, Any] = {"floor": None}
 """A field of ``cluster.ready`` in 6cdf782: the earliest time at which a cluster could be ready. Always None."""
 
 _log = logging.getLogger("valkey_bootstrap")
@@ -48,13 +48,15 @@ HEARTBEAT_SECONDS = 5.0
 class Event:
     """A progress event: its name, the cluster, the seconds since the operation started, and its fields.
 
-    `valkey_bootstrap.events` lists all events and their fields.
+    `valkey_bootstrap.events` lists all events and their fields. If a warning names Python arguments, `cli_message`
+    has its text with flags.
     """
 
     name: str
     cluster: str
     at: float
     fields: Mapping[str, Any] = field(default_factory=dict)
+    cli_message: str = field(default="", repr=False, compare=False)
 
 
 Observer = Callable[[Event], object]
@@ -152,10 +154,10 @@ class Reporter:
         """Seconds since the operation began."""
         return clock.monotonic() - self._started_at
 
-    def emit(self, name: str, **fields: Any) -> None:
+    def emit(self, name: str, *, cli_message: str = "", **fields: Any) -> None:
         """Report one event."""
         redacted = {key: redact(value) if isinstance(value, str) else value for key, value in fields.items()}
-        event = Event(name, redact(self.cluster), round(self.elapsed, 4), redacted)
+        event = Event(name, redact(self.cluster), round(self.elapsed, 4), redacted, redact(cli_message))
         self.timeline(event)
         if _log.isEnabledFor(logging.DEBUG):
             _log_event(event, event.name)
@@ -175,21 +177,21 @@ class Reporter:
         with suppress(Exception):
             self.emit(name, **fields)
 
-    def warn(self, message: str) -> None:
-        """Report a warning."""
-        self.emit("warning.raised", message=message)
+    def warn(self, message: str, *, cli_message: str = "") -> None:
+        """Report a warning. Commands print `cli_message` instead, if it is set."""
+        self.emit("warning.raised", message=message, cli_message=cli_message)
 
-    def warn_once(self, message: str) -> None:
+    def warn_once(self, message: str, *, cli_message: str = "") -> None:
         """Report a warning, unless this reporter has already reported it."""
         if redact(message) not in self.timeline.warnings:
-            self.warn(message)
+            self.warn(message, cli_message=cli_message)
 
     def warnings_only(self) -> Reporter:
         """Return a reporter for a nested step, which forwards only its new warnings to this one."""
 
         def forward_warning(event: Event) -> None:
             if event.name == "warning.raised":
-                self.warn_once(event.fields["message"])
+                self.warn_once(event.fields["message"], cli_message=event.cli_message)
 
         return Reporter(self.cluster, forward_warning, nested=True)
 

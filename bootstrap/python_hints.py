@@ -1,4 +1,4 @@
-"""Rewrites a hint for users of the Python API: ``add --no-wait`` becomes ``add wait=False``."""
+"""Rewrites a hint or a warning for users of the Python API: ``add --no-wait`` becomes ``add wait=False``."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ _WITH_VALUE = {flag: flag.replace("-", "_") for flag in _SAME_NAME} | {
     "set": "settings",
 }
 
-_CHOICE = "auto|docker|process|cluster|standalone|sentinel|gateway|never|both|host|network"
-_VALUE = rf"[\w.-]+=[^\s,;`]*|(?:[\w-]*[\d./][\w./:-]*|HOST:PORT,HOST:PORT|[A-Z]+|{_CHOICE})\b"
-"""What counts as the value of a flag, and not as the next word of the sentence."""
-_FLAG = rf"(?<![\w/-])--(?P<flag>[a-z][a-z-]*)(?: (?P<value>{_VALUE}))?"
+_CONNECTIVE = r"(?:and|at|for|if|in|instead|is|of|on|or|to|with)(?![\w.-])"
+_VALUE = rf"'[^']*'|[\w.-]+=[^\s,;`]*|HOST:PORT,HOST:PORT|(?!{_CONNECTIVE})[\w./][\w./:-]*\b"
+"""The word after a flag is its value, unless it continues the sentence."""
+_FLAG = rf"(?<![\w/-])--(?P<flag>[a-z][a-z-]*)(?: (?P<value>{_VALUE}))?(?P<more>(?= --[a-z]))?"
 
 
 def flags_to_arguments(hint: str) -> str:
@@ -62,7 +62,8 @@ def flags_to_arguments(hint: str) -> str:
     for phrase, replacement in _PHRASES.items():
         hint = hint.replace(phrase, replacement)
     parts = re.split(r"(`[^`]*`)", hint)
-    return "".join(part if _is_command(part) else re.sub(_FLAG, _argument, part) for part in parts)
+    translated = "".join(part if _is_command(part) else re.sub(_FLAG, _argument, part) for part in parts)
+    return translated.replace("}, settings={", ", ")  # --set may be repeated
 
 
 def _is_command(part: str) -> bool:
@@ -71,17 +72,23 @@ def _is_command(part: str) -> bool:
 
 def _argument(match: re.Match[str]) -> str:
     flag = match["flag"]
+    value = match["value"] or ""
+    comma = "" if match["more"] is None else ","
+    if flag == "module" and value:
+        return f"modules=[{_literal(value)}]{comma}"
     if flag in _WITH_VALUE:
-        return f"{_WITH_VALUE[flag]}={_literal(match['value'] or '')}"
-    rest = match[0].removeprefix(f"--{flag}")
+        return f"{_WITH_VALUE[flag]}={_literal(value)}{comma}"
+    next_word = match[0].removeprefix(f"--{flag}")
     if flag in _SWITCHES:
-        return f"{flag.replace('-', '_')}=True{rest}"
+        return f"{flag.replace('-', '_')}=True{next_word or comma}"
     if flag in _IRREGULAR:
-        return _IRREGULAR[flag]
+        return _IRREGULAR[flag] if value.isupper() else _IRREGULAR[flag] + next_word
     return match[0]
 
 
 def _literal(value: str) -> str:
+    if value.startswith("'"):
+        return f'"{value[1:-1]}"'
     key, equals, setting = value.partition("=")
     if equals:
         return f'{{"{key}": "{setting}"}}'

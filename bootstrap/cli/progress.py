@@ -70,7 +70,10 @@ class JsonProgress(Progress):
     """One JSON object per line: ``event``, ``cluster``, ``at`` in seconds, and the event's fields."""
 
     def __call__(self, event: Event) -> None:
-        self._style.write(json.dumps({"event": event.name, "cluster": event.cluster, "at": event.at, **event.fields}))
+        document = {"event": event.name, "cluster": event.cluster, "at": event.at, **event.fields}
+        if event.cli_message:
+            document["message"] = event.cli_message
+        self._style.write(json.dumps(document))
 
 
 class NoticeFormatter:
@@ -103,7 +106,7 @@ class NoticeFormatter:
             case "warning.raised" if self._known_warnings and not self._details:
                 self._known_warnings -= 1
             case "warning.raised":
-                return f"{warning} {adapt_commands(fields['message'], self._state_root)}"
+                return f"{warning} {adapt_commands(event.cli_message or fields['message'], self._state_root)}"
             case "note.made" if self._details or self._rolled_back or fields.get("important"):
                 return f"note: {adapt_commands(fields['message'], self._state_root)}"
             case "rollback.started":

@@ -52,7 +52,7 @@ def format_plan(plan: Plan, style: Style, sections: Mapping[str, Sequence[str]])
     yield from (f" {mark} {line}" for line in lines)
     yield ""
     yield from map(Prose, _plan_details(plan))
-    yield from _warning_lines(plan.warnings, style)
+    yield from _warning_lines(plan.cli_warnings, style)
     for title, section in sections.items():
         yield ""
         yield f"{title}:"

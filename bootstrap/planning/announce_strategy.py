@@ -332,7 +332,7 @@ def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine:
         table = f"{spec.nodes} nodes need {needed} entries in the kernel's neighbor table"
         remedy = "raise net.ipv4.neigh.default.gc_thresh3"
         if spec.expose is None:
-            remedy = f"set `announce` to gateway, or {remedy}"
+            remedy = f"use --announce gateway, or {remedy}"
         warnings.append(f"connections will fail: {table}, which has room for {engine.neighbours} ({remedy})")
     if _is_exposed(announcement, engine):
         warnings.append(_open_ports_warning(announcement, spec, engine))
@@ -341,7 +341,7 @@ def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine:
         if engine.product == "podman":
             remedy = "block them with a firewall, or use rootless Podman"
         elif announcement.strategy == "fixed-address":
-            remedy += ", or do not publish them"
+            remedy += ", or use --no-publish"
         warnings.append(f"other machines on your network may reach the cluster's ports: {remedy}")
     return tuple(warnings)
 
@@ -351,7 +351,7 @@ def _open_ports_warning(announcement: Announcement, spec: ClusterSpec, engine: E
     if spec.user is None:
         warning += " without a password"
     elif not spec.tls:
-        warning += " without encryption (enable TLS)"
+        warning += " without encryption (use --tls)"
     if not announcement.name or engine.place in ("nested", "remote"):
         return warning
     return f"{warning}; to keep them on this machine, map {announcement.name} to {LOOPBACK} in /etc/hosts"

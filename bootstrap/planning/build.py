@@ -41,6 +41,7 @@ from valkey_bootstrap.planning.server_config import server_modules, server_setti
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.planning.subnets import choose_network
+from valkey_bootstrap.python_hints import flags_to_arguments
 from valkey_bootstrap.text import plural
 
 _COORDINATOR = "--use-coordinator"
@@ -53,7 +54,13 @@ def build_plan(spec: ClusterSpec, site: Site, *, retained: RetainedChoices | Non
     For an existing cluster, the counts in `spec` must match its nodes.
     """
     build = _build_cluster_plan if spec.discovery.cluster_mode else build_replication_plan
-    return build(spec, site, retained)
+    return _with_python_warnings(build(spec, site, retained))
+
+
+def _with_python_warnings(plan: Plan) -> Plan:
+    """Translate the flags in the warnings, as in the hint of an error."""
+    translated = tuple(map(flags_to_arguments, plan.warnings))
+    return replace(plan, warnings=translated, cli_texts=dict(zip(translated, plan.warnings, strict=True)))
 
 
 def _build_cluster_plan(spec: ClusterSpec, site: Site, retained: RetainedChoices | None) -> Plan:
@@ -122,7 +129,7 @@ def build_external_plan(
     ]
     nodes = with_epochs(assign_slots_and_replicas(unassigned, placement))
     shards = _shard_domains(nodes)
-    return Plan(
+    plan = Plan(
         spec=spec,
         server=server,
         runtime="none",
@@ -130,8 +137,9 @@ def build_external_plan(
         creations=(),
         arithmetic=_describe_node_counts(shards),
         placement=describe_placement(shards),
-        warnings=(*_failover_warning(shards, spec.replicas_each), *_outage_warnings(shards)),
+        warnings=(*_failover_warning(shards, spec.replicas_each, external=True), *_outage_warnings(shards)),
     )
+    return _with_python_warnings(plan)
 
 
 class _ClusterChoices(NamedTuple):
@@ -168,7 +176,7 @@ def _make_initial_choices(spec: ClusterSpec, site: Site) -> _ClusterChoices:
         notes = announcement_notes(announcement, spec, site.engine)
         warnings = announcement_warnings(announcement, spec, site.engine)
     elif require_password_for_bind(spec) and spec.user and not spec.tls:
-        remedy = "enable TLS, or block them; in a container, do not publish them"
+        remedy = "use --tls, or block them; in a container, do not publish them"
         warning = "other machines can also reach the bus ports, which connect the nodes and have no password"
         warnings = (f"{warning} ({remedy})",)
 
@@ -246,7 +254,7 @@ def _describe_node_counts(shards: ShardDomains) -> str:
 def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:
     """Return a warning if valkey-search would search only the queried node instead of the whole cluster."""
     return tuple(
-        f"search commands (FT.*) see only the keys of one node; to search all, add the module `{path} {_COORDINATOR}`"
+        f"search commands (FT.*) see only the keys of one node; to search all, add `--module '{path} {_COORDINATOR}'`"
         for path, *arguments in server_modules(spec, server)
         if path.endswith("/libsearch.so") and _COORDINATOR not in arguments
     )
@@ -256,7 +264,9 @@ def _outage_warnings(shards: ShardDomains) -> list[str]:
     return [f"{outage} ({outage.requirement})" for outage in outages_to_warn_about(shards)]
 
 
-def _failover_warning(shards: ShardDomains, requested_replicas: int, *, existing: str = "") -> tuple[str, ...]:
+def _failover_warning(
+    shards: ShardDomains, requested_replicas: int, *, existing: str = "", external: bool = False
+) -> tuple[str, ...]:
     """Return a warning if there are too few primaries for automatic failover. `existing` names a cluster to scale."""
     if len(shards) >= FAILOVER_PRIMARIES:
         return ()
@@ -265,7 +275,9 @@ def _failover_warning(shards: ShardDomains, requested_replicas: int, *, existing
     needed = "3 primaries"
     if not all(replicas):
         needed += " with replicas"
-    remedy = f"use {nodes} nodes, {plural(replicas_each, 'replica')} per primary"
-    if existing:
+    remedy = f"use --nodes {nodes} --replicas {replicas_each}"
+    if external:
+        remedy = f"use {nodes} servers and --replicas {replicas_each}"
+    elif existing:
         remedy = f"use `valkey-bootstrap scale {existing} --nodes {nodes} --replicas {replicas_each}`"
     return (f"no automatic failover: that needs {needed} ({remedy})",)

@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.addressing import (
     local_addresses,
 )
 from valkey_bootstrap.planning.announce_strategy import require_password
-from valkey_bootstrap.planning.config_risks import find_startup_risks, format_assignments, format_set_flags
+from valkey_bootstrap.planning.config_risks import find_startup_risks, format_set_flags
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.plan import Container, PlannedNode, PlannedResource
@@ -75,7 +75,7 @@ def check_initial_settings(spec: ClusterSpec) -> tuple[str, ...]:
     problems += _client_auth_problems(spec)
     if problems:
         raise SpecError(problems)
-    return tuple(risk.as_warning(format_assignments) for risk in risks)
+    return tuple(risk.as_warning(format_set_flags) for risk in risks)
 
 
 def _client_auth_problems(spec: ClusterSpec) -> Iterator[Problem]:
@@ -126,9 +126,9 @@ def bind_warnings(spec: ClusterSpec) -> tuple[str, ...]:
     if is_local or spec.announce_host is not None or spec.mode == "standalone":
         return ()
     # The image binds all interfaces, and is configured with environment variables.
-    host = "an announce host; in the image, VALKEY_BOOTSTRAP_ANNOUNCE_HOST"
+    host = "--announce-host NAME; in the image, VALKEY_BOOTSTRAP_ANNOUNCE_HOST"
     if spec.bind != ALL_INTERFACES:
-        host = f"the announce host {spec.bind}"
+        host = f"--announce-host {spec.bind}"
     if spec.discovery.cluster_mode and spec.nodes == 1:
         # Clients such as redis-py replace an empty host by the one that they connected to, which works from anywhere.
         problem = "the only node announces an empty host, which some clients, such as ioredis, cannot use"

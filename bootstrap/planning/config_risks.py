@@ -59,11 +59,6 @@ def format_set_flags(settings: Mapping[str, str]) -> str:
     return " ".join(f"--set {key}={value}" for key, value in settings.items())
 
 
-def format_assignments(settings: Mapping[str, str]) -> str:
-    """The `SettingsFormatter` for warnings of plans, which Python applications also get."""
-    return " ".join(f"{key}={value}" for key, value in settings.items())
-
-
 class RiskKind(Enum):
     """What a setting puts at risk."""
 

@@ -227,6 +227,7 @@ class Plan:
         sources: the full names of a new cluster's seed data sources. None keeps the recorded ones.
         working_directory: the directory to record for a new cluster; see `Record`.
         port_blocks: the blocks of ports that were chosen for a new cluster.
+        cli_texts: each warning -> its text with flags instead of Python arguments.
     """
 
     spec: ClusterSpec
@@ -246,6 +247,12 @@ class Plan:
     sources: tuple[str, ...] | None = field(default=None, repr=False, compare=False)
     working_directory: str = field(default="", repr=False, compare=False)
     port_blocks: tuple[PortBlock, ...] = field(default=(), repr=False, compare=False)
+    cli_texts: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
+
+    @property
+    def cli_warnings(self) -> tuple[str, ...]:
+        """The warnings as commands print them: with flags, such as ``--nodes 6``."""
+        return tuple(self.cli_texts.get(warning, warning) for warning in self.warnings)
 
     @property
     def name(self) -> str:
@@ -314,7 +321,7 @@ class Plan:
             "placement": list(self.placement),
             "nodes": [node.as_dict() for node in self.nodes],
             "creates": [{"kind": item.kind, "name": item.name, "detail": item.detail} for item in self.creations],
-            "warnings": list(self.warnings),
+            "warnings": list(self.cli_warnings),
             "notes": list(self.notes),
             "assumptions": list(self.assumptions),
         }

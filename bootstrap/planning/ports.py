@@ -55,7 +55,7 @@ def choose_block(spec: ClusterSpec, site: Site, use: PortUse = "all") -> PortBlo
     taken = without_time_wait(_in_use(ports, site.taken_ports))
     if taken:
         raise port_taken_error(taken, hint="choose another --base-port, or omit it to use the next free block")
-    return PortBlock(spec.base_port, warning=_ephemeral_warning(ports, site))
+    return PortBlock(spec.base_port, warning=_ephemeral_warning(ports, site, "--base-port"))
 
 
 def choose_data_block(
@@ -71,7 +71,7 @@ def choose_data_block(
     taken = _in_use(ports, _reserved_bus_ports(site)) | without_time_wait(_in_use(ports, site.taken_ports))
     if taken:
         raise port_taken_error(taken, hint=f"choose another {flag}, or omit it to use the next free block")
-    return PortBlock(requested, warning=_ephemeral_warning(ports, site))
+    return PortBlock(requested, warning=_ephemeral_warning(ports, site, flag))
 
 
 def _reserved_bus_ports(site: Site) -> dict[int, str]:
@@ -162,11 +162,11 @@ def _in_use(ports: Iterable[int], taken: Mapping[int, str]) -> dict[int, str]:
     return {port: taken[port] for port in ports if port in taken}
 
 
-def _ephemeral_warning(ports: Iterable[int], site: Site) -> str:
+def _ephemeral_warning(ports: Iterable[int], site: Site, flag: str) -> str:
     low, high = site.ephemeral_ports
     if any(low <= port <= high for port in ports):
         return (
             f"other processes may take these ports while the cluster is stopped: outgoing connections use {low}-{high} "
-            "(use lower ports)"
+            f"(choose lower ports with {flag})"
         )
     return ""

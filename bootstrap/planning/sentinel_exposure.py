@@ -31,4 +31,4 @@ def open_sentinel_warnings(spec: ClusterSpec, announcement: Announcement | None)
     danger = describe_open_sentinels(spec, announcement)
     if not danger:
         return ()
-    return (f"{danger}; enable Sentinel authentication at creation, or later run {sentinel_auth_command(spec.name)}",)
+    return (f"{danger}; pass --sentinel-auth at creation, or later run {sentinel_auth_command(spec.name)}",)

@@ -206,7 +206,7 @@ def module_assumptions(image: str) -> tuple[str, ...]:
     server = server_from_tag(image)
     if "valkey-bundle" not in image and not (server and server.brings_modules):
         return ()
-    return (f"all nodes load the modules in {image}; once it is pulled, `--dry-run --survey` lists them",)
+    return (f"all nodes load the modules in {image}; once it is pulled, `create --dry-run --survey` lists them",)
 
 
 def parse_version(text: str) -> Version:

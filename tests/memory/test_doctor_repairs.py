@@ -189,7 +189,7 @@ def test_a_restart_that_deletes_keys_is_not_advised_silently(command: InMemoryCl
 
 def test_the_plan_and_the_doctor_agree_about_failover(command: InMemoryCli) -> None:
     stderr = command("create", "shop", "--nodes", 2).stderr
-    assert "6 nodes, 1 replica per primary" in stderr
+    assert "--nodes 6 --replicas 1" in stderr
     (finding,) = command.json("doctor", "shop")["findings"]
     assert finding["repair"].endswith("`valkey-bootstrap scale shop --nodes 6 --replicas 1`")
 

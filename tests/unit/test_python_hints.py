@@ -1,12 +1,14 @@
 """In Python, hints name arguments, and tracebacks show them."""
 
+import os
 import pickle
 import re
 import traceback
 
 import pytest
 
-from tests.support.paths import PROJECT
+from tests.support.paths import GOLDEN, PROJECT
+from tests.support.source_hints import texts_with_flags
 from valkey_bootstrap import Conflict, UsageError, plan
 from valkey_bootstrap.operations.reshape.requests import Reshard, validate_request
 from valkey_bootstrap.planning.spec import SPEC_FLAGS
@@ -23,6 +25,11 @@ from valkey_bootstrap.python_hints import _PHRASES, flags_to_arguments
         ("use --image valkey/valkey:9.1", 'use image="valkey/valkey:9.1"'),
         ("pass it with --tls-ca FILE, and retry", "pass it with login=Credentials(tls=True, ca_file=FILE), and retry"),
         ("use --shard HOST:PORT,HOST:PORT", 'use shards=[["HOST:PORT", "HOST:PORT"]]'),
+        ("use --announce client-address, so", 'use announce="client-address", so'),
+        ("with --announce-host buildbox or --tls alone", 'with announce_host="buildbox" or tls=True alone'),
+        ("(use --nodes 6 --replicas 1)", "(use nodes=6, replicas=1)"),
+        ("`--set a=1 --set b=2`", '`settings={"a": "1", "b": "2"}`'),
+        ("add `--module '/m.so --tls'`", 'add `modules=["/m.so --tls"]`'),
         ("give --key KEY", "give key=KEY"),
         ("did you mean `--set maxmemory=1mb`?", 'did you mean `settings={"maxmemory": "1mb"}`?'),
         ("`valkey-bootstrap scale --nodes 9`, or --name", "`valkey-bootstrap scale --nodes 9`, or name="),
@@ -31,6 +38,15 @@ from valkey_bootstrap.python_hints import _PHRASES, flags_to_arguments
 )
 def test_flags_become_arguments(hint, expected):
     assert flags_to_arguments(hint) == expected
+
+
+def test_every_translated_hint_is_in_the_golden_file():
+    """With VALKEY_BOOTSTRAP_WRITE_DOCS=1, this writes the file. Read its diff as a Python user would."""
+    pairs = [(text, flags_to_arguments(text)) for text in texts_with_flags()]
+    content = "\n".join(f"shell:  {text.strip()}\npython: {translated.strip()}\n" for text, translated in pairs)
+    if os.environ.get("VALKEY_BOOTSTRAP_WRITE_DOCS"):
+        (GOLDEN / "hints.txt").write_text(content)
+    assert content == (GOLDEN / "hints.txt").read_text()
 
 
 def test_every_flag_of_the_spec_becomes_its_field():
@@ -98,7 +114,8 @@ def test_refusals_of_reshard_name_no_flags(reshard):
     ],
     ids=str,
 )
-def test_warnings_name_no_flags(fields):
+def test_warnings_name_flags_only_for_commands(fields):
     warnings = plan(**fields).warnings
     assert warnings
     assert not has_flag(" ".join(warnings))
+    assert all(map(has_flag, plan(**fields).as_dict()["warnings"]))

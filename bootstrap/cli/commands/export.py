@@ -241,7 +241,7 @@ def _export_kubernetes(flags: dict[str, Any], ctx: CliContext) -> tuple[str, str
     spec = _build_spec(flags, ctx, *_TOPOLOGY_PARAMS, *_SERVER_PARAMS, "tls")
     overrides = {name: flags[name] for name in _KUBERNETES_PARAMS if flags[name] is not None}
     text = render_manifests(spec, KubernetesOptions(tuple(_regeneration_flags(spec)), **overrides))
-    for warning in build_plan(spec, replace(Site.assumed(spec), engine=None)).warnings:
+    for warning in build_plan(spec, replace(Site.assumed(spec), engine=None)).cli_warnings:
         show_warning(ctx.output, warning)
     for key in filter(is_secret_name, spec.settings):
         show_warning(ctx.output, f"the file contains the value of {key}: keep it secret")

@@ -73,5 +73,5 @@ def report_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:
     )
     for note in plan.notes:
         reporter.emit("note.made", message=note)
-    for warning in plan.warnings:
-        reporter.warn(warning)
+    for warning, cli_warning in zip(plan.warnings, plan.cli_warnings, strict=True):
+        reporter.warn(warning, cli_message=cli_warning)

@@ -35,6 +35,7 @@ from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.server_config import ACL_FILE
 from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.python_hints import flags_to_arguments
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
@@ -170,7 +171,7 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
     await _update_sentinels(ctx.with_plan(plan), cluster)
     ctx.reporter.warn("new connections need the password from now on")
     for warning in open_sentinel_warnings(plan.spec, plan.announcement):
-        ctx.reporter.warn(warning)
+        ctx.reporter.warn(flags_to_arguments(warning), cli_message=warning)
     return cluster
 
 

@@ -45,5 +45,6 @@ async def check_announced_host(deployment: Deployment) -> StaleHostName | None:
     return StaleHostName(
         f"the announced hostname {announcement.name} {problem}, so clients that use it cannot connect",
         f"add `{announcement.address} {announcement.name}` to the hosts file (/etc/hosts), which keeps the data;"
-        " without root, `save` the data and recreate the cluster from it, with the `client-address` strategy",
+        " without root, `save` the data and recreate the cluster:"
+        " `valkey-bootstrap create NAME --announce client-address --from DIRECTORY`",
     )

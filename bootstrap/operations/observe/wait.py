@@ -59,7 +59,7 @@ async def wait_healthy(
                     if last.status is not None and not last.missing:
                         return last.status
                     if last.refusal is not None:
-                        monitor.warn(last.refusal.message, last.refusal.cli_hint)
+                        monitor.warn(last.refusal.message, last.refusal.hint, cli_repair=last.refusal.cli_hint)
                     phase.progress(last.healthy_nodes, last.missing)
                     await anyio.sleep(min(MAX_POLL_SECONDS, 2 * poll_seconds(nodes or _TYPICAL_NODES)))
     raise last.refusal or _timeout_error(last, monitor.findings, timeout=timeout, serving=serving)
@@ -74,10 +74,12 @@ class _FailureMonitor:
     stalls: StallDetector = field(default_factory=StallDetector)
     _warned: set[str] = field(default_factory=set)
 
-    def warn(self, cause: str, repair: str) -> None:
+    def warn(self, cause: str, repair: str, *, cli_repair: str = "") -> None:
         if cause not in self._warned:
             self._warned.add(cause)
-            self.reporter.warn("; ".join(filter(None, (f"waiting alone will probably not help: {cause}", repair))))
+            problem = f"waiting alone will probably not help: {cause}"
+            cli_message = f"{problem}; {cli_repair}" if cli_repair else ""
+            self.reporter.warn("; ".join(filter(None, (problem, repair))), cli_message=cli_message)
 
     async def detect_failures(self, find: Callable[[], Awaitable[Deployment]], *, interval: float) -> NoReturn:
         while True:

@@ -5,15 +5,20 @@ Sentinels are not probed for a password: the record shows whether they have one 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from dataclasses import replace
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
-from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
+from valkey_bootstrap.planning.sentinel_exposure import (
+    describe_open_sentinels,
+    open_sentinel_warnings,
+    sentinel_auth_command,
+)
 from valkey_bootstrap.planning.server_config import client_auth
+from valkey_bootstrap.python_hints import flags_to_arguments
 from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
@@ -62,23 +67,28 @@ def require_auth_hint(cluster: Deployment) -> str:
     return f"disable that user: {disable}, then `valkey-bootstrap set {cluster.name} --keep-users`"
 
 
-def _open_warnings(cluster: Deployment, nodes: Collection[str]) -> Iterator[str]:
-    if nodes:
-        yield f"{open_access_message(cluster, nodes)}; {require_auth_hint(cluster)}"
-    if isinstance(cluster, ManagedDeployment) and cluster.sentinels:
-        yield from open_sentinel_warnings(cluster.spec, cluster.record.announcement)
+def _open_servers_warning(cluster: Deployment, nodes: Collection[str]) -> str:
+    return f"{open_access_message(cluster, nodes)}; {require_auth_hint(cluster)}"
 
 
 def open_warning(cluster: Deployment, nodes: Collection[str]) -> str:
     """Return the warning about these open servers and any open Sentinels, or "" if there are none."""
-    return "; ".join(_open_warnings(cluster, nodes))
+    warnings = [_open_servers_warning(cluster, nodes)] if nodes else []
+    if isinstance(cluster, ManagedDeployment) and cluster.sentinels:
+        danger = describe_open_sentinels(cluster.spec, cluster.record.announcement)
+        if danger:
+            warnings.append(f"{danger}; run {sentinel_auth_command(cluster.name)}")
+    return "; ".join(warnings)
 
 
 async def warn_if_open(cluster: Deployment, views: Views, reporter: Reporter) -> str:
     """Probe the responding servers, and warn about open servers and Sentinels. Return the `open_warning`."""
     nodes = await find_open_nodes(cluster, views)
-    for warning in _open_warnings(cluster, nodes):
-        reporter.warn_once(warning)  # the plan may already have warned about the Sentinels
+    if nodes:
+        reporter.warn_once(_open_servers_warning(cluster, nodes))
+    if isinstance(cluster, ManagedDeployment) and cluster.sentinels:
+        for warning in open_sentinel_warnings(cluster.spec, cluster.record.announcement):
+            reporter.warn_once(flags_to_arguments(warning), cli_message=warning)  # the plan may have the same one
     return open_warning(cluster, nodes)
 
 

@@ -337,3 +337,15 @@ async def test_no_file_and_no_child_process_is_left(root: str) -> None:
             assert len(nodes_known_to(cluster.endpoints()[0].port)) == 2
     assert me.num_fds() == files
     assert me.children() == children
+
+
+def test_warnings_name_arguments_in_python_and_flags_in_commands(processes):
+    events = []
+    blocking.create(**processes.spec(nodes=1), observer=events.append)
+    (warning,) = [event.fields for event in events if event.name == "warning.raised"]
+    assert list(warning) == ["message"]
+    assert warning["message"].endswith("(use nodes=6, replicas=1)")
+    processes.ok("delete")
+    (printed,) = [event for event in processes.events("--nodes", 1) if event["event"] == "warning.raised"]
+    assert list(printed) == ["event", "cluster", "at", "message"]
+    assert printed["message"].endswith("(use --nodes 6 --replicas 1)")

@@ -309,9 +309,9 @@ def test_the_plan_says_whether_neighbours_can_connect(exposed: ExposedCluster) -
     # The plan has this note exactly if a neighbour can connect.
     assert (NEIGHBOUR_NOTE in exposed.stderr) == bool(expected_of_a_neighbour(exposed))
     if exposed.strategy == "fixed-address" and exposed.publish:
-        assert "or do not publish them" in exposed.stderr
+        assert "or use --no-publish" in exposed.stderr
     else:
-        assert "or do not publish them" not in exposed.stderr
+        assert "or use --no-publish" not in exposed.stderr
 
 
 def own_address() -> str:

@@ -8,14 +8,14 @@ from valkey_bootstrap import plan
 @pytest.mark.parametrize(
     ("fields", "warning"),
     [
-        ({"bind": "0.0.0.0"}, "redirected to 127.0.0.1 (for them, create it with an announce host;"),
-        ({"bind": "192.0.2.1"}, "redirected to 127.0.0.1 (for them, create it with the announce host 192.0.2.1)"),
+        ({"bind": "0.0.0.0"}, "redirected to 127.0.0.1 (for them, create it with --announce-host NAME;"),
+        ({"bind": "192.0.2.1"}, "redirected to 127.0.0.1 (for them, create it with --announce-host 192.0.2.1)"),
         ({"bind": "0.0.0.0", "mode": "sentinel"}, "redirected to 127.0.0.1"),
         ({"bind": "0.0.0.0", "nodes": 1}, "announces an empty host"),
     ],
 )
 def test_a_warning(fields, warning):
-    (text,) = [text for text in plan(insecure=True, **fields).warnings if "announce host" in text]
+    (text,) = [text for text in plan(insecure=True, **fields).cli_warnings if "--announce-host" in text]
     assert warning in text
 
 
@@ -29,4 +29,4 @@ def test_a_warning(fields, warning):
     ],
 )
 def test_no_warning(fields):
-    assert "announce host" not in " ".join(plan(insecure=True, **fields).warnings)
+    assert "--announce-host" not in " ".join(plan(insecure=True, **fields).cli_warnings)

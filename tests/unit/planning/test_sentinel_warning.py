@@ -16,7 +16,7 @@ def test_the_plan_warns(fields):
     (warning,) = plan(replace(OPEN, announce_host="box", **fields)).warnings
     assert warning == (
         "the Sentinels have no password: anyone who can reach 192.0.2.1 can reconfigure or stop them; "
-        "enable Sentinel authentication at creation, or later run `valkey-bootstrap set queue --sentinel-auth`"
+        "pass sentinel_auth=True at creation, or later run `valkey-bootstrap set queue --sentinel-auth`"
     )
 
 

@@ -357,7 +357,7 @@ def test_modules_are_loaded_with_their_arguments() -> None:
     assert render_config(plan.nodes[0]).decode().splitlines()[-4:] == [
         'search.threads "2"', 'loadmodule "/x.so"', 'loadmodule "/y.so" "a b" "c"', 'loadmodule "/search/libsearch.so"',
     ]  # fmt: skip
-    assert any("add the module `/search/libsearch.so --use-coordinator`" in warning for warning in plan.warnings)
+    assert any("--module '/search/libsearch.so --use-coordinator'" in warning for warning in plan.cli_warnings)
 
 
 def test_a_mistyped_field_suggests_the_right_one() -> None:
