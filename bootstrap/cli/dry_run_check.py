@@ -42,16 +42,16 @@ def report_assumptions(plan: Plan, spec: ClusterSpec, options: CreateOptions, ou
 def _left_to_survey(spec: ClusterSpec, options: CreateOptions) -> list[str]:
     """Return the parts of the request that only a server can judge."""
     parts = {
-        "the settings": spec.settings or spec.sentinel_settings,
-        "the modules": spec.modules,
-        "the ACL rules": options.login.acl,
+        "settings": spec.settings or spec.sentinel_settings,
+        "modules": spec.modules,
+        "ACL rules": options.login.acl,
         "TLS support": spec.tls,
     }
     return [name for name, requested in parts.items() if requested]
 
 
 def _result_lines(plan: Plan, result: CheckResult, unchecked: Sequence[str]) -> Iterator[str]:
-    caveat = f"; only --survey checks {' and '.join(unchecked)}" if unchecked else ""
+    caveat = f"; only --survey checks the configuration ({', '.join(unchecked)})" if unchecked else ""
     yield from (f"checked: {difference}" for difference in result.differences)
     if result.pull:
         yield f"checked: `create` would first pull {result.pull}"

@@ -24,7 +24,7 @@ _ANSI_STYLE = r"\x1b\[(?:[012]|3[1-6])m"
 _INDENTED_LABEL = r" +\S{1,24}  +"
 """Matches the first column of a row such as ``    repair   TEXT``. The text wraps within its own column."""
 
-_UNBREAKABLE = r"(?:`[^`]*`|--[a-z-]+ [\dA-Z]+\b(?: (?=--))?|[^ ])+"
+_UNBREAKABLE = r"(?:`[^`]*`|\(use (?=--)|--[a-z-]+ [\dA-Z]+\b(?: (?=--))?|[^ ])+"
 """Matches a word, a command in backticks, or flags with their values, such as ``--nodes 6 --replicas 1``."""
 
 _DEFAULT_WIDTH = 80

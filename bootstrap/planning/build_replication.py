@@ -226,5 +226,5 @@ def _describe_node_counts(spec: ClusterSpec) -> str:
 
 def _failover_warnings(spec: ClusterSpec) -> tuple[str, ...]:
     if spec.sentinel_count and not spec.replicas_each:
-        return ("no automatic failover: that needs a replica (use --replicas 2)",)
+        return ("no automatic failover: that needs a replica (use --nodes 3 --replicas 2)",)
     return ()

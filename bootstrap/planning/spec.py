@@ -546,7 +546,7 @@ def _topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
             "nodes",
             f"{plural(spec.nodes, 'node')} with {plural(replicas, 'replica')} per primary make "
             f"{plural(primaries, 'primary', 'primaries')}, but the minimum is {spec.min_primaries}",
-            f"use {needed} nodes or more",
+            f"use --nodes {needed} or more",
         )
     yield from _extra_replica_problems(spec)
 

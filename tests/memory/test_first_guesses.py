@@ -170,7 +170,7 @@ def test_a_guessed_flag_leads_to_the_right_way(command, guess, hint):
 
 @pytest.mark.parametrize(("nodes", "replicas", "advised"), [(4, 2, 9), (3, 1, 6), (4, 3, 12)])
 def test_leftover_nodes_do_not_inflate_the_advice_for_failover(command, nodes, replicas, advised):
-    assert f"(use {advised} nodes, {replicas} replica" in command("--nodes", nodes, "--replicas", replicas).stderr
+    assert f"--nodes {advised} --replicas {replicas})" in command("--nodes", nodes, "--replicas", replicas).stderr
     assert f"--nodes {advised} --replicas {replicas}" in command.ok("doctor")
 
 

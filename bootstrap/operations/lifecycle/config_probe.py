@@ -23,6 +23,9 @@ from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.runtimes.base import Runtime
 from valkey_bootstrap.runtimes.binary_probes import NO_LISTEN_MESSAGE, NO_LISTEN_SETTINGS
 
+_DIRECTORY_CAUSES = ("permission", "read-only", "disk-full", "nodes-conf-unsaved")
+"""These exit causes concern the probe's temporary directory, which `create` does not use."""
+
 
 async def probe_configuration(inputs: CreateInputs, runtime: Runtime, *, must_pull: bool) -> list[str]:
     """Probe one server and one Sentinel. Raise the error of `create`, or return what has to be assumed."""
@@ -54,6 +57,8 @@ async def _probe_node(inputs: CreateInputs, node: PlannedNode, runtime: Runtime)
     if NO_LISTEN_MESSAGE in log:
         return True
     cause = find_exit_cause(log)
+    if cause.name in _DIRECTORY_CAUSES:
+        return False
     if node.modules and cause.name != "bad-setting":
         return False  # a module may provide what is missing, even TLS
     if not await _accepts_empty_config(plan, node, runtime):
@@ -80,7 +85,7 @@ async def _accepts_empty_config(plan: Plan, node: PlannedNode, runtime: Runtime)
 def _require_module_files(inputs: CreateInputs, node: PlannedNode) -> None:
     for path, *_ in node.modules:
         try:
-            Path(path).stat()
+            Path(path).open("rb").close()
         except OSError as error:
             cause = ExitCause("module", f"it cannot load the module {path}: {error.strerror}")
             raise predicted_exit_error(inputs, node, cause) from error
@@ -100,12 +105,10 @@ def _acl_assumptions(inputs: CreateInputs) -> Iterator[str]:
 def predicted_exit_error(inputs: CreateInputs, node: PlannedNode, cause: ExitCause, *, log: str = "") -> NodeFailed:
     """Return an error with the code and the hint that `create` reports for a server that exits."""
     message = f"{node.name} would not start"
-    if cause.name != "died":
+    hint = exit_hint(cause.name, inputs.plan, node, fresh=inputs.fresh)
+    if cause.name == "died":
+        hint = "fix the setting that the log names; a module's setting also needs --module"
+    else:
         message += f": {cause.text}"
     evidence = "\n".join(exit_evidence(log)[-EXCERPT_LINES:])
-    return NodeFailed(
-        message,
-        code=f"server-{cause.name}",
-        nodes={node.name: evidence} if evidence else {},
-        hint=exit_hint(cause.name, inputs.plan, node, fresh=inputs.fresh),
-    )
+    return NodeFailed(message, code=f"server-{cause.name}", nodes={node.name: evidence} if evidence else {}, hint=hint)

@@ -16,6 +16,7 @@ from valkey_bootstrap.operations.nodes.binary_compat import check_binary
 from valkey_bootstrap.operations.nodes.port_conflicts import naming_orphans, require_free_ports
 from valkey_bootstrap.operations.security.protection import open_deployment
 from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.readiness_forecast import forecast_readiness
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Access, find_record
 from valkey_bootstrap.runtimes import choose_runtime
@@ -55,6 +56,8 @@ async def survey_creation(spec: ClusterSpec, options: CreateOptions, access: Acc
             await check_binary(plan, stopped, record, runtime, clients, Reporter(spec.name, nested=True))
     if stopped:
         assumptions = await probe_configuration(inputs, runtime, must_pull=_must_pull(spec, plan))
+        if inputs.fresh:
+            assumptions += forecast_readiness(plan)
         plan = replace(plan, assumptions=(*plan.assumptions, *assumptions))
     if choice.reason:
         plan = replace(plan, notes=(choice.reason, *plan.notes))

@@ -32,9 +32,10 @@ async def start_timeout_error(ctx: ManagedContext, unresponsive: Sequence[str]) 
         names = listing([node.name for node in blocked], 3)
         addresses = listing([str(node.addresses.control) for node in blocked], 3)
         message = f"{names} {verb} running, but cannot be reached at {addresses}"
-        hint = f"a firewall or a VPN may be in the way: allow connections to {addresses}"
+        remedy = "allow connections to the servers' ports"
         if plan.network is not None:
-            hint = platforms.or_local_processes(f"{hint}, and to the subnet {plan.network.subnet}")
+            remedy = platforms.or_local_processes(f"allow connections to the subnet {plan.network.subnet}")
+        hint = f"a firewall or a VPN may be in the way: {remedy}"
     else:
         message = f"{plural(len(unresponsive), 'server')} did not respond within {ctx.deadline.seconds:g} s"
         hint = "allow more time with --timeout"

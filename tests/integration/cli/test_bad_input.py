@@ -47,7 +47,7 @@ def script(path: Path, body: str) -> Path:
         (("--nodes", "6.5"), ["--nodes: '6.5' is not an integer"]),
         (
             ("--nodes", 4, "--replicas", 1, "--min-primaries", 3),
-            ["make 2 primaries, but the minimum is 3", "use 6 nodes or more"],
+            ["make 2 primaries, but the minimum is 3", "use --nodes 6 or more"],
         ),
         (
             ("--nodes", 4, "--replicas", 1, "--extra-replica-of", "valkey0"),

@@ -36,8 +36,8 @@ def test_a_policy_that_refuses_containers(containers, monkeypatch):
     containers.assert_nothing_left()
 
 
-def assert_reported_as_unreachable(command):
-    stderr = command.fails(6, "--nodes", 1, "--base-port", 7000, "--timeout", 8)
+def assert_reported_as_unreachable(command, *flags):
+    stderr = command.fails(6, "--nodes", 1, "--base-port", 7000, "--timeout", 8, *flags)
     assert "is running, but cannot be reached at 127.0.0.1:7000 (no-answer)" in stderr
     assert "a firewall or a VPN" in stderr
     assert "--timeout" not in stderr
@@ -64,6 +64,6 @@ def test_a_firewall_between_dockers_proxy_and_a_container(engine, tmp_path):
         run_in_netns(own.pid, "iptables", "-I", "OUTPUT", "-d", "172.28.0.0/15", "-j", "DROP")
         rig = own.containers(tmp_path / "state")
         try:
-            assert_reported_as_unreachable(rig)
+            assert_reported_as_unreachable(rig, "--announce", "client-address")
         finally:
             remove_container_rig(rig)

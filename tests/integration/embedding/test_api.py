@@ -341,7 +341,7 @@ async def test_no_file_and_no_child_process_is_left(root: str) -> None:
 
 def test_warnings_name_arguments_in_python_and_flags_in_commands(processes):
     events = []
-    blocking.create(**processes.spec(nodes=1), observer=events.append)
+    valkey_bootstrap.blocking.create(**processes.spec(nodes=1), observer=events.append)
     (warning,) = [event.fields for event in events if event.name == "warning.raised"]
     assert list(warning) == ["message"]
     assert warning["message"].endswith("(use nodes=6, replicas=1)")

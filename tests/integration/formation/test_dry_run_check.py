@@ -136,7 +136,7 @@ def test_a_slow_engine_is_not_reported_as_absent(command):
         ("--bind 203.0.113.9 --insecure", "(server-no-address)"),
         ("--state-root /dev/null/state", "(state-root)"),
         ("--from /nonexistent.rdb", "(bad-source)"),
-        ("--set maxmemmory=1 --tls", "are free; only --survey checks the settings and TLS support"),
+        ("--set maxmemmory=1 --tls", "are free; only --survey checks the configuration (settings, TLS support)"),
     ],
 )
 def test_mistakes_in_the_input(processes, flags, ending):

@@ -419,7 +419,7 @@ def test_an_engine_that_lets_neighbours_in_is_reported(
         assert not more
         (warning,) = warnings
         assert f"upgrade Docker {version} to 28 or newer" in warning
-        assert ("publish=False" in warning) == (strategy == "fixed-address")
+        assert ("--no-publish" in warning) == (strategy == "fixed-address")
 
 
 @pytest.mark.parametrize("place", ["desktop", "rootless", "remote", "dind"])
@@ -557,7 +557,7 @@ def test_from_a_container_too_ports_are_opened_to_a_local_network_only_with_a_pa
     chosen = choose_announcement(spec, site)
     assert chosen.address == "192.168.1.5"
     (warning,) = announcement_warnings(chosen, spec, engine)
-    assert warning.endswith("without encryption (use tls=True)"), "no other address of the name would work"
+    assert warning.endswith("without encryption (use --tls)"), "no other address of the name would work"
     inside = replace(chosen, address="172.17.0.1")
     assert not announcement_warnings(inside, spec, engine)
     assert not announcement_warnings(chosen, spec, replace(engine, place="dind"))

@@ -183,7 +183,7 @@ def test_an_existing_cluster_gets_no_warnings_about_its_creation() -> None:
 
 def test_a_new_cluster_needs_a_free_subnet_and_free_ports() -> None:
     with pytest.raises(Conflict) as caught:
-        plan(site(subnets=("172.28.0.0/15", "10.0.0.0/8")))
+        plan(site(subnets=("172.28.0.0/15", "10.0.0.0/8", "192.168.0.0/16")))
     assert caught.value.code == "no-free-subnet"
     with pytest.raises(PortTaken):
         plan(site(taken_ports={7003: "redis-server"}), base_port=7000)

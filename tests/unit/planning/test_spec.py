@@ -180,9 +180,9 @@ def test_specifications_with_one_problem(fields: dict[str, Any], field: str, wor
     [
         ({"nodes": 3, "replicas": 3}, "valid node counts: 4 (1 primary), 8 (2 primaries), 12 (3 primaries)"),
         ({"nodes": 7, "extra_replica_of": ("x",)}, "primaries are valkey0 to valkey2"),
-        ({"min_primaries": 5}, "use 10 nodes or more"),
-        ({"nodes": 5, "min_primaries": 6}, "use 12 nodes or more"),
-        ({"nodes": 5, "replicas": 0, "min_primaries": 6}, "use 6 nodes or more"),
+        ({"min_primaries": 5}, "use --nodes 10 or more"),
+        ({"nodes": 5, "min_primaries": 6}, "use --nodes 12 or more"),
+        ({"nodes": 5, "replicas": 0, "min_primaries": 6}, "use --nodes 6 or more"),
         ({"nodes": 5, "extra_replica_of": ("0",)}, "use --replicas 1 and an odd number of nodes"),
         ({"base_port": 60000}, "use 1 to 55530"),
         ({"extra_replica_of": ("0",)}, "use 7 nodes"),
