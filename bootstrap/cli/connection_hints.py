@@ -126,12 +126,11 @@ def connection_hint_lines(status: Status, plan: Plan, *, program: str, lookup_fl
             commands["password"] = f"cat {shlex.quote(credentials.password_file)}"
         commands["status"] = f"{program} status {status.name}{lookup_flags}"
         commands["delete"] = f"{program} delete {status.name}{lookup_flags}"
-    # In a pipe without $COLUMNS, each command stays on one line.
-    width = shutil.get_terminal_size(fallback=(sys.maxsize, 0)).columns
+    width = shutil.get_terminal_size().columns
     rows: list[tuple[str, str]] = []
     for label, command in commands.items():
         lines = [command]
-        if label == "network":
+        if label == "network" and sys.stdout.isatty():  # scripts expect one line per command
             lines = _continue_lines(command, width - max(map(len, commands)) - _COLUMN_GAP, before=plan.server.cli)
         rows += zip([label, ""], lines, strict=False)
     yield from format_table(rows, has_header=False)

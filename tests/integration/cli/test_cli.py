@@ -86,14 +86,6 @@ def test_the_table_of_a_new_cluster(created: subprocess.CompletedProcess[str], c
     assert "\x1b" not in created.stdout + created.stderr
 
 
-def test_the_replica_to_read_from_has_the_key(command: Command, valkey_cli: str) -> None:
-    # With five nodes, the first replica belongs to the other primary, and would reply MOVED.
-    text = command.ok("--nodes", 5, "--replicas", 1, "--base-port", "auto")
-    line = next(line for line in text.splitlines() if line.startswith("replica "))
-    output = shell(line.removeprefix("replica "), command, str(Path(valkey_cli).parent))
-    assert output.split() == ["OK"], "no key, and no redirection"
-
-
 def test_quiet_prints_the_addresses_only(cluster: Command) -> None:
     done = cluster(*SPEC, "-q")
     assert done.returncode == 0

@@ -3,6 +3,7 @@
 import os
 import pty
 import select
+import shlex
 import signal
 import subprocess
 from contextlib import closing, contextmanager
@@ -11,6 +12,7 @@ from itertools import pairwise
 import pytest
 
 from tests.support.commands.rigs import every_mode, open_rig
+from tests.support.engine.containers import run_in_terminal
 from tests.support.external_servers import ExternalServers
 from tests.support.raw_client import ask
 
@@ -274,7 +276,8 @@ def test_config_set_names_its_one_node_at_a_terminal(shop):
 def test_the_result_fits_a_narrow_terminal(containers):
     env = containers.command.env() | {"COLUMNS": "80", "VALKEY_BOOTSTRAP_PROGRAM": "valkey-bootstrap"}
     argv = containers.command.argv("--nodes", 1)
-    result = subprocess.run(argv, env=env, capture_output=True, text=True, check=True).stdout
+    result = run_in_terminal(f"{shlex.join(argv)} 2>/dev/null", env=env).replace("\r\n", "\n")
+    assert "\\\n" not in subprocess.check_output(argv, env=env, text=True), "a pipe gets whole lines"
     # The names of a test's cluster and image are longer than the defaults.
     usual = result.replace(containers.name, "valkey").replace(env["VALKEY_BOOTSTRAP_IMAGE"], "valkey/valkey:9.1")
     assert [line for line in usual.splitlines() if len(line) > 80] == []
