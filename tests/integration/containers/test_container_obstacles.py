@@ -480,7 +480,9 @@ def test_a_container_lost_midway(containers: ContainerRig, moment: dict[str, str
         assert "Ready to accept connections" in log
         # A connection that breaks may be noticed first. Then the error does not show the log.
         shown = error["nodes"][f"{containers.name}1"]
-        assert shown in log or (moment["event"] == "node.answered" and shown.startswith("cannot be reached"))
+        assert "127.0.0.1:1\n" not in f"{shown}\n", "the placeholder's replication is left out"
+        is_excerpt = all(line in log for line in shown.splitlines())
+        assert is_excerpt or (moment["event"] == "node.answered" and shown.startswith("cannot be reached"))
     assert [event["left"] for event in outcome.of("rollback.finished")] == [[]]
     containers.assert_nothing_left()
 
