@@ -19,7 +19,7 @@ _MIN_RANDOM_PORT = 10000
 
 @dataclass(frozen=True, slots=True)
 class PortBlock:
-    """A port block, identified by its first data port. `obstacle` says why that is not the default port."""
+    """A port block, identified by its first data port. `obstacle` describes a conflict in the default block."""
 
     base: int
     obstacle: str = ""

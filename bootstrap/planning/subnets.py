@@ -120,19 +120,19 @@ def _no_free_subnet_error(
 ) -> Conflict:
     in_pools = [subnet for subnet in sorted(occupied) if any(subnet.overlaps(pool) for pool in POOLS)]
     by_subnet = {ip_network(network.subnet): network for network in networks}
-    routes = [str(subnet) for subnet in in_pools if subnet not in by_subnet]
+    routes = [subnet for subnet in in_pools if subnet not in by_subnet]
     names = [by_subnet[subnet].name for subnet in in_pools if subnet in by_subnet]
     obstacles = []
     remedies = []
     if routes:
-        obstacles.append(f"this machine's routes to {listing(routes, 4)}")
+        obstacles.append(f"this machine's routes to {listing([str(route) for route in routes], 4)}")
         remedies.append("disconnect the VPN that adds those routes (see `ip route`)")
     if names:
         obstacles.append(f"Docker's networks ({listing(names, 4)})")
     after_prune = [subnet for subnet in in_pools if subnet not in by_subnet or not by_subnet[subnet].unused]
     if _find_free_subnet(cluster, nodes, after_prune):
         remedies = ["remove unused networks with `docker network prune`"]
-    elif _find_free_subnet(cluster, nodes, [IPv4Network(route) for route in routes]):
+    elif _find_free_subnet(cluster, nodes, routes):
         remedies.append("remove one of those networks and its containers")
     pools = listing([str(pool) for pool in POOLS])
     return Conflict(

@@ -143,6 +143,7 @@ class _ClusterCreator:
             return await self._report(ctx, views, new=inputs.new, changed=changed)
 
     async def admit(self, record: Record) -> ManagedContext:
+        """Read the state of an existing cluster. Raises `Conflict` if other work has to be finished first."""
         cluster = await open_deployment(record, self.runtime, self.access)
         ctx = OperationContext(cluster, self.reporter, self.deadline)
         await ctx.admit(await self.options.intent())

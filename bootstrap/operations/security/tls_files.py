@@ -102,7 +102,7 @@ def _ensure_certificates(secrets: Secrets, nodes: Sequence[PlannedNode]) -> Secr
     )
 
     files = dict(secrets.files)
-    if CERTIFICATE_FILE in files:
+    if has_user_certificate(secrets):
         check_hostname = Verification.from_files(files).check_hostname
         if check_hostname:
             check_hosts(files[CERTIFICATE_FILE], nodes)
@@ -125,7 +125,7 @@ async def check_user_certificate(secrets: Secrets, plan: Plan) -> None:
     already run with is not checked again: an earlier version may have accepted what this check rejects.
     """
     files = secrets.files
-    if CERTIFICATE_FILE not in files:
+    if not has_user_certificate(secrets):
         return
     from valkey_bootstrap.operations.security.certificates import check_trust
 
@@ -149,7 +149,7 @@ def has_new_certificate(secrets: Secrets, stored: Secrets) -> bool:
 
 def certificate_files(node: str, secrets: Secrets) -> Mapping[str, bytes]:
     """Return a node's certificate files by file name. There are none without TLS."""
-    if CERTIFICATE_FILE in secrets.files:
+    if has_user_certificate(secrets):
         # All servers share a user-supplied certificate.
         stored_as = {CA_FILE: CA_FILE, CERTIFICATE_FILE: CERTIFICATE_FILE, KEY_FILE: KEY_FILE}
     else:
@@ -170,7 +170,7 @@ def build_tls_files(
     stored = secrets.files
     if certificates is not None:
         return _user_files(spec, certificates, secrets, exists=exists)
-    needed_key = KEY_FILE if CERTIFICATE_FILE in stored else CA_KEY_FILE
+    needed_key = KEY_FILE if has_user_certificate(secrets) else CA_KEY_FILE
     if CA_FILE in stored and needed_key in stored:
         return {name: content for name, content in stored.items() if name.endswith((".crt", ".key", VERIFICATION_FILE))}
     if exists:
