@@ -324,7 +324,9 @@ def test_a_dead_primary_is_removed_only_after_its_replica_was_promoted(command: 
     removal = ("remove-node", "valkey0", "--fewer-replicas", "--lose-data")
     stderr = command.fails(4, *removal)
     repair = "failover valkey4 -c valkey"
-    assert f"promote the replica: `valkey-bootstrap {repair}`" in stderr
+    assert "has its keys" not in stderr
+    assert "hint: bring valkey0 back: `valkey-bootstrap start valkey`" in stderr
+    assert f"lose any writes that it has not received: `valkey-bootstrap {repair}`" in stderr
     command.ok(*repair.split())
     command.ok(*removal)
     assert command.kept()

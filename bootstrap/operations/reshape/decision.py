@@ -313,7 +313,7 @@ def _require_slot_coverage(inputs: ChangeInputs, current: Layout) -> None:
 
 
 def refuse_early_removal(inputs: ChangeInputs, dead: Mapping[str, LostNode], views: Views) -> None:
-    """Raise `Conflict` if a replica has the keys of a dead, leaving primary, but has not been promoted yet."""
+    """Raise `Conflict` if a dead, leaving primary has a replica that has not been promoted yet."""
     nodes = responding_servers(views)
     for name, lost in dead.items():
         replicas = [replica for replica, view in nodes.items() if view.primary == lost.id]
@@ -321,10 +321,14 @@ def refuse_early_removal(inputs: ChangeInputs, dead: Mapping[str, LostNode], vie
             continue
         best = freshest_replica(replicas, nodes)
         takeover = f"`valkey-bootstrap failover {best} -c {inputs.cluster.name}`"
+        hint = f"promote the replica, and lose any writes that it has not received: {takeover}"
+        # No node can tell whether the replica is stale. `start` compares it with the primary's files.
+        if inputs.cluster.runtime is not None and not inputs.unfinished:
+            hint = f"bring {name} back: {inputs.cluster.command('start')}; or {hint}"
         raise Conflict(
-            f"{name} does not respond, and its replica {best}, which has its keys, has not taken over yet",
+            f"{name} does not respond, and its replica {best} has not taken over",
             code="not-healthy",
-            hint=f"promote the replica: {takeover}; then run the same command again",
+            hint=f"{hint}; then run the same command again",
             nodes={name: "does not respond"},
         )
 
