@@ -28,7 +28,6 @@ from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_u
 from valkey_bootstrap.operations.security.protection import load_secrets, validate_secrets
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, build_cluster_state, read_state
 from valkey_bootstrap.operations.state.data_loss_check import DataLossCheck
-from valkey_bootstrap.operations.state.fault_kinds import FAULT_KINDS
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.operations.state.policy_table import (
     SKIP_DATA_LOSS_CHECK,
@@ -46,7 +45,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment,
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Secrets
-from valkey_bootstrap.runtimes.stored_state import InjectedFault, StoredState
+from valkey_bootstrap.runtimes.stored_state import StoredState
 
 D = TypeVar("D", bound=Deployment)
 
@@ -324,30 +323,6 @@ class OperationContext(Generic[D]):
         """Record that the seed data is loaded, if this command repeated the interrupted load."""
         if Condition.LOADING in self.admission.repeats:
             await self.store_state(replace(self.stored, loading=None))
-
-    async def undo_blocking_faults(self) -> list[InjectedFault]:
-        """Undo the faults whose policy for this command is `FINISH`, and return them."""
-        conditions = self.admission.finish_first
-        return await self._undo_faults(
-            [fault for fault in self.stored.faults if FAULT_KINDS[fault.kind].condition in conditions]
-        )
-
-    async def undo_node_faults(self, nodes: Collection[str]) -> None:
-        """Undo the faults that affect only these nodes, before their servers are started or restarted."""
-        await self._undo_faults([fault for fault in self.stored.faults if set(fault.nodes) <= set(nodes)])
-
-    async def _undo_faults(self, faults: list[InjectedFault]) -> list[InjectedFault]:
-        cluster = self.deployment
-        if not faults or not isinstance(cluster, ManagedDeployment):
-            return []
-        async with cluster.clients() as clients:
-            # Undo newer faults first, so that nodes respond again before their original settings are restored.
-            for fault in sorted(faults, key=lambda fault: (FAULT_KINDS[fault.kind].undo_first, fault.at), reverse=True):
-                await FAULT_KINDS[fault.kind](cluster, clients).undo(fault)
-        await self.store_state(
-            replace(self.stored, faults=tuple(active for active in self.stored.faults if active not in faults))
-        )
-        return faults
 
     async def final_state(self) -> ClusterState:
         """Return the state at the end of the command. A step such as a restart may have cleared a fault."""

@@ -20,6 +20,7 @@ from valkey_bootstrap.operations.context import (
     begin_operation,
 )
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped, stop_nodes
+from valkey_bootstrap.operations.drivers.undo_faults import undo_blocking_faults
 from valkey_bootstrap.operations.lifecycle.create import create
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
@@ -218,7 +219,7 @@ async def _start_as_recorded(ctx: ManagedContext) -> None:
     """Start the servers of a cluster whose last change was interrupted. The command that finishes it needs them."""
     cluster = ctx.deployment
     plan = await prepare_resources(await plan_existing(cluster), cluster.runtime)
-    await ctx.undo_blocking_faults()
+    await undo_blocking_faults(ctx)
     await start_if_stopped(ctx.with_plan(plan).for_step())
 
 

@@ -52,6 +52,7 @@ PENDING_STATES = {
     "two-passwords": [("set --generate-password", None), ("set --generate-password", None)],
     "nodes-lost": [("kill shop0 shop4 --no-wait", None)],
     "failed-over": [("kill shop0 shop1 --promote", None), ("write", None), ("stop", None)],
+    "stale-replica": [("freeze shop4", None), ("write", None), ("crash shop0", None)],
     "memory-full": [("fill-memory shop0", None)],
     "slot-held": [("hold-slot --key key1", None)],
     "cache": [("set maxmemory-policy=allkeys-lru", None)],
@@ -107,7 +108,9 @@ def test_any_sequence_of_steps(stage, trouble):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled("half-loaded", "upgrading", "protecting", "memory-full", "nodes-lost", "failed-over", "cache")
+@pytest.mark.sampled(
+    "half-loaded", "upgrading", "protecting", "memory-full", "nodes-lost", "failed-over", "stale-replica", "cache"
+)
 @pytest.mark.parametrize("trouble", PENDING_STATES)
 def test_each_step_in_each_pending_state(stage, trouble):
     begin = model_in_state(stage, trouble)
@@ -124,3 +127,11 @@ def test_without_its_refusal_a_reset_would_record_the_old_server_for_upgraded_no
     for step in ("reset", "stop", "start"):
         assert model.take(step) == "done"
     assert model.world.runtime.downgrades
+
+
+def test_a_stale_replica_that_is_woken_would_erase_the_new_keys(stage, monkeypatch):
+    monkeypatch.setattr("valkey_bootstrap.operations.drivers.cluster.stale_replicas.stopped_primaries", lambda *_: {})
+    model = model_in_state(stage, "stale-replica")
+    assert model.take("heal") == "done"
+    stored = {key for node in model.world.servers.simulation.nodes.values() for key in node.data["db0"]}
+    assert stored < model.keys.keys()

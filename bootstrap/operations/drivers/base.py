@@ -104,5 +104,8 @@ class ModeDriver(Protocol):
     ) -> Mapping[str, str]:
         """Wait until clients are served without the targets. Return a mapping of lost primary to successor."""
 
+    async def kill_stale_replicas(self, ctx: ManagedContext, names: Collection[str]) -> None:
+        """Kill the frozen or disconnected replicas that could be elected with stale data once these nodes are back."""
+
     async def fail_back(self, ctx: ManagedContext, layout: Layout, on_progress: ProgressCallback) -> Views:
         """Do what `converge` does, for shards that may have had a failover a moment ago."""

@@ -18,6 +18,7 @@ from valkey_bootstrap.errors import Conflict, PortTaken, Taken
 from valkey_bootstrap.events import LEGACY_READY_FIELDS, Observer, Reporter
 from valkey_bootstrap.operations.context import Deadline, ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_nodes
+from valkey_bootstrap.operations.drivers.undo_faults import undo_blocking_faults
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateInputs, CreateOptions, check_creation
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, report_plan
 from valkey_bootstrap.operations.lifecycle.delete import delete_locked, delete_temporary
@@ -278,7 +279,7 @@ class _ClusterCreator:
                 # The client certificate has the same path as before, so the credentials may look unchanged.
                 await ctx.switch_to(await self._open_deployment(secrets), reconnect=True)
             ctx.secrets = secrets  # `switch_to` clears them
-        await ctx.undo_blocking_faults()
+        await undo_blocking_faults(ctx)
         return await start_nodes(ctx) > 0
 
     async def _load(self, ctx: ManagedContext, inputs: CreateInputs) -> None:

@@ -17,6 +17,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.drivers.temporary_start import choose_trial_server, temporarily_started
+from valkey_bootstrap.operations.drivers.undo_faults import undo_blocking_faults
 from valkey_bootstrap.operations.lifecycle.unblock import recover_servers, unpause_writes
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
 from valkey_bootstrap.operations.nodes.shutdown import delete_nodes
@@ -83,7 +84,7 @@ async def reset(
             return ctx.deployment
         if sources is not None and not sources.was_loaded:
             await ctx.store_state(replace(ctx.stored, loading=await sources.full_names()))
-        await ctx.undo_blocking_faults()
+        await undo_blocking_faults(ctx)
         plan = await _restore_nodes(ctx, plan)
         cluster = ctx.deployment
         await _flush_and_repair(ctx.with_plan(plan))
@@ -151,7 +152,7 @@ async def _recover_and_check(ctx: ManagedContext, check: _CommandCheck) -> None:
 
     if await check_on(ctx.running - ctx.state.lost_nodes):
         return
-    await ctx.undo_blocking_faults()
+    await undo_blocking_faults(ctx)
     await ctx.load_plan()
     if cluster.running_servers:
         await recover_servers(ctx, await cluster.runtime.inspect(cluster.name), disposable=False)

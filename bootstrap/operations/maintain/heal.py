@@ -9,6 +9,7 @@ from functools import partial
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for, start_if_stopped
+from valkey_bootstrap.operations.drivers.undo_faults import undo_blocking_faults
 from valkey_bootstrap.operations.lifecycle.start import start
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.state.cluster_state import read_state
@@ -34,7 +35,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
             # With its normal settings, a primary delays a requested sync by up to a second.
             working = ctx.clients.only(cluster.record.running - ctx.state.lost_nodes)
             async with driver_for(cluster).fast_gossip(ctx, working):
-                await ctx.undo_blocking_faults()
+                await undo_blocking_faults(ctx)
                 await start_if_stopped(ctx.for_step(quiet=True))
                 # Returning nodes have stale data, so they must first learn the current primaries.
                 views = await converge(ctx, on_progress=on_progress)

@@ -13,6 +13,7 @@ from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for, start_if_stopped, stop_if_running
+from valkey_bootstrap.operations.drivers.undo_faults import undo_node_faults
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.upgrade_rollback import drop_newer_files, kill_without_saving
 from valkey_bootstrap.operations.nodes.availability_warnings import min_remaining_replicas, warn_of_refused_writes
@@ -300,7 +301,7 @@ class RollingRestart:
         return await converge(self.ctx, on_progress=on_progress)
 
     async def _stop_and_start(self, names: Sequence[str]) -> None:
-        await self.ctx.undo_node_faults(names)
+        await undo_node_faults(self.ctx, names)
         try:
             await stop_if_running(self.ctx, names)
         finally:

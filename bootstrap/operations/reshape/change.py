@@ -16,6 +16,7 @@ from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import D, OperationContext, begin_operation
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
+from valkey_bootstrap.operations.drivers.undo_faults import undo_blocking_faults
 from valkey_bootstrap.operations.nodes.availability_warnings import warn_of_refused_writes
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.observe.status import Status, make_status
@@ -178,7 +179,7 @@ async def _run_change(ctx: OperationContext[D], servers: ClusterServers, options
                 cluster, changes=(), moves=(), changed=finished_moves, seconds=reporter.elapsed, status=status
             )
 
-        for fault in await ctx.undo_blocking_faults():
+        for fault in await undo_blocking_faults(ctx):
             reporter.warn(f"cleared an injected fault first: {describe_fault(fault)}")
         cluster, goal = await servers.begin(decision, clients)
         with _add_resume_hint(cluster, options.retry_hint):

@@ -34,7 +34,7 @@ class Policy(Enum):
 
     GO = "go on"
     WARN = "go on, and say how to end it; no warning if the command repeats that work"
-    FINISH = "end it first: a fault by `ctx.undo_blocking_faults`, other work by the command's own steps"
+    FINISH = "end it first: a fault by `undo_blocking_faults`, other work by the command's own steps"
     REPEAT = "go on only if the command repeats that work"
     REFUSE = "refuse, and name the command that ends it"
 

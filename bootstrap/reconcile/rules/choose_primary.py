@@ -45,6 +45,11 @@ class DataFiles:
     def usable(self) -> bool:
         return not (self.missing or self.corruption)
 
+    @property
+    def intact(self) -> bool:
+        """Whether the files are usable, and were not emptied, as a power cut can do."""
+        return self.usable and (self.has_data or self.confirmed_empty)
+
 
 @dataclass(frozen=True, slots=True)
 class ShardState:
@@ -163,7 +168,7 @@ def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) ->
         ]
 
     # Case 4: it loads its AOF. That has no offset, but a power cut can leave it empty.
-    if own_files.has_data or own_files.confirmed_empty:
+    if own_files.intact:
         return []
     known_empty = {name for name, view in shard.responding.items() if not (view.keys or view.functions)}
     return [name for name in others if name not in known_empty]

@@ -93,6 +93,18 @@ def cluster_shards(claims: Mapping[str, SlotClaim], responding: Collection[str])
     return shards
 
 
+def stopped_primaries(
+    names: Collection[str], claims: Mapping[str, SlotClaim], running: Collection[str]
+) -> dict[str, str]:
+    """Return each of these nodes whose shard's last primary is stopped -> that primary.
+
+    The node itself may have missed a failover, so the `claims` of all nodes decide.
+    """
+    shards = cluster_shards(claims, responding=())
+    stopped = {primary: members for primary, members in shards.items() if primary not in running}
+    return {name: primary for primary, members in stopped.items() for name in members if name in names}
+
+
 def is_owned_elsewhere(claim: SlotClaim | None, nodes: Mapping[str, NodeView]) -> bool:
     """Return whether other nodes own the slots of a claim, and therefore have its keys."""
     unowned = gaps(pair for view in nodes.values() for pair in view.slots)

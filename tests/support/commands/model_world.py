@@ -2,7 +2,7 @@
 
 import copy
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from tests.support.commands.in_memory import InMemoryCli, KillableClient, KillableRuntime, Killed
 from valkey_bootstrap.testing import FAKE_SERVER, FakeServers
@@ -22,6 +22,10 @@ class ModelWorld(InMemoryCli):
     waited: float = 0.0
     should_kill: Callable | None = None
     """Called with the world. Returns whether to kill the command before its next side effect."""
+    frozen_data: dict = field(default_factory=dict)
+    """The keys that each frozen replica had when it froze. Simulated replicas would keep replicating."""
+    unsynced: set = field(default_factory=set)
+    """The replicas that have not synced since they started. They do not stand for election."""
 
     @classmethod
     def new(cls):
@@ -79,13 +83,21 @@ class ModelWorld(InMemoryCli):
         self.waited += seconds
         if self.waited >= ELECTION_SECONDS:
             self.waited = 0.0
-            self._elect()
+            self.elect()
 
-    def _elect(self):
+    def note_synced_replicas(self):
+        nodes = self.servers.simulation.nodes.values()
+        down = {node.id for node in nodes if not node.up}
+        self.unsynced &= {node.name for node in nodes if node.primary in down}
+
+    def elect(self):
         simulation = self.servers.simulation
         simulation.views()
         dead = {node.id for node in simulation.nodes.values() if node.slots and not node.up}
+        self.note_synced_replicas()
         for node in simulation.nodes.values():
+            if node.name in self.unsynced or node.name in self.frozen_data:
+                continue
             if node.up and node.primary in dead and node.peers[node.primary].slots:
                 dead.remove(node.primary)
                 simulation.take_over(node.name, forced=True)
@@ -129,10 +141,27 @@ class VersionedRuntime(KillableRuntime):
         await super().start(name, node, files, first=first or {})
         self.servers[node.name].version = self._surveyed.version
         self._server_infos[node.name] = self._surveyed
+        self._world.frozen_data.pop(node.name, None)
+        self._world.unsynced.add(node.name)
+        self._world.note_synced_replicas()
 
-    async def control(self, *args, **kwargs):
-        self._world.spend_effect()
-        await super().control(*args, **kwargs)
+    async def control(self, name, node, action, **kwargs):
+        world = self._world
+        world.spend_effect()
+        await super().control(name, node, action, **kwargs)
+        simulated = self.servers.simulation.nodes[node]
+        if action == "pause" and simulated.primary:
+            world.frozen_data[node] = copy.deepcopy(simulated.data)
+        elif node in world.frozen_data:
+            simulated.data = world.frozen_data.pop(node)
+            self.servers.simulation.note_change()
+            world.elect()  # The node timeout may have passed while it was frozen.
+
+    async def read_beginning(self, name, node, file, size):
+        """Give the AOF of a node with keys some content."""
+        if self.servers[node].settings["appendonly"] == "yes" and self.servers.simulation.nodes[node].keys:
+            return b"*"
+        return await super().read_beginning(name, node, file, size)
 
     async def amend(self, plan):
         self._world.spend_effect()

@@ -10,6 +10,7 @@ from valkey_bootstrap.operations.drivers.base import FormResult, ModeDriver
 from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster
 from valkey_bootstrap.operations.drivers.cluster.convergence import converge_cluster, fast_gossip, join_cluster
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
+from valkey_bootstrap.operations.drivers.cluster.stale_replicas import kill_stale_replicas
 from valkey_bootstrap.operations.drivers.cluster.start import start_cluster
 from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
@@ -40,7 +41,8 @@ class ClusterDriver(ModeDriver):
     async def stop(self, ctx: ManagedContext, names: Sequence[str]) -> None:
         from valkey_bootstrap.operations.nodes.shutdown import stop_servers
 
-        await stop_servers(ctx.deployment, names, ctx.reporter)
+        await kill_stale_replicas(ctx, names)
+        await stop_servers(ctx.deployment, [name for name in names if name in ctx.running], ctx.reporter)
 
     async def converge(
         self,
@@ -93,6 +95,9 @@ class ClusterDriver(ModeDriver):
         from valkey_bootstrap.operations.drivers.cluster.faults import await_failover
 
         return await await_failover(ctx, kind, targets, on_progress)
+
+    async def kill_stale_replicas(self, ctx: ManagedContext, names: Collection[str]) -> None:
+        await kill_stale_replicas(ctx, names)
 
     async def fail_back(self, ctx: ManagedContext, layout: Layout, on_progress: ProgressCallback) -> Views:
         from valkey_bootstrap.operations.drivers.cluster.failback import fail_back

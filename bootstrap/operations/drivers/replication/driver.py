@@ -90,5 +90,8 @@ class ReplicationDriver(ModeDriver):
         del kind
         return await await_failover(ctx, targets, on_progress)
 
+    async def kill_stale_replicas(self, ctx: ManagedContext, names: Collection[str]) -> None:
+        """Do nothing, since `start` chooses the primary before it wakes a server."""
+
     async def fail_back(self, ctx: ManagedContext, layout: Layout, on_progress: ProgressCallback) -> Views:
         return await converge_replication(ctx, layout, on_progress)

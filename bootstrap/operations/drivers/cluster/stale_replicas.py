@@ -1,0 +1,50 @@
+"""Keeps a replica that was frozen or disconnected from erasing the newer keys of its stopped primary.
+
+If such a replica wakes after its primary was flagged as failed, it is elected with its old data, and the primary then
+syncs from it. A restarted replica does not stand for election until it has synced (`clusterHandleReplicaFailover` in
+cluster_legacy.c).
+
+Starting the primary first does not help, even once the flag is cleared: the replica still finds the old FAIL message in
+its socket's buffer, and Valkey 9.1 then grants it the votes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
+from valkey_bootstrap.operations.nodes.data_files import inspect_data
+from valkey_bootstrap.planning.server_config import aof_enabled
+from valkey_bootstrap.reconcile.rules.slot_claims import stopped_primaries
+
+
+async def kill_stale_replicas(ctx: ManagedContext, names: Collection[str]) -> None:
+    """Kill the stale replicas among these nodes, and those of these nodes. If there are any, reload the record."""
+    cluster = ctx.deployment
+    stale = await _find_stale_replicas(ctx, names)
+    for name, primary in stale.items():
+        message = f"killing {name}, so that it resyncs at its next start: it may lack writes of {primary}"
+        ctx.reporter.emit("note.made", message=message, important=True)
+        # A clean shutdown would wake it first.
+        await cluster.runtime.control(cluster.name, name, "kill")
+    if stale:
+        await ctx.all_clients.only(stale).disconnect()
+        await ctx.switch_to(await cluster.refreshed())
+
+
+async def _find_stale_replicas(ctx: ManagedContext, names: Collection[str]) -> dict[str, str]:
+    """Return replica -> its stopped primary, if that has an AOF. Any other replica may hold the last copy in memory."""
+    cluster = ctx.deployment
+    record = cluster.record
+    isolated = record.running & (record.paused | ctx.state.lost_nodes)
+    if not isolated or record.with_files <= record.running or not aof_enabled(cluster.spec.settings):
+        return {}
+    claims = await read_claims(cluster.runtime, cluster.name, sorted(record.with_files))
+    primaries = {
+        name: primary
+        for name, primary in stopped_primaries(isolated, claims, record.running).items()
+        if name in names or primary in names
+    }
+    files = await inspect_data(cluster.runtime, record, set(primaries.values()))
+    return {name: primary for name, primary in primaries.items() if files[primary].intact}
