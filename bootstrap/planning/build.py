@@ -261,7 +261,7 @@ def _module_warnings(spec: ClusterSpec, server: ServerInfo) -> tuple[str, ...]:
 
 
 def _outage_warnings(shards: ShardDomains) -> list[str]:
-    return [f"{outage} ({outage.requirement})" for outage in outages_to_warn_about(shards)]
+    return [outage.as_warning() for outage in outages_to_warn_about(shards)]
 
 
 def _failover_warning(

@@ -7,12 +7,12 @@ A cluster survives if every shard still has a node, and a majority of the primar
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil
 from typing import Literal
 
-from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES
+from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, Layout
 from valkey_bootstrap.text import listing
 
 DomainKind = Literal["host", "zone"]
@@ -49,6 +49,9 @@ class Outage:
     loses: Literal["majority", "shard"]
     contents: str
     requirement: str
+
+    def as_warning(self) -> str:
+        return f"{self} ({self.requirement})"
 
     def __str__(self) -> str:
         if len(self.names) == 1:
@@ -141,6 +144,22 @@ def outages_to_warn_about(shards: ShardDomains) -> list[Outage]:
     return [outage for kind in spanned_kinds(shards) for outage in find_outages(shards, kind)]
 
 
+def survived_kinds(shards: ShardDomains) -> list[DomainKind]:
+    """Return ``host`` if the cluster survives the loss of any one host, and ``zone`` likewise."""
+    return [kind for kind in spanned_kinds(shards) if not find_outages(shards, kind)]
+
+
+def shard_domains(layout: Layout, domains: Mapping[str, FailureDomain]) -> ShardDomains:
+    """Return the failure domains of the shards with slots."""
+    return [[domains[name] for name in shard.nodes] for shard in layout.shards if shard.slots]
+
+
+def new_outages(before: Layout, after: Layout, domains: Mapping[str, FailureDomain]) -> list[Outage]:
+    """Return the outages that a change makes possible in a cluster that survived the loss of any host, or zone."""
+    shards = shard_domains(after, domains)
+    return [outage for kind in survived_kinds(shard_domains(before, domains)) for outage in find_outages(shards, kind)]
+
+
 def describe_placement(shards: ShardDomains) -> tuple[str, ...]:
     """Return sentences about the impact of losing a host or a zone, apart from the `outages_to_warn_about`."""
     return (*_describe_sharing(shards), *_describe_survival(shards))
@@ -165,7 +184,7 @@ def _count_sharing(pairs: ShardDomains, kind: DomainKind) -> str:
 
 
 def _describe_survival(shards: ShardDomains) -> Iterator[str]:
-    survived = [kind for kind in spanned_kinds(shards) if not find_outages(shards, kind)]
+    survived = survived_kinds(shards)
     if survived:
         yield f"the cluster survives the loss of any one {' or '.join(survived)}"
     if shared_name((domain for shard in shards for domain in shard), "zone"):

@@ -104,3 +104,49 @@ def test_an_unfinished_form_of_a_released_version_is_completed_or_left_alone(com
         assert command.changed() == before
     else:
         assert sum(node["role"] == "replica" for node in command.json("status", "127.0.0.1:7001")["nodes"]) == 6
+
+
+NINE_NODES = ("--nodes", 9, "--replicas", 2, "--zones", "a,b,c")
+
+
+@pytest.mark.parametrize("change", ["restart", "restart --node 0", "set tcp-backlog=400"])
+def test_a_rolling_change_fails_back_if_it_has_gathered_the_primaries(command, change):
+    before = roles(command.json(*NINE_NODES))
+    assert "fails back at the end" in command.ok(*change.split(), "--dry-run")
+    command.ok(*change.split())
+    assert roles(command.json("status")) == before
+
+
+@pytest.mark.parametrize("zones", ["a", "a,b", "a,b,c"])
+def test_any_other_restart_leaves_the_replicas_promoted(command, zones):
+    command.ok("--nodes", 6, "--zones", zones)
+    assert "fails back" not in command.ok("restart", "--dry-run")
+    assert [node["role"] for node in command.json("restart")["nodes"]] == ["replica"] * 3 + ["primary"] * 3
+
+
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [
+        ("scale --nodes 6 --replicas 1", "all nodes of a shard"),
+        ("scale --nodes 1 --replicas 0", "the only primary"),
+        ("add-node --primary", "2 of the 4 primaries"),
+        ("remove-node 0", "1 of the 2 primaries"),
+        ("rebalance --weight 0=0", "1 of the 2 primaries"),
+        ("reshard --to 1 --slots 0-5460", "1 of the 2 primaries"),
+        ("scale --nodes 15", ""),
+        ("add-node", ""),
+    ],
+)
+def test_a_change_and_its_dry_run_warn_if_it_gives_up_survival(command, change, warning):
+    command.ok(*NINE_NODES)
+    for flags in (["--dry-run"], []):
+        done = command(*change.split(), *flags)
+        assert done.returncode == 0, done.stderr
+        assert warning in done.stderr
+        assert ("warning: after this change, losing" in done.stderr) == bool(warning)
+
+
+def test_only_the_failover_that_gives_up_survival_warns(command):
+    command.ok("--nodes", 6, "--zones", "a,b,c")
+    assert "after this change, losing zone a would stop" in command("failover", "valkey3").stderr
+    assert "warning" not in command("failover", "valkey4").stderr

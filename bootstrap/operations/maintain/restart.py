@@ -25,13 +25,14 @@ from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy_error
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
+from valkey_bootstrap.planning.failure_domains import new_outages
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import NODES_FILE, persistence_disabled
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
-from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes
+from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes, node_domains
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, responding_nodes, responding_servers
 from valkey_bootstrap.text import listing, plural
 
@@ -162,6 +163,7 @@ def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[Pre
     """Return a preview step for each of these nodes, in restart order."""
     concurrent, rolling = restart_order(names, views)
     lone = lone_primaries(plan, names, views)
+    fail_back = "; fails back at the end" if _would_lose_survival(plan, rolling, views) else ""
 
     def describe(name: str) -> str:
         if name in lone and not plan.spec.discovery.cluster_mode:
@@ -170,9 +172,20 @@ def restart_steps(plan: Plan, names: Collection[str], views: Views) -> tuple[Pre
             return "restarts in place: it has no replica, so its slots are unavailable for 2 s plus the data load time"
         if name in concurrent or not responding_nodes(views)[name].slots:
             return "restarts"
-        return f"fails over to {best_replica(name, views) or 'its replica'}, then restarts"
+        return f"fails over to {best_replica(name, views) or 'its replica'}, then restarts{fail_back}"
 
     return tuple(PreviewStep(name, describe(name)) for name in (*concurrent, *rolling))
+
+
+def _would_lose_survival(plan: Plan, names: Collection[str], views: Views) -> bool:
+    """Return whether one host or zone would get too many primaries if those among these nodes failed over."""
+    before = current_layout(responding_servers(views))
+    after = before
+    for shard in before.shards:
+        replica = best_replica(shard.primary, views)
+        if shard.primary in names and replica:
+            after = layout_after_failover(after, replica)
+    return bool(new_outages(before, after, node_domains(plan.nodes, views)))
 
 
 async def _warn_of_refused_writes(names: Collection[str], views: Views, clients: Clients, reporter: Reporter) -> None:
@@ -217,22 +230,24 @@ class RollingRestart:
         concurrent, rolling = restart_order(names, await self.ctx.all_clients.poll_with_retries())
         total = plural(len(names), "server")
         with self.ctx.reporter.phase("restart", f"Restarting {total}", f"Restarted {total}", total=len(names)) as phase:
-            views = await self._restart(concurrent, partial(phase.progress, 0))
+            before = await self._restart(concurrent, partial(phase.progress, 0))
+            views = before
             for done, name in enumerate(rolling, len(concurrent)):
                 views = await self._restart_gracefully(name, partial(phase.progress, done))
-        return views
+            return await self._keep_survival(before, views, partial(phase.progress, len(names)))
 
     async def restart_canary(self, names: Collection[str], before: ManagedContext) -> list[str]:
         """Restart the first of these servers and return its name. On failure, roll it back to `before`.
 
         If several servers are currently not working, they all go first.
         """
-        concurrent, rolling = restart_order(names, await self.ctx.all_clients.poll_with_retries())
+        initial = await self.ctx.all_clients.poll_with_retries()
+        concurrent, rolling = restart_order(names, initial)
         first = concurrent or rolling[:1]
         with self.ctx.reporter.phase("trial", f"Testing on {listing(first)}", f"Tested on {listing(first)}") as phase:
             on_progress = partial(phase.progress, 0)
             if not concurrent:
-                await converge(before, on_progress=on_progress)
+                initial = await converge(before, on_progress=on_progress)
             # An older server may not understand the file that a newer one writes.
             nodes_files = {
                 name: await self.ctx.deployment.runtime.read(self.ctx.plan.name, name, NODES_FILE) for name in first
@@ -241,7 +256,8 @@ class RollingRestart:
                 if concurrent:
                     await self._restart(concurrent, on_progress)
                 else:
-                    await self._restart_gracefully(first[0], on_progress)
+                    views = await self._restart_gracefully(first[0], on_progress)
+                    await self._keep_survival(initial, views, on_progress)
             except BootstrapError as error:
                 roll_back = partial(replace(self, ctx=before).roll_back, nodes_files, on_progress)
                 await run_uninterrupted(roll_back, self.ctx.reporter, _until_running(first))
@@ -278,6 +294,17 @@ class RollingRestart:
         if driver_for(self.ctx.deployment).fails_back and name in nodes and nodes[name].slots:
             return await converge(self.ctx, current_layout(nodes), on_progress)
         return views
+
+    async def _keep_survival(self, before: Views, after: Views, on_progress: ProgressCallback) -> Views:
+        """Fail back if the cluster no longer survives the loss of any host or zone. Return the latest views.
+
+        This comes last, since a later switchover often spreads the primaries again.
+        """
+        original = current_layout(responding_servers(before))
+        current = current_layout(responding_servers(after))
+        if not new_outages(original, current, node_domains(self.ctx.plan.nodes, after)):
+            return after
+        return await driver_for(self.ctx.deployment).fail_back(self.ctx.for_step(), original, on_progress)
 
     async def _switch_over(self, name: str, views: Views, on_progress: ProgressCallback) -> Views:
         """Promote this node's best replica, if the node owns slots and has one. Return the latest views."""

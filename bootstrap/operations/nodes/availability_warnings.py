@@ -1,4 +1,4 @@
-"""Warns before a command runs if the servers' settings would block writes or prevent a failover."""
+"""Warns before a command runs if it would leave clients unable to write, or the cluster unable to fail over."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.failure_domains import FailureDomain, new_outages
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.tuning import read_settings
@@ -47,6 +48,14 @@ async def warn_of_disabled_failover(replicas: Clients, reporter: Reporter) -> No
     disabled = [name for name, value in (await _query_setting(_NO_FAILOVER, replicas)).items() if value == "yes"]
     if disabled:
         reporter.warn(f"{listing(disabled)} will not take over: {_NO_FAILOVER} is yes")
+
+
+def warn_of_new_outages(
+    before: Layout, after: Layout, domains: Mapping[str, FailureDomain], reporter: Reporter
+) -> None:
+    """Warn if a cluster that survives the loss of any host or zone no longer would."""
+    for outage in new_outages(before, after, domains):
+        reporter.warn(f"after this change, {outage.as_warning()}")
 
 
 async def _query_setting(setting: str, clients: Clients) -> Mapping[str, str]:

@@ -17,7 +17,7 @@ from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import D, OperationContext, begin_operation
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
 from valkey_bootstrap.operations.drivers.undo_faults import undo_blocking_faults
-from valkey_bootstrap.operations.nodes.availability_warnings import warn_of_refused_writes
+from valkey_bootstrap.operations.nodes.availability_warnings import warn_of_new_outages, warn_of_refused_writes
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.reshape.capacity import (
@@ -53,7 +53,7 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.migration.move_slots import RETRY_HINT, MoveFailed, check_moves, finish_pending_moves
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
-from valkey_bootstrap.reconcile.rules.topology import lost_nodes
+from valkey_bootstrap.reconcile.rules.topology import lost_nodes, node_domains
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.tuning import apply_migration_override, apply_override
 
@@ -167,6 +167,8 @@ async def _run_change(ctx: OperationContext[D], servers: ClusterServers, options
         decision = decide_change(inputs, views)
         await check_moves(clients, views, decision.moves, inputs.cluster)
         await _check_goal(ctx, inputs, decision, views, clients, options)
+        domains = node_domains(servers.placed_nodes(decision.layout), views)
+        warn_of_new_outages(decision.previous, decision.layout, domains, reporter)
         if options.dry_run:
             return ShapeChange(
                 inputs.cluster, decision.changes, decision.moves, changed=False, seconds=reporter.elapsed

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, replace
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.observe.status import not_healthy_error
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes, Request, RequestContext, Scale, decide_layout
-from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import PlannedNode, UnfinishedChange
@@ -27,6 +26,7 @@ from valkey_bootstrap.reconcile.rules.topology import (
     freshest_replica,
     lost_nodes,
     member_views,
+    node_domains,
     unjoined_nodes,
 )
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
@@ -87,6 +87,7 @@ class Decision:
     Args:
         joining: the names of the members that do not respond, usually because their servers are not running yet.
         abandoned: the names of the unresponsive leaving nodes whose data the user accepts losing.
+        previous: the layout before the change.
     """
 
     layout: Layout
@@ -95,6 +96,7 @@ class Decision:
     joining: frozenset[str]
     leaving: frozenset[str]
     abandoned: frozenset[str]
+    previous: Layout
 
     @property
     def is_empty(self) -> bool:
@@ -136,6 +138,7 @@ def decide_change(inputs: ChangeInputs, views: Views) -> Decision:
         joining=frozenset(name for name in nodes if goal.shard_of(name) and name not in responding),
         leaving=frozenset(leaving),
         abandoned=dead_leaving if inputs.loses_data else frozenset(),
+        previous=current,
     )
 
 
@@ -173,10 +176,8 @@ def _request_context(
     # If no interruption is recorded, add all requested nodes, even those that are already members: a command may have
     # been killed right after introducing them.
     added = unjoined if inputs.unfinished else inputs.newcomers
-    zones = {name: view.zone for name, view in responding_servers(views).items()}
-    domains = {name: FailureDomain(node.host, node.zone or zones.get(name, "")) for name, node in nodes.items()}
     return RequestContext(
-        PlacedLayout(current, domains),
+        PlacedLayout(current, node_domains(nodes.values(), views)),
         newcomers=[name for name in nodes if name in added],
         leaving=leaving,
         replicas=inputs.replicas,

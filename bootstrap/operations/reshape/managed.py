@@ -121,6 +121,10 @@ class ManagedServers:
         hint = f"if {listing(list(error.nodes))} cannot be repaired: {remove}"
         return f"{error.cli_hint}; {hint}" if error.cli_hint else hint
 
+    def placed_nodes(self, layout: Layout) -> tuple[PlannedNode, ...]:
+        new = [node.name for node in self.inputs.new_nodes]
+        return _assign_zones(self._plan.nodes, new, self._plan.spec.zones, layout)
+
     async def has_unfinished_work(self, clients: Clients, views: Views) -> bool:
         del clients, views
         return self.inputs.unfinished is not None
@@ -129,7 +133,7 @@ class ManagedServers:
         """Record the change, and start the members that are not running."""
         del clients
         new = [node.name for node in self.inputs.new_nodes]
-        nodes = _assign_zones(self._plan.nodes, new, self._plan.spec.zones, decision.layout)
+        nodes = self.placed_nodes(decision.layout)
         if self._site and nodes != self._plan.nodes:
             # The zone is part of a node's settings.
             self._plan = _grown_plan(self._cluster, self._site, nodes)

@@ -67,6 +67,9 @@ class ClusterServers(Protocol):
     async def check_and_poll(self, clients: Clients) -> Views:
         """Ensure that the servers needed for the change are usable, and return the views of all nodes."""
 
+    def placed_nodes(self, layout: Layout) -> Sequence[PlannedNode]:
+        """Return all nodes, with the zones that the new ones get in this layout."""
+
     async def has_unfinished_work(self, clients: Clients, views: Views) -> bool:
         """Return whether an interrupted command left work to finish, even if the layout is already correct."""
 
@@ -120,6 +123,10 @@ class ExternalServers:
         rejections = (*check_can_join(new, views, functions=functions, members=member_ids), *misplaced)
         if rejections:
             raise rejection_error(rejections)
+
+    def placed_nodes(self, layout: Layout) -> Sequence[PlannedNode]:
+        del layout
+        return self.inputs.nodes
 
     async def has_unfinished_work(self, clients: Clients, views: Views) -> bool:
         """Check for leftover config overrides. Without a record, they are the only trace of a killed command."""

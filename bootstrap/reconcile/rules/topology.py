@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.planning.addressing import NodeAddresses
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
-from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.slots import SlotRange, common, expand, gaps, union
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
@@ -172,6 +173,12 @@ def is_orphan(view: NodeView, nodes: Mapping[str, NodeView]) -> bool:
     if primary is None or primary.slots or not primary.faults:
         return False
     return all(primary.id != other.id for other in nodes.values())
+
+
+def node_domains(nodes: Iterable[Node], views: Views) -> dict[str, FailureDomain]:
+    """Return each node's failure domain. Without a declared zone, its `availability-zone` counts."""
+    zones = {name: view.zone for name, view in responding_servers(views).items()}
+    return {node.name: FailureDomain(node.host, node.zone or zones.get(node.name, "")) for node in nodes}
 
 
 def freshest_replica(replicas: Collection[str], nodes: Mapping[str, NodeView]) -> str:

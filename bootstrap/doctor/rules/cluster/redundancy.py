@@ -14,7 +14,12 @@ from valkey_bootstrap.doctor.repair_actions import (
     Turn,
     Wait,
 )
-from valkey_bootstrap.planning.failure_domains import FailureDomain, choose_failovers, outages_to_warn_about
+from valkey_bootstrap.planning.failure_domains import (
+    FailureDomain,
+    choose_failovers,
+    outages_to_warn_about,
+    shard_domains,
+)
 from valkey_bootstrap.planning.layout import FAILOVER_PRIMARIES, Shard, failover_requirements
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap, find_cluster_gaps
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
@@ -59,7 +64,7 @@ def check_failure_domains(evidence: Evidence, report: HealthReport, findings: Se
     if not domains.keys() >= set(report.layout.nodes):
         return
     serving = [shard for shard in report.layout.shards if shard.slots]
-    shards = [[domains[name] for name in shard.nodes] for shard in serving]
+    shards = shard_domains(report.layout, domains)
     # If no zone has too many primaries, no host in it has.
     failovers = choose_failovers(shards, "zone") or choose_failovers(shards, "host")
     promoted = [serving[index].nodes[rank] for index, rank in failovers.items()]

@@ -11,6 +11,7 @@ from valkey_bootstrap.operations.context import OperationContext
 from valkey_bootstrap.operations.drivers.cluster.config_epochs import bump_config_epochs
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.nodes.availability_warnings import warn_of_new_outages
 from valkey_bootstrap.operations.observe.status import Status, goal_timeout_error, make_status, not_healthy_error
 from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
@@ -19,7 +20,7 @@ from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, Step
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged, summarize
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
-from valkey_bootstrap.reconcile.rules.topology import LostNode, current_layout, exclude_nodes, lost_nodes
+from valkey_bootstrap.reconcile.rules.topology import LostNode, current_layout, exclude_nodes, lost_nodes, node_domains
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, Views, responding_servers
 
 
@@ -43,6 +44,8 @@ async def fail_over(ctx: OperationContext[Deployment], ref: str | int) -> Status
     if dead:
         loss = "unreplicated writes are lost"
         reporter.warn(f"{dead_name} does not respond: {replica} takes over, and {loss}; {restart_hint}")
+    layout = current_layout(responding_servers(views), dead)
+    warn_of_new_outages(layout, layout_after_failover(layout, replica), node_domains(deployment.nodes, views), reporter)
     return await _promote(ctx, views, replica, dead)
 
 
