@@ -52,7 +52,9 @@ CONTAINER_SETTINGS = {
 NODE_TIMEOUT = "5000"
 """Milliseconds until an unresponsive node is suspected to have failed: a third of the server default."""
 
-NO_REPLICA_MIGRATION: Mapping[str, str] = {"cluster-migration-barrier": "1000"}
+MIGRATION_BARRIER = "cluster-migration-barrier"
+
+NO_REPLICA_MIGRATION: Mapping[str, str] = {MIGRATION_BARRIER: "1000"}
 """Disables replica migration, since no primary has that many replicas.
 
 A spare replica could otherwise move to a primary that is down but not yet flagged as failed, win the election without

@@ -13,6 +13,7 @@ from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.secret_values import is_concealed
 from valkey_bootstrap.planning.server_config import (
     CONFIG_FILE,
+    MIGRATION_BARRIER,
     NO_REPLICA_MIGRATION,
     persistence_disabled,
     relies_on_snapshots,
@@ -37,6 +38,9 @@ from valkey_bootstrap.text import listing
 
 _SIDE_EFFECT_SETTINGS = ("appendonly", "maxmemory", "repl-backlog-size")
 """Settings that must not be applied even briefly: the server would start to write files, or to free memory."""
+
+_DEFAULT_BARRIER = "1"
+"""A server that 41b2b2b or an earlier version started has this `MIGRATION_BARRIER` until it restarts."""
 
 
 async def read_live_settings(
@@ -103,6 +107,8 @@ async def find_manual_settings(
         explained = state.explained_settings(name)
         if "cluster-ping-interval" in live:
             explained.update(confirmed_leftovers(live, cluster.configured))
+        if live.get(MIGRATION_BARRIER) == _DEFAULT_BARRIER and MIGRATION_BARRIER not in cluster.spec.settings:
+            explained.add(MIGRATION_BARRIER)
         if COVERAGE in live and await _is_state_hidden(name, clients):
             explained.add(COVERAGE)
         explained.update(key for key, value in configured.items() if is_secret_name(key) or is_concealed(value))

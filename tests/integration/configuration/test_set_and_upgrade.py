@@ -343,3 +343,14 @@ def test_a_shell_completes_names(processes, tmp_path):
         [shutil.which("bash"), "-c", script], env=environment, capture_output=True, text=True, check=True
     )
     assert done.stdout.splitlines() == ["1", "upgrade", "valkey", "valkey0 valkey1"]
+
+
+def test_the_migration_barrier_of_an_older_version_was_not_set_manually(processes, monkeypatch):
+    monkeypatch.setattr("valkey_bootstrap.planning.server_config.NO_REPLICA_MIGRATION", {})
+    blocking.create(**processes.spec(nodes=1))
+    barrier = "cluster-migration-barrier"
+    assert processes.ok("cli", "CONFIG", "GET", barrier).split() == [barrier, "1"]
+    processes.ok("set", "maxmemory=50mb")
+    assert processes.json("set")["by_hand"] == {}
+    processes.ok("cli", "CONFIG", "SET", barrier, 2)
+    assert f"{barrier} was set manually" in processes.stderr("stop")
