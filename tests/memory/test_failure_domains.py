@@ -150,3 +150,28 @@ def test_only_the_failover_that_gives_up_survival_warns(command):
     command.ok("--nodes", 6, "--zones", "a,b,c")
     assert "after this change, losing zone a would stop" in command("failover", "valkey3").stderr
     assert "warning" not in command("failover", "valkey4").stderr
+
+
+@pytest.mark.parametrize(
+    ("server", "cause"),
+    [
+        ("a:7001@m1,b:7002@m2", "another address, b:7002"),
+        ("a:7001@m1/z [::1]:7002", "another address, [::1]:7002"),
+        ("a:443@m1;b:443@m2", "another address, b:443"),
+        ("a:7001@m1\r", "a carriage return"),
+        ("\ufeffa:7001", "a byte order mark"),
+        ("a:7001@m1\nb:7002@m2", "a line break"),
+        ("a:7001@m1/z\u200b", "an unprintable character"),
+    ],
+)
+def test_a_damaged_list_of_servers_is_refused(command, server, cause):
+    assert cause in command.fails(2, "form", server, "--dry-run")
+    command.servers.add("seed", Address("127.0.0.1", 7000))
+    command.ok("form", "127.0.0.1:7000")
+    assert cause in command.fails(2, "add-node", server, "-c", "127.0.0.1:7000")
+
+
+@pytest.mark.parametrize("label", ["rack 1/us east", "root@box3", "rack:1/zone:2", "fd00::7001", "a,b/zürich"])
+def test_unusual_labels(command, label):
+    (node,) = command.json("form", *servers(label), "--dry-run")["nodes"]
+    assert (node["host"], node["zone"] or "") == label.partition("/")[::2]

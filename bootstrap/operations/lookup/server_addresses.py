@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -10,6 +11,11 @@ from valkey_bootstrap.operations.lookup.cluster_query import split_addresses
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.reconcile.connections.urls import url_to_address
+
+_MIN_SERVER_PORT = 1024
+"""A label such as ``rack:1`` has the form of an address, but not a likely port."""
+
+_SEPARATE_HINT = "pass each server as a separate argument"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +52,7 @@ def parse_targets(args: Sequence[str]) -> tuple[ServerAddress, ...]:
     servers = []
     errors = []
     for arg in args:
+        _require_printable(arg)
         try:
             servers.append(ServerAddress.parse(arg))
         except ValueError:
@@ -55,7 +62,37 @@ def parse_targets(args: Sequence[str]) -> tuple[ServerAddress, ...]:
         if any("://" in arg for arg in args):
             hint = "use HOST:PORT instead of a URL, and pass credentials with --user and --password-file"
         raise UsageError("; ".join(errors), code="bad-address", hint=hint)
+    for server in servers:
+        _require_single_server(server)
     return tuple(servers)
+
+
+def _require_printable(arg: str) -> None:
+    """Raise `UsageError` for an invisible character, which would make one machine count as two."""
+    if arg.isprintable():
+        return
+    if "\r" in arg:
+        cause, hint = "a carriage return", "save the list with LF line endings instead of CRLF"
+    elif "\ufeff" in arg:
+        cause, hint = "a byte order mark", "save the list as UTF-8 without a byte order mark"
+    elif "\n" in arg:
+        cause, hint = "a line break", _SEPARATE_HINT
+    else:
+        cause, hint = "an unprintable character", "remove that character"
+    raise UsageError(f"{arg!r} contains {cause}", code="bad-address", hint=hint)
+
+
+def _require_single_server(server: ServerAddress) -> None:
+    """Raise `UsageError` if the rest of a list was read as the label of its first server."""
+    label = f"{server.machine}/{server.zone}"
+    for word in re.split(r"[ ,;|@/]", label):
+        try:
+            other = Address.parse(word)
+        except ValueError:
+            continue
+        if other.port >= _MIN_SERVER_PORT or f"{word}@" in label:
+            message = f"the label of {server.address} contains another address, {other}"
+            raise UsageError(message, code="bad-address", hint=_SEPARATE_HINT)
 
 
 def parse_servers(
