@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.connect import routing
@@ -21,6 +23,13 @@ from valkey_bootstrap.reconcile.connections.base import (
 from valkey_bootstrap.reconcile.deployment import Deployment
 
 
+class ConnectionId(NamedTuple):
+    """Distinguishes a connection from earlier ones to the same address."""
+
+    address: Address
+    number: int
+
+
 class Connections:
     """One connection for each node. `timeout` is the number of seconds to wait for a reply."""
 
@@ -30,6 +39,7 @@ class Connections:
         """The last successful command for each name in `CONNECTION_SETUP`."""
         self._timeout = timeout
         self._clients: dict[Address, NodeClient] = {}
+        self._opened: Counter[Address] = Counter()
         self._applied_setup: dict[Address, dict[str, Sequence[bytes]]] = {}
 
     def name_of(self, address: Address) -> str:
@@ -37,6 +47,13 @@ class Connections:
 
     def is_open(self, address: Address) -> bool:
         return address in self._clients and self._clients[address].streaming().connected
+
+    def id_of(self, address: Address) -> ConnectionId:
+        """Identify the latest connection to a node."""
+        return ConnectionId(address, self._opened[address])
+
+    def is_still_open(self, connection: ConnectionId) -> bool:
+        return connection == self.id_of(connection.address) and self.is_open(connection.address)
 
     async def refresh(self) -> None:
         """Reload the nodes, which other commands may have changed."""
@@ -86,6 +103,7 @@ class Connections:
             await self._clients[address].aclose()
         credentials = self.deployment.logins.get(self.name_of(address), self.deployment.credentials)
         self._clients[address] = await self.deployment.access.with_login(credentials).connect(address)
+        self._opened[address] += 1
         # Sentinels have neither the databases nor the users of the servers.
         is_sentinel = address in self.deployment.sentinels.values()
         self._applied_setup[address] = self.setup if is_sentinel else {}

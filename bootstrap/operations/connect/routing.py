@@ -63,6 +63,11 @@ def merge_replies(command: Sequence[bytes], replies: Sequence[Reply]) -> Reply:
     return replies[0]
 
 
+def is_wait_on_replica(reply: Reply) -> bool:
+    """Return whether a server has rejected `WAIT` or `WAITAOF` because it is a replica."""
+    return isinstance(reply, ServerError) and "cannot be used with replica instances" in reply.text
+
+
 def has_failed(command: Sequence[bytes], reply: Reply) -> bool:
     """Return whether a reply is an error, or is that of a transaction in which a command failed."""
     if match_command(command, {"EXEC"}) and isinstance(reply, list):

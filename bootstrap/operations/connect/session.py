@@ -6,14 +6,15 @@ import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import anyio.lowlevel
 
-from valkey_bootstrap.concurrency import first_exception
+from valkey_bootstrap.concurrency import first_exception, run_concurrently
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.operations.connect import routing
-from valkey_bootstrap.operations.connect.connections import Connections
+from valkey_bootstrap.operations.connect.connections import ConnectionId, Connections
 from valkey_bootstrap.operations.connect.seed import find_seed_node, find_sentinel
 from valkey_bootstrap.operations.connect.write_history import LIST_WRITE_COMMANDS, WriteHistory
 from valkey_bootstrap.operations.lookup.call import has_shut_down
@@ -165,8 +166,8 @@ class Session:
                 await self._connections.request(primary, [b"PING"])
             reply = await self._broadcast(nodes, command)
         elif routing.match_command(command, {"WAIT", "WAITAOF"}):
-            nodes = await self._nodes_of_last_write(node)
-            reply = await self._broadcast(nodes, command)
+            nodes = []
+            reply = await self._wait_for_writes(node, command)
         else:
             node, reply = await self._follow_redirections(node, command)
             nodes = [node]
@@ -177,7 +178,8 @@ class Session:
             if streams:
                 await self._disconnect()  # other primaries may have accepted the command
             return
-        self._history.record(command, nodes)
+        for each in nodes:
+            self._history.record(command, self._connections.id_of(each))
         self._note_scope_of_config_set(node, command)
         await self._track_state(node, command)
         for _ in range(routing.reply_count(command) - 1):
@@ -195,11 +197,33 @@ class Session:
             self._output.show_note(f"This failed on {listing(failed)}, but ran on all other primaries")
         return routing.merge_replies(command, list(replies.values()))
 
-    async def _nodes_of_last_write(self, default: Address) -> list[Address]:
-        if set(self._history.nodes) <= {default}:
-            return [default]
-        write_commands = await self._connections.request(default, LIST_WRITE_COMMANDS)
-        return list(self._history.nodes_of_last_write(write_commands)) or [default]
+    async def _wait_for_writes(self, default: Address, command: Sequence[bytes]) -> Reply:
+        """Run `WAIT` or `WAITAOF` wherever the session has written. That is concurrent, so the timeout applies once."""
+        connections = self._connections
+        replies: list[Reply] = []
+
+        def skip(connection: ConnectionId, reason: str) -> None:
+            self._history.forget(connection)
+            name = connections.name_of(connection.address)
+            self._output.show_note(f"This does not cover earlier writes to {name}: {reason}")
+
+        async def wait(connection: ConnectionId) -> None:
+            if not connections.is_still_open(connection):
+                skip(connection, "their connection was closed")
+                return
+            reply = await connections.request(connection.address, command)
+            if routing.is_wait_on_replica(reply):
+                skip(connection, "it is no longer a primary")
+            else:
+                replies.append(reply)
+
+        if any(used.address != default or not connections.is_still_open(used) for used in self._history.connections):
+            write_commands = await connections.request(default, LIST_WRITE_COMMANDS)
+            written = self._history.connections_with_writes(write_commands)
+            await run_concurrently(partial(wait, connection) for connection in written)
+        if not replies:
+            return await connections.request(default, command)
+        return routing.merge_replies(command, replies)
 
     def _note_scope_of_config_set(self, node: Address, command: Sequence[bytes]) -> None:
         deployment = self._connections.deployment
@@ -328,7 +352,7 @@ class Session:
             self._queued.append(command)
         elif isinstance(reply, list):  # `EXEC` has run them
             for queued in self._queued:
-                self._history.record(queued, [node])
+                self._history.record(queued, connections.id_of(node))
         # `EXEC` ends a transaction even if it fails.
         has_ended = reply in ("OK", "RESET") or routing.match_command(command, {"EXEC"})
         if has_ended:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
+from valkey_bootstrap.operations.connect.connections import ConnectionId
 from valkey_bootstrap.operations.connect.routing import match_command
-from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 
 LIST_WRITE_COMMANDS = b"COMMAND LIST FILTERBY ACLCAT write".split()
@@ -14,30 +13,35 @@ LIST_WRITE_COMMANDS = b"COMMAND LIST FILTERBY ACLCAT write".split()
 _SCRIPTS = {"EVAL", "EVALSHA", "FCALL"}
 """These may write, although they are not in the ACL category."""
 
-
-class _Execution(NamedTuple):
-    command: Sequence[bytes]
-    nodes: Sequence[Address]
+_MAX_SUBCOMMANDS = 64
+"""How many second words are kept for a command. If it has more, they are keys, which do not matter here."""
 
 
 class WriteHistory:
-    """The latest execution of each command. A server is asked which of them write only when that matters."""
+    """The commands that each connection has run. A server is asked which of them write only when that matters."""
 
     def __init__(self) -> None:
-        self._latest: dict[bytes, _Execution] = {}  # by command name, oldest first
+        self._commands: dict[ConnectionId, dict[bytes, set[tuple[bytes, ...]]]] = {}  # first two words, by name
 
-    def record(self, command: Sequence[bytes], nodes: Sequence[Address]) -> None:
-        name = command[0].upper()
-        self._latest.pop(name, None)
-        self._latest[name] = _Execution(command[:2], nodes)
+    def record(self, command: Sequence[bytes], connection: ConnectionId) -> None:
+        variants = self._commands.setdefault(connection, {}).setdefault(command[0].upper(), set())
+        if len(variants) < _MAX_SUBCOMMANDS:
+            variants.add(tuple(command[:2]))
+
+    def forget(self, connection: ConnectionId) -> None:
+        del self._commands[connection]
 
     @property
-    def nodes(self) -> list[Address]:
-        return list(dict.fromkeys(node for execution in self._latest.values() for node in execution.nodes))
+    def connections(self) -> list[ConnectionId]:
+        return list(self._commands)
 
-    def nodes_of_last_write(self, write_commands: Reply) -> Sequence[Address]:
+    def connections_with_writes(self, write_commands: Reply) -> list[ConnectionId]:
         """`write_commands` is the reply to `LIST_WRITE_COMMANDS`. If it is an error, any command may have written."""
         if isinstance(write_commands, ServerError):
-            return self.nodes
+            return self.connections
         writes = _SCRIPTS | {name.decode(errors="replace").upper().replace("|", " ") for name in write_commands}
-        return next((nodes for command, nodes in reversed(self._latest.values()) if match_command(command, writes)), ())
+        return [
+            connection
+            for connection, by_name in self._commands.items()
+            if any(match_command(command, writes) for variants in by_name.values() for command in variants)
+        ]

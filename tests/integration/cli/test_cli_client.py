@@ -246,24 +246,38 @@ def test_an_unfinished_or_failed_transaction_fails_a_script(shop, script, code):
     assert pipe(shop, script).returncode == code
 
 
-def test_wait_goes_to_the_node_of_the_last_write(processes):
+def test_wait_goes_to_every_node_that_was_written_to(processes):
     processes.ok("--nodes", 3, "--replicas", 0)
     processes.ok("add-node", "--replica-of", 0)  # `b` has a replica, and `a` has none
     replicas_after = {
         "SET a 1; GET b": "0",
-        "SET a 1; SET b 1; GET a": "1",
-        "SET b 1; XGROUP CREATE {a}stream group $ MKSTREAM": "0",
+        "SET b 1; GET a": "1",
+        "SET a 1; SET b 1": "0",
+        "SET a 1; RESET; GET a; SET b 1": "1",
+        "SET b 1; XGROUP CREATE {a}stream group $ MKSTREAM; SET b 2": "0",
         "SET b 1; MULTI; SET a 1; EXEC": "0",
-        "SET a 1; MULTI; SET b 1; DISCARD": "0",
+        "SET b 1; MULTI; SET a 1; DISCARD": "1",
         "FLUSHALL": "0",
     }
     script = ""
     for commands, replicas in replicas_after.items():
-        script += f"{commands}; ECHO replicas; WAIT 1 {50_000 if replicas == '1' else 100}; "
+        script += f"{commands}; ECHO replicas; WAIT 1 {50_000 if replicas == '1' else 100}; RESET; "
     words = replies(processes, script)
     assert [word for label, word in pairwise(words) if label == "replicas"] == list(replicas_after.values())
     with forbidding(processes.ports()[0], "command"):
         assert replies(processes, "SET a 1; GET b; WAIT 1 100; WAITAOF 0 1 100")[-3::2] == ["0", "0"]
+
+
+def test_wait_leaves_out_a_former_primary_and_a_closed_connection(processes):
+    processes.ok("--nodes", 4, "--replicas", 1)
+    with prompt(processes) as (_, type_keys):
+        type_keys("set a 1\n", "OK", "> ")
+        processes.ok("failover", 1)
+        type_keys("set a 2\n", "OK", "> ")
+        type_keys("wait 1 50000\n", "writes to valkey1: it is no longer a primary", "(integer) 1", "> ")
+        processes.ok("call", "CLIENT", "KILL", "TYPE", "normal")
+        type_keys("set b 1\n", "OK", "> ")
+        type_keys("wait 1 50000\n", "their connection was closed", "(integer) 1", "> ")
 
 
 def test_config_set_names_its_one_node_at_a_terminal(shop):
