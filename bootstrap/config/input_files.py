@@ -7,6 +7,7 @@ import io
 import os
 import re
 import shlex
+import string
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,9 @@ from typing import Any, NamedTuple
 
 from valkey_bootstrap.config.sentinel_conf import equivalent_flags
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.planning.quoting import split_args
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS
+from valkey_bootstrap.planning.settings import is_utf8
 
 MAX_MEGABYTES = 4
 """The size limit for input files. A bundle of all public CA certificates is about one megabyte."""
@@ -39,11 +42,11 @@ class _Directive(NamedTuple):
 
     location: str
     name: str
-    value: str
+    args: list[str]
 
 
-def read_text(file: Path, *, code: str) -> str:
-    """Read a text file, accepting the encodings and line endings of Unix and Windows.
+def read_text(file: Path, *, code: str, errors: str = "strict") -> str:
+    """Read a text file, accepting the encodings and line endings of Unix and Windows. `errors` is as in `open`.
 
     Raises:
         UsageError: the file is unreadable, too large or not text. The error has the given `code`.
@@ -59,7 +62,7 @@ def read_text(file: Path, *, code: str) -> str:
         )
     encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     try:
-        return io.TextIOWrapper(io.BytesIO(content), encoding).read()
+        return io.TextIOWrapper(io.BytesIO(content), encoding, errors).read()
     except UnicodeDecodeError as error:
         hint = ""
         if code == "bad-certificates":
@@ -85,18 +88,28 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
     Returns:
         The fields, and a warning for each ignored server setting.
     """
-    text = read_text(file, code="bad-config")
+    text = _read_config_text(file)
+    first_line = next((line for _, line in _numbered_lines(text)), "")
+    is_server_config = _SERVER_SETTING.match(first_line)
+    if not is_utf8(text):
+        if is_server_config:
+            return _parse_server_config(file, text)
+        raise UsageError(f"`{file}` is not UTF-8 text", code="bad-config")
     try:
         fields = parse_toml(text)
     except RecursionError as error:
         hint = f"look for deeply nested brackets, or for a dotted key with more than {MAX_KEY_PARTS} parts"
         raise UsageError(f"`{file}` is nested too deeply", code="bad-config", hint=hint) from error
     except ValueError as error:
-        first_line = next((line for _, line in _numbered_lines(text)), "")
-        if _SERVER_SETTING.match(first_line):
+        if is_server_config:
             return _parse_server_config(file, text)
         raise UsageError(f"`{file}` is not valid TOML: {error}", code="bad-config") from error
     return fields, ()
+
+
+def _read_config_text(file: Path) -> str:
+    """A server's file may have any bytes. `require_utf8_values` later rejects them in the settings that are used."""
+    return read_text(file, code="bad-config", errors="surrogateescape")
 
 
 def parse_toml(text: str) -> dict[str, Any]:
@@ -110,14 +123,15 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 def _numbered_lines(text: str) -> Iterator[tuple[int, str]]:
     """Return the numbered lines of a configuration file, skipping blank lines and comments."""
-    lines = enumerate(map(str.strip, text.splitlines()), 1)
+    # To a server, Unicode's other line breaks and spaces are part of a value.
+    lines = enumerate((line.strip(string.whitespace) for line in text.split("\n")), 1)
     return ((number, line) for number, line in lines if line and not line.startswith("#"))
 
 
 def _parse_server_config(file: Path, text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
     directives = list(_parse_directives(file, text))
     if any(directive.name == "sentinel" for directive in directives):
-        flags = equivalent_flags([name, *value.split()] for _, name, value in directives)
+        flags = equivalent_flags([name, *args] for _, name, args in directives)
         raise UsageError(
             f"`{file}` configures a Sentinel, but this tool writes the Sentinels' files itself",
             code="bad-config",
@@ -126,11 +140,12 @@ def _parse_server_config(file: Path, text: str) -> tuple[dict[str, Any], tuple[s
     settings: dict[str, str] = {}
     modules: list[str] = []
     warnings: list[str] = []
-    for location, name, value in directives:
+    for location, name, args in directives:
+        value = " ".join(args)
         if name in RESERVED_SETTINGS:
             warnings.append(f"{location}: {name} has no effect: {RESERVED_SETTINGS[name]}")
         elif name == "loadmodule":
-            modules.append(value)
+            modules.append(" ".join(map(_quote_module_arg, args)))
         elif name in REPEATED_SETTINGS and value and settings.get(name):
             settings[name] += f" {value}"
         else:
@@ -141,24 +156,31 @@ def _parse_server_config(file: Path, text: str) -> tuple[dict[str, Any], tuple[s
     return fields, tuple(warnings)
 
 
+def _quote_module_arg(arg: str) -> str:
+    """Quote only what `split_module_args` would misread, so that the text still matches that in existing records."""
+    return arg if re.fullmatch(r"""[^\s'"\\]+""", arg) else shlex.quote(arg)
+
+
 def _parse_directives(file: Path, text: str, parents: tuple[str, ...] = ()) -> Iterator[_Directive]:
     """Return the settings of a server's configuration file and of those that it includes."""
     for number, line in _numbered_lines(text):
         location = f"`{file}`, line {number}"
         try:
-            name, *values = shlex.split(line)
+            words = split_args(line.encode(errors="surrogateescape"))
         except ValueError as error:
-            raise UsageError(f"{location}: a quotation mark is missing", code="bad-config") from error
-        if "\0" in line:
+            raise UsageError(f"{location}: a quotation mark is missing or misplaced", code="bad-config") from error
+        name, *args = (word.decode(errors="surrogateescape") for word in words)
+        is_include = name.lower() == "include"
+        if "\0" in line or (is_include and "\0" in "".join(args)):
             raise UsageError(f"{location}: unexpected binary data", code="bad-config")
-        if name.lower() == "include":
+        if is_include:
             chain = (*parents, os.path.realpath(file))
-            for included in _included_files(file.parent, " ".join(values)):
+            for included in _included_files(file.parent, " ".join(args)):
                 if os.path.realpath(included) in chain:
                     raise UsageError(f"{location}: `{included}` includes itself", code="bad-config")
-                yield from _parse_directives(included, read_text(included, code="bad-config"), chain)
+                yield from _parse_directives(included, _read_config_text(included), chain)
         else:
-            yield _Directive(location, name.lower(), " ".join(values))
+            yield _Directive(location, name.lower(), args)
 
 
 def _included_files(directory: Path, pattern: str) -> list[Path]:

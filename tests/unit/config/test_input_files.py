@@ -10,6 +10,7 @@ import pytest
 from valkey_bootstrap import UsageError
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.input_files import MAX_MEGABYTES, read_config, read_first_line, read_text
+from valkey_bootstrap.planning.field_values import split_module_args
 
 CONFIGURATION = """\
 # Servers of the shop
@@ -43,6 +44,24 @@ def test_a_file_that_includes_itself_is_refused(tmp_path: Path) -> None:
     (tmp_path / "other.conf").write_text("include valkey.conf\n")
     with pytest.raises(UsageError, match="includes itself"):
         read_config(tmp_path / "valkey.conf")
+
+
+@pytest.mark.parametrize(
+    ("written", "value"),
+    [
+        (r'"caf\xc3\xa9"', "café"),
+        (r"shop\{title}", r"shop\{title}"),
+        (r"'it\'s'", "it's"),
+        (r'"a\tb"', "a\tb"),
+        ("a\u2028b\xa0", "a\u2028b\xa0"),
+    ],
+)
+def test_values_are_read_as_a_server_reads_them(tmp_path, written, value):
+    file = tmp_path / "valkey.conf"
+    file.write_text(f"syslog-ident {written}\nloadmodule /json.so {written} ''\n")
+    fields, _ = read_config(file)
+    assert fields["settings"] == {"syslog-ident": value}
+    assert split_module_args(fields["modules"][0]) == ("/json.so", value, "")
 
 
 def test_settings_on_several_lines(tmp_path: Path) -> None:
