@@ -763,7 +763,8 @@ class Cluster(Handle):
         """Perform a rolling restart of a managed cluster, one server at a time, so that it stays available.
 
         Replicas restart first. Each primary fails over to one of its replicas before it stops, and rejoins as a replica
-        of the new primary. Without cluster mode, it then fails back.
+        of the new primary. Without cluster mode, it then fails back. In cluster mode, the primaries fail back only if
+        the cluster would otherwise no longer survive the loss of a host or zone.
 
         Args:
             nodes: the nodes to restart. Defaults to all nodes. A node named here may be unresponsive.
