@@ -159,7 +159,8 @@ class VersionedRuntime(KillableRuntime):
 
     async def read_beginning(self, name, node, file, size):
         """Give the AOF of a node with keys some content."""
-        if self.servers[node].settings["appendonly"] == "yes" and self.servers.simulation.nodes[node].keys:
+        simulated = self.servers.simulation.nodes.get(node)
+        if simulated and simulated.keys and self.servers[node].settings["appendonly"] == "yes":
             return b"*"
         return await super().read_beginning(name, node, file, size)
 
