@@ -108,7 +108,7 @@ def read_config(file: Path) -> tuple[dict[str, Any], tuple[str, ...]]:
 
 
 def _read_config_text(file: Path) -> str:
-    """A server's file may have any bytes. `require_utf8_values` later rejects them in the settings that are used."""
+    """A server's file may have any bytes. `ConfigFile.check_used_values` rejects them where they matter."""
     return read_text(file, code="bad-config", errors="surrogateescape")
 
 

@@ -123,5 +123,7 @@ def test_only_the_last_file_counts(command, file):
 def test_only_the_settings_that_are_used_must_be_utf8(command, tmp_path, value):
     file = tmp_path / "valkey.conf"
     file.write_bytes(b"# %b\nrequirepass %b\nsyslog-ident %b\n" % (value, value, value))
-    assert "the value of syslog-ident is not UTF-8" in command.fails(2, "--config", file)
+    assert "valkey.conf`, settings: the value of syslog-ident is not UTF-8" in command.fails(2, "--config", file)
     command.ok("--config", file, "--set", "syslog-ident=shop")
+    file.write_bytes(b"loadmodule /json.so %b\n" % value)
+    assert "the value of loadmodule is not UTF-8" in command.fails(2, "--config", file, "--dry-run")
