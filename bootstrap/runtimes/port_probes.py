@@ -112,15 +112,13 @@ async def probe_address(
 
 async def _query_node_id(sock: socket.socket, timeout: float, query: NodeIdQuery) -> str:
     content = b""
-    context = None
-    hostname = None
-    if query.transport != "plain":
-        context = query.transport
-        hostname = query.host
     try:
         with anyio.fail_after(timeout):
-            reader, writer = await asyncio.open_connection(sock=sock, ssl=context, server_hostname=hostname)
+            reader, writer = await asyncio.open_connection(sock=sock)
             try:
+                # If `open_connection` did this and were cancelled, its transport could outlive the socket.
+                if query.transport != "plain":
+                    await writer.start_tls(query.transport, server_hostname=query.host)
                 writer.write(MYID_COMMAND)
                 while not _is_complete(content):
                     chunk = await reader.read(MAX_REPLY_BYTES)
