@@ -171,7 +171,14 @@ def test_a_damaged_list_of_servers_is_refused(command, server, cause):
     assert cause in command.fails(2, "add-node", server, "-c", "127.0.0.1:7000")
 
 
-@pytest.mark.parametrize("label", ["rack 1/us east", "root@box3", "rack:1/zone:2", "fd00::7001", "a,b/zürich"])
+@pytest.mark.parametrize(
+    "label", ["rack 1/us east", "root@box3", "rack:1/zone:2", "fd00::7001", "a,b/zürich", "127.0.0.1:7001"]
+)
 def test_unusual_labels(command, label):
     (node,) = command.json("form", *servers(label), "--dry-run")["nodes"]
     assert (node["host"], node["zone"] or "") == label.partition("/")[::2]
+
+
+def test_spaces_around_a_label_do_not_make_another_machine(command):
+    plan = command.json("form", *servers("a/x", " a / x "), "--dry-run")
+    assert [(node["host"], node["zone"]) for node in plan["nodes"]] == [("a", "x")] * 2

@@ -32,7 +32,7 @@ class ServerAddress:
         """Parse a server address. Raises `ValueError` if it is malformed."""
         address, _, domain = text.partition("@")
         machine, _, zone = domain.partition("/")
-        return cls(Address.parse(address), machine, zone)
+        return cls(Address.parse(address), machine.strip(), zone.strip())
 
     @property
     def failure_domain(self) -> FailureDomain:
@@ -90,7 +90,8 @@ def _require_single_server(server: ServerAddress) -> None:
             other = Address.parse(word)
         except ValueError:
             continue
-        if other.port >= _MIN_SERVER_PORT or f"{word}@" in label:
+        is_server = other.port >= _MIN_SERVER_PORT or f"{word}@" in label
+        if is_server and other != server.address:
             message = f"the label of {server.address} contains another address, {other}"
             raise UsageError(message, code="bad-address", hint=_SEPARATE_HINT)
 
