@@ -146,6 +146,12 @@ def test_a_change_and_its_dry_run_warn_if_it_gives_up_survival(command, change, 
         assert ("warning: after this change, losing" in done.stderr) == bool(warning)
 
 
+def test_a_restart_warns_if_the_primaries_are_still_gathered(command):
+    command.ok("--nodes", 6, "--zones", "a,b,c")
+    command.ok("failover", "valkey3")
+    assert "after this change, losing zone a would stop" in command("restart", "--node", 4).stderr
+
+
 def test_only_the_failover_that_gives_up_survival_warns(command):
     command.ok("--nodes", 6, "--zones", "a,b,c")
     assert "after this change, losing zone a would stop" in command("failover", "valkey3").stderr

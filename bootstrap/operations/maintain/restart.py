@@ -16,7 +16,11 @@ from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for, s
 from valkey_bootstrap.operations.drivers.undo_faults import undo_node_faults
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.upgrade_rollback import drop_newer_files, kill_without_saving
-from valkey_bootstrap.operations.nodes.availability_warnings import min_remaining_replicas, warn_of_refused_writes
+from valkey_bootstrap.operations.nodes.availability_warnings import (
+    min_remaining_replicas,
+    warn_of_new_outages,
+    warn_of_refused_writes,
+)
 from valkey_bootstrap.operations.nodes.binary_compat import check_binary
 from valkey_bootstrap.operations.nodes.safeguards import rewrite_deleted_aof
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_changes
@@ -234,7 +238,12 @@ class RollingRestart:
             views = before
             for done, name in enumerate(rolling, len(concurrent)):
                 views = await self._restart_gracefully(name, partial(phase.progress, done))
-            return await self._keep_survival(before, views, partial(phase.progress, len(names)))
+            views = await self._keep_survival(before, views, partial(phase.progress, len(names)))
+        # An interrupted run may have gathered the primaries before this one began.
+        plan = self.ctx.plan
+        current = current_layout(responding_servers(views))
+        warn_of_new_outages(plan.layout, current, node_domains(plan.nodes, views), self.ctx.reporter)
+        return views
 
     async def restart_canary(self, names: Collection[str], before: ManagedContext) -> list[str]:
         """Restart the first of these servers and return its name. On failure, roll it back to `before`.
