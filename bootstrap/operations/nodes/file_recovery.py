@@ -5,16 +5,33 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import PurePosixPath
 
+from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.doctor.rules.exit_causes import UNREADABLE_DATA
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.nodes.binary_compat import check_binary
 from valkey_bootstrap.operations.nodes.data_files import inspect_data
 from valkey_bootstrap.operations.observe.liveness import read_exit_causes
 from valkey_bootstrap.planning.server_config import DATA_DIR, empty_data_files, persistence_disabled
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, files_to_keep
+
+
+async def recreate_containers(ctx: ManagedContext, names: Iterable[str]) -> None:
+    """Create the containers that were removed without their volumes, whose files would otherwise seem to be lost."""
+    cluster = ctx.deployment
+    record = cluster.record
+    removed = [name for name in names if name in record.with_files and name not in record.programs]
+    # During an upgrade, a node with a new container would count as upgraded.
+    if record.network is None or record.upgrading or not removed:
+        return
+    plan = await ctx.load_plan()
+    await check_binary(plan, removed, record, cluster.runtime, ctx.clients, ctx.reporter)
+    nodes = [node for node in plan.nodes if node.name in removed]
+    await run_concurrently(partial(cluster.runtime.provide, cluster.name, node) for node in nodes)
 
 
 async def with_data_files(

@@ -2,6 +2,7 @@
 
 import shutil
 import signal
+import subprocess
 
 import pytest
 
@@ -75,6 +76,16 @@ def test_a_disconnected_replica(containers, fault, how, recovery):
     containers.ok(fault, containers.node(REPLICA))
     write_and_lose_primary(cluster, how)
     assert value_after(containers, recovery) == b"new"
+
+
+@pytest.mark.sampled("freeze")
+@pytest.mark.parametrize("fault", ["freeze", "cut", "kill"])
+def test_a_primary_whose_container_was_removed(containers, fault):
+    cluster = create(containers)
+    containers.ok(fault, containers.node(REPLICA))
+    write_and_lose_primary(cluster, "stop")
+    subprocess.run(["docker", "rm", containers.node(PRIMARY)], check=True, capture_output=True)
+    assert value_after(containers, "start") == b"new"
 
 
 @pytest.mark.thorough

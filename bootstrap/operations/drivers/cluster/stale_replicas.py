@@ -15,6 +15,7 @@ from collections.abc import Collection
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.nodes.data_files import inspect_data
+from valkey_bootstrap.operations.nodes.file_recovery import recreate_containers
 from valkey_bootstrap.planning.server_config import aof_enabled
 from valkey_bootstrap.reconcile.rules.slot_claims import stopped_primaries
 
@@ -40,6 +41,7 @@ async def _find_stale_replicas(ctx: ManagedContext, names: Collection[str]) -> d
     isolated = record.running & (record.paused | ctx.state.lost_nodes)
     if not isolated or record.with_files <= record.running or not aof_enabled(cluster.spec.settings):
         return {}
+    await recreate_containers(ctx, cluster.names)
     claims = await read_claims(cluster.runtime, cluster.name, sorted(record.with_files))
     primaries = {
         name: primary
