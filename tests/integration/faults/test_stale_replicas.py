@@ -127,3 +127,18 @@ def test_a_replica_with_the_last_copy_is_woken(processes, aof):
         shutil.rmtree(processes.directory / processes.node(PRIMARY) / "appendonlydir")
     assert value_after(processes, "heal") == b"old"
     assert processes.running()[processes.node(REPLICA)] == pid
+
+
+def test_a_replica_is_woken_if_the_primary_had_its_aof_turned_off_manually(processes):
+    cluster = create(processes)
+    ask(port(cluster, PRIMARY), "CONFIG", "SET", "appendonly", "no")
+    processes.fill()
+    processes.await_replicas()
+    pid = processes.running()[processes.node(REPLICA)]
+    cluster.freeze(REPLICA)
+    write_and_lose_primary(cluster)
+    processes.ok("start", "--node", REPLICA)
+    assert processes.running()[processes.node(REPLICA)] == pid
+    until(lambda: ask(port(cluster, REPLICA), "ROLE")[0] == "master")
+    processes.ok("heal")
+    assert processes.kept()

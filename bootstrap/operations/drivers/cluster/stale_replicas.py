@@ -48,5 +48,11 @@ async def _find_stale_replicas(ctx: ManagedContext, names: Collection[str]) -> d
         for name, primary in stopped_primaries(isolated, claims, record.running).items()
         if name in names or primary in names
     }
+    own_files = await inspect_data(cluster.runtime, record, primaries)
     files = await inspect_data(cluster.runtime, record, set(primaries.values()))
-    return {name: primary for name, primary in primaries.items() if files[primary].intact}
+    # A replica that wrote last has missed nothing in the primary's AOF, which `CONFIG SET` may have turned off.
+    return {
+        name: primary
+        for name, primary in primaries.items()
+        if files[primary].intact and files[primary].written_at >= own_files[name].written_at
+    }
