@@ -4,20 +4,33 @@ import asyncio
 import socket
 import ssl
 
-import pytest
-
 from valkey_bootstrap.runtimes.port_probes import NodeIdQuery, probe_address
 
 
-@pytest.mark.parametrize("iterations", range(1, 10))
-async def test_a_cancelled_tls_probe_frees_its_file_descriptor(iterations):
-    query = NodeIdQuery("localhost", ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+def without_certificates(context):
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    context.set_ciphers("AECDH:@SECLEVEL=0")
+    return context
+
+
+async def test_a_probe_that_is_cancelled_as_its_handshake_ends_frees_its_file_descriptor():
+    class CancellingSession(ssl.SSLObject):
+        def do_handshake(self):
+            super().do_handshake()
+            probe.cancel()
+
+    client = without_certificates(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    client.sslobject_class = CancellingSession
+    server = without_certificates(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
     with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(30)
         address = listener.getsockname()
+        query = NodeIdQuery("localhost", client)
         probe = asyncio.create_task(probe_address(socket.socket(), address, timeout=30, query=query))
-        for _ in range(iterations):
-            await asyncio.sleep(0)
-        probe.cancel()
-        await asyncio.wait([probe])
-        # The new socket gets the same file descriptor.
-        assert (await probe_address(socket.socket(), address, timeout=30, query=None)).outcome == "open"
+        with await asyncio.to_thread(lambda: server.wrap_socket(listener.accept()[0], server_side=True)):
+            await asyncio.wait([probe])
+            assert probe.cancelled()
+            # The new socket gets the same file descriptor.
+            assert (await probe_address(socket.socket(), address, timeout=30, query=None)).outcome == "open"
