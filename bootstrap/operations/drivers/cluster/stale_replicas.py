@@ -21,7 +21,7 @@ from valkey_bootstrap.reconcile.rules.slot_claims import stopped_primaries
 
 
 async def kill_stale_replicas(ctx: ManagedContext, names: Collection[str]) -> None:
-    """Kill the stale replicas among these nodes, and those of these nodes. If there are any, reload the record."""
+    """Kill each stale replica that is named, or whose primary is. If there are any, reload the record."""
     cluster = ctx.deployment
     stale = await _find_stale_replicas(ctx, names)
     for name, primary in stale.items():
