@@ -30,6 +30,8 @@ async def start_nodes(ctx: ManagedContext, names: Collection[str] | None = None,
     assert not ctx.dry_run, "a dry run starts no server"
     if names is None:
         names = [node.name for node in ctx.plan.nodes]
+    if not disposable:
+        await driver_for(ctx.deployment).kill_stale_replicas(ctx, names)
     await before_start(ctx, names, disposable=disposable)
     return await driver_for(ctx.deployment).start(ctx, names, disposable=disposable)
 
@@ -43,6 +45,7 @@ async def start_if_stopped(
 
 async def stop_nodes(ctx: ManagedContext, names: Sequence[str]) -> None:
     """Call `ModeDriver.stop` for the named nodes that are running. The context's record must be up to date."""
+    await driver_for(ctx.deployment).kill_stale_replicas(ctx, ctx.running.intersection(names))
     running = [name for name in names if name in ctx.running]
     await before_stop(ctx, running)
     await ctx.all_clients.only(running).disconnect()

@@ -98,6 +98,15 @@ def test_a_replica_that_a_signal_has_suspended(version, tmp_path):
         assert value_after(rig, "start") == b"new"
 
 
+def test_a_suspended_replica_with_a_password_and_tls(processes):
+    processes.ok("--nodes", 2, "--replicas", 1, "--tls", "--generate-password")
+    processes.command.server(processes.node(1)).send_signal(signal.SIGSTOP)
+    processes.ok("cli", "--node", 0, "SET", "b", "new")
+    processes.kill(processes.node(0))
+    assert f"killing {processes.node(1)}" in processes.stderr("start")
+    assert processes.ok("cli", "GET", "b") == "new\n"
+
+
 @pytest.mark.thorough
 def test_a_frozen_former_primary(processes):
     cluster = create(processes)

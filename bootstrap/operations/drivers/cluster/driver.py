@@ -41,8 +41,7 @@ class ClusterDriver(ModeDriver):
     async def stop(self, ctx: ManagedContext, names: Sequence[str]) -> None:
         from valkey_bootstrap.operations.nodes.shutdown import stop_servers
 
-        await kill_stale_replicas(ctx, names)
-        await stop_servers(ctx.deployment, [name for name in names if name in ctx.running], ctx.reporter)
+        await stop_servers(ctx.deployment, names, ctx.reporter)
 
     async def converge(
         self,

@@ -26,7 +26,6 @@ from valkey_bootstrap.operations.drivers.cluster.former_primaries import (
     warn_of_former_primaries,
 )
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_nodes_conf
-from valkey_bootstrap.operations.drivers.cluster.stale_replicas import kill_stale_replicas
 from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_cluster_state, initial_files
 from valkey_bootstrap.operations.nodes.binary_compat import check_binary, require_readable_format
 from valkey_bootstrap.operations.nodes.data_files import inspect_data, read_files
@@ -65,8 +64,6 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
 
     Paused servers are resumed. `disposable` means that the data will be deleted anyway, so it needs no protection.
     """
-    if not disposable:
-        await kill_stale_replicas(ctx, names)
     plan = ctx.plan
     record = ctx.deployment.record
     runtime = ctx.deployment.runtime
