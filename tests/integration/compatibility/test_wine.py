@@ -79,7 +79,7 @@ def test_the_commands_of_the_readme(windows):
 
 
 def test_the_failover_test_of_the_readme(windows):
-    _embedding, code = re.findall(r"(?ms)^```python\n(.*?)^```", README)
+    code, _embedding = re.findall(r"(?ms)^```python\n(.*?)^```", README)
     (windows.directory / "test_orders.py").write_text(code)
     assert "1 passed" in windows.run("pytest", "test_orders.py").stdout
 

@@ -118,7 +118,7 @@ def test_the_tests_in_the_documentation(reader: DocReader) -> None:
 @pytest.mark.core
 @pytest.mark.slow
 def test_the_python_code_of_the_readme(reader: DocReader) -> None:
-    embedding, code = re.findall(
+    code, embedding = re.findall(
         r"^```python\n(.*?)^```", (PROJECT / "README.md").read_text(), re.DOTALL | re.MULTILINE
     )
     done = reader.run(sys.executable, "-W", "error", "-c", embedding)
