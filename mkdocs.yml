@@ -37,7 +37,6 @@ nav:
       - getting-started/install.md
       - getting-started/tutorial.md
       - getting-started/comparison.md
-      - getting-started/upgrading.md
   - Guides:
       - guides/create.md
       - guides/sentinel.md
@@ -79,6 +78,7 @@ nav:
       - reference/security.md
       - reference/servers.md
       - reference/benchmarks.md
+      - getting-started/upgrading.md
   - Internals:
       - internals/architecture.md
       - internals/formation.md
