@@ -77,6 +77,9 @@ nav:
       - reference/networking.md
       - reference/security.md
       - reference/servers.md
+      - reference/clients.md
+      - reference/docker.md
+      - reference/kubernetes.md
       - reference/benchmarks.md
       - getting-started/upgrading.md
   - Internals:

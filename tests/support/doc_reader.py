@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -12,11 +13,23 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.commands.real import Command
+from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.paths import PROJECT
 from tests.support.prerequisites import find_server
 from valkey_bootstrap import blocking
 
 EXAMPLES = PROJECT / "examples"
+FILE_BLOCK = re.compile(r'^```\w+ title="([^"]+)"\n(.*?)^```', re.DOTALL | re.MULTILINE)
+
+
+def documented_files(page: str) -> dict[str, str]:
+    """Return the code blocks of a page in docs/ by their titles, which are file names."""
+    return dict(FILE_BLOCK.findall((PROJECT / "docs" / page).read_text()))
+
+
+def with_failover_timeout(code: str) -> str:
+    """Replace an example's node timeout with one that a busy test machine can meet."""
+    return re.sub(r'(?<="cluster-node-timeout": ")\d+', str(FAILOVER_TIMEOUT), code)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ import redis
 import valkey_bootstrap
 from tests.support.commands.rigs import open_rig, port_of, roles
 from tests.support.commands.timing import FAILOVER_TIMEOUT
-from tests.support.doc_reader import PROJECT, run_suite
+from tests.support.doc_reader import documented_files, run_suite, with_failover_timeout
 from tests.support.engine.containers import image_of, ready_engine
 from tests.support.prerequisites import require_root
 from tests.support.raw_client import ask
@@ -149,9 +149,9 @@ async def test_a_block_heals_also_after_an_error_and_so_does_a_reset(processes):
 def test_the_ten_situations_of_the_manual(reader, chosen, number):
     require_root()
     ready_engine()
-    code, _ = examples_of_the_manual()
-    code = re.sub(r'(?<="cluster-node-timeout": ")\d+', str(FAILOVER_TIMEOUT), code)
-    (reader.directory / "test_ten.py").write_text(code)
+    files = documented_files("guides/faults.md")
+    for name in ("test_faults.py", "test_network_faults.py"):
+        (reader.directory / name).write_text(with_failover_timeout(files[name]))
     engine = {"DOCKER_HOST": os.environ.get("DOCKER_HOST", "")}
     done = run_suite(
         reader,
@@ -165,20 +165,6 @@ def test_the_ten_situations_of_the_manual(reader, chosen, number):
         more=engine,
     )
     assert f"{number} passed" in done.stdout, done.stdout + done.stderr
-
-
-def examples_of_the_manual():
-    return re.findall(
-        r"^```python\n(.*?)^```", (PROJECT / "docs/guides/faults.md").read_text(), re.DOTALL | re.MULTILINE
-    )
-
-
-def test_the_recipes_of_the_manual(reader):
-    _, code = examples_of_the_manual()
-    (reader.directory / "test_recipes.py").write_text(code)
-    flags = ("--valkey-runtime=process", "-o", "asyncio_default_fixture_loop_scope=function")
-    done = run_suite(reader, reader.directory, *flags)
-    assert "3 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_a_shared_cluster_is_not_broken(reader):

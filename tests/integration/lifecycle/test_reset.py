@@ -19,7 +19,7 @@ from tests.support.commands.rigs import MODES, every_mode, open_rig
 from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.engine.containers import cluster_params
 from tests.support.raw_client import ask
-from valkey_bootstrap import Cluster, Status
+from valkey_bootstrap import Cluster, Status, blocking
 from valkey_bootstrap.reconcile.loop import run_steps
 from valkey_bootstrap.runtimes.base import ControlAction
 
@@ -441,3 +441,16 @@ def test_the_command_recovers_the_servers_before_it_checks_the_seed(processes, t
         assert "the commands were not validated" in rig.stderr("reset", rig.name, "--from", seed, "--dry-run")
     rig.ok("reset", rig.name, "--from", seed)
     assert ask(server, "KEYS", "*") == ["seed"]
+
+
+@pytest.mark.sampled("cluster")
+@pytest.mark.parametrize("mode", ["cluster", "standalone", "sentinel"])
+def test_a_reset_keeps_settings_and_users(tmp_path, mode):
+    with blocking.cluster(mode=mode, nodes=1, runtime="process", state_root=tmp_path) as cluster:
+        cluster.configure({"maxmemory-policy": "allkeys-lru"})
+        cluster.call("CONFIG", "SET", "timeout", "300")
+        cluster.call("ACL", "SETUSER", "app")
+        cluster.reset()
+        assert cluster.call("CONFIG", "GET", "maxmemory-policy")[0].reply[1] == "allkeys-lru"
+        assert cluster.call("CONFIG", "GET", "timeout")[0].reply[1] == "300"
+        assert cluster.call("ACL", "USERS")[0].reply == ["app", "default"]

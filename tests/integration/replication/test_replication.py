@@ -1,7 +1,6 @@
 """Standalone servers, replicas and Sentinels on real servers: commands, clients, and the primary after a failure."""
 
 import json
-import re
 import shutil
 import signal
 import sys
@@ -10,7 +9,7 @@ import pytest
 import redis
 
 import valkey_bootstrap
-from tests.support.doc_reader import PROJECT, run_suite
+from tests.support.doc_reader import documented_files, run_suite
 from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
@@ -169,7 +168,7 @@ def test_call_sends_sentinel_commands_only_to_sentinels(processes):
 
 @pytest.mark.core
 def test_one_test_uses_all_three_modes(reader):
-    [example] = re.findall(r"```python\n(.*?)```", (PROJECT / "docs/guides/sentinel.md").read_text(), re.DOTALL)
+    example = documented_files("guides/sentinel.md")["test_modes.py"]
     (reader.directory / "test_modes.py").write_text(example + example.replace("test_everywhere", "test_again"))
     done = run_suite(reader, reader.directory, "-o", "asyncio_default_fixture_loop_scope=function")
     assert "2 passed" in done.stdout, done.stdout + done.stderr

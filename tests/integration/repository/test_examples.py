@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from tests.support.clients.libraries import CLIENTS, node_binary
-from tests.support.doc_reader import EXAMPLES, PROJECT, DocReader, run_suite
+from tests.support.doc_reader import EXAMPLES, PROJECT, DocReader, documented_files, run_suite, with_failover_timeout
 from tests.support.engine.containers import image_of
 from tests.support.network.free_ports import free_block
 from tests.support.prerequisites import PROGRAMS, not_installed, require_binary
@@ -105,22 +105,44 @@ def test_the_suite_with_containers(reader: DocReader, engine: docker.DockerClien
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_tests_in_the_documentation(reader: DocReader) -> None:
-    text = (PROJECT / "docs/integrations/pytest.md").read_text()
-    for number, code in enumerate(re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)):
-        application = USER_OF_URL if "VALKEY_URL" in code else ""
-        (reader.directory / f"test_{number}.py").write_text(code + application)
-    done = run_suite(reader, reader.directory, "-o", "asyncio_default_fixture_loop_scope=function")
+def readme_examples():
+    return re.findall(r"^```python\n(.*?)^```", (PROJECT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+
+
+PAGES_WITH_TESTS = (
+    "guides/faults.md",
+    "guides/sentinel.md",
+    "integrations/fastapi.md",
+    "integrations/pytest.md",
+    "integrations/unittest.md",
+)
+"""The recipes for Celery and Django are not listed, because each needs its own `run` command."""
+
+
+@pytest.mark.slow
+@pytest.mark.sampled("conftest")
+@pytest.mark.parametrize("configuration", ["conftest", "pyproject"])
+def test_the_documented_tests_run_in_one_directory(reader, configuration):
+    files = {"test_orders.py": readme_examples()[0]}
+    for page in PAGES_WITH_TESTS:
+        more_files = documented_files(page)
+        assert files.keys().isdisjoint(more_files), page
+        files |= more_files
+    del files["test_network_faults.py"]  # it needs containers: see test_the_ten_situations_of_the_manual
+    if configuration == "pyproject":
+        del files["conftest.py"]  # it would replace the table
+    for name, code in files.items():
+        (reader.directory / name).write_text(with_failover_timeout(code))
+    allow_httpx = ("-W", "ignore:Using `httpx` with `starlette.testclient` is deprecated")
+    done = run_suite(reader, reader.directory, *allow_httpx, "-o", "asyncio_default_fixture_loop_scope=function")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "6 passed" in done.stdout
+    assert "25 passed" in done.stdout
 
 
 @pytest.mark.core
 @pytest.mark.slow
 def test_the_python_code_of_the_readme(reader: DocReader) -> None:
-    code, embedding = re.findall(
-        r"^```python\n(.*?)^```", (PROJECT / "README.md").read_text(), re.DOTALL | re.MULTILINE
-    )
+    code, embedding = readme_examples()
     done = reader.run(sys.executable, "-W", "error", "-c", embedding)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith("redis://127.0.0.1:")
@@ -204,6 +226,8 @@ def test_the_script(reader: DocReader) -> None:
 # The workflow.
 
 WORKFLOW: dict[str, Any] = yaml.safe_load((EXAMPLES / "github-actions.yml").read_text())
+
+
 USER_OF_URL = """
 import os
 from redis.cluster import RedisCluster

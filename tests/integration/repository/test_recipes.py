@@ -6,10 +6,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients.libraries import CLIENTS, node_binary
-from tests.support.doc_reader import EXAMPLES, PROJECT
+from tests.support.doc_reader import EXAMPLES, PROJECT, documented_files
 from tests.support.tls import server_with_tls
 
-FILE_BLOCK = re.compile(r'^```\w+ title="([^"]+)"\n(.*?)^```', re.DOTALL | re.MULTILINE)
 SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```", re.DOTALL | re.MULTILINE)
 PLUGINS = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "valkey_bootstrap.pytest_plugin"}
 
@@ -19,7 +18,7 @@ pytestmark = pytest.mark.servers
 def read_recipe(name):
     """Return the files of a page, and the last line of its first commands. The lines before it install packages."""
     page = (PROJECT / "docs/integrations" / f"{name}.md").read_text()
-    return dict(FILE_BLOCK.findall(page)), SHELL_BLOCK.search(page)[1].splitlines()[-1]
+    return documented_files(f"integrations/{name}.md"), SHELL_BLOCK.search(page)[1].splitlines()[-1]
 
 
 def run_recipe(reader, name, variables):
