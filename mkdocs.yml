@@ -65,6 +65,7 @@ nav:
   - Reference:
       - reference/cli.md
       - reference/commands.md
+      - reference/valkey-cli.md
       - reference/configuration.md
       - reference/api.md
       - reference/output.md

@@ -22,15 +22,14 @@ from tests.support.waiting import until
 # One cluster, and the rows in their order.
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("valkey-cli")]
 
-PAGE = PROJECT / "docs/guides/external-servers.md"
+PAGE = PROJECT / "docs/reference/valkey-cli.md"
 PROGRAM = "valkey-bootstrap "
 KEYS = 200
 
 
 def read_rows() -> dict[str, list[str]]:
     """First cell -> the commands of the second one."""
-    section = PAGE.read_text().partition("\n## valkey-cli equivalents")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| `([^`]+)` \| ([^|]+) \|", section, re.MULTILINE)
+    rows = re.findall(r"^\| `([^`]+)` \| ([^|]+) \|", PAGE.read_text(), re.MULTILINE)
     return {there: re.findall(r"`([^`]+)`", here) for there, here in rows if not there.startswith("valkey-cli")}
 
 
