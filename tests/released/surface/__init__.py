@@ -10,7 +10,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from . import action, codes, connections, flags, modes, names, plans, plugin, project, results, selection, values
+from . import (
+    action,
+    arguments,
+    codes,
+    connections,
+    flags,
+    modes,
+    names,
+    plans,
+    plugin,
+    project,
+    results,
+    selection,
+    values,
+)
 from .words import Item
 
 PARTS: dict[str, Callable[[Path], Iterator[Item]]] = {
@@ -20,6 +34,7 @@ PARTS: dict[str, Callable[[Path], Iterator[Item]]] = {
     "action": action.describe,
     "codes": codes.describe,
     "values": lambda _: values.describe(),
+    "arguments": lambda _: arguments.describe(),
     "results": lambda _: results.describe_processes(),
     "containers": lambda _: results.describe_containers(),
     "standalone": lambda _: modes.describe("standalone"),

@@ -67,7 +67,8 @@ def _events(nodes: list[ast.AST]) -> Iterator[Item]:
     for node in nodes:
         match node:
             case ast.Call(_, [ast.Constant(str(event)), *_], keywords) if EVENT.fullmatch(event):
-                yield f"event {event}", " ".join(each.arg for each in keywords if each.arg)
+                # `cli_message` is an attribute of every event, not a field.
+                yield f"event {event}", " ".join(each.arg for each in keywords if each.arg not in (None, "cli_message"))
 
 
 def _documented_errors(checkout: Path) -> dict[str, set[int]]:

@@ -16,6 +16,13 @@ from .words import Item
 
 SECRET = "hunter2"
 
+REFUSED = {
+    "an unknown setting": "--set maxmemmory=1gb",
+    "too few replicas": "--set min-replicas-to-write=1",
+    "a missing source": "--from missing.rdb",
+}
+"""What `--survey` refuses since f445f234."""
+
 
 def describe() -> Iterator[Item]:
     with tempfile.TemporaryDirectory() as directory:
@@ -55,5 +62,7 @@ def _survey(session: Session) -> None:
         _, port = taken.getsockname()
         # A cluster node would also need a bus port, which may be out of range.
         session.note_json(f"{survey} --mode standalone --base-port {port}", case="survey of a taken port")
+    for case, flags in REFUSED.items():
+        session.note_json(f"{survey} --base-port auto {flags}", case=f"survey of {case}")
     (session.folder / "state" / "taken").mkdir(parents=True)
     session.note_json(f"{survey} --base-port auto --name taken", case="survey of a taken name")

@@ -60,6 +60,15 @@ class TestMarked:
     def test_closest_marker(self): ...
 """
 
+SERVER_TESTS = """
+import json, pathlib, pytest
+
+@pytest.mark.valkey_cluster(nodes=1)
+def test_servers(valkey_cluster, valkey_standalone):
+    facts = dict(marker=valkey_cluster.plan.server.path, standalone=valkey_standalone.plan.server.path)
+    pathlib.Path("servers.json").write_text(json.dumps(facts))
+"""
+
 
 def describe() -> Iterator[Item]:
     with tempfile.TemporaryDirectory() as directory:
@@ -73,6 +82,7 @@ def describe() -> Iterator[Item]:
         _plan(session)
         _run(session)
         _use_fixtures(session)
+        _inherit_server(session, project)
         for case, line in {"unknown field": "nonsense = 1", "insecure": "insecure = true"}.items():
             (project / "pyproject.toml").write_text(TABLE + line)
             session.note_json("create --dry-run", case=case)
@@ -102,10 +112,24 @@ def _run(session: Session) -> None:
     session.note_output(f"run -- {shlex.quote(sys.executable)} application.py", case="table")
 
 
-def _use_fixtures(session: Session) -> None:
-    (session.folder / "test_project.py").write_text(TESTS)
+def _run_tests(session: Session, tests: str) -> None:
+    (session.folder / "test_project.py").write_text(tests)
     plugin = f"--disable-plugin-autoload -p {PACKAGE}.pytest_plugin --valkey-runtime process"
     done = session.run_module("pytest", f"{plugin} --strict-markers --assert plain")
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def _inherit_server(session: Session, project: Path) -> None:
+    """Since f445f234, every fixture runs the table's server, even if another field is invalid."""
+    server = session.folder / "pinned"
+    server.write_text('#!/bin/sh\nexec valkey-server "$@"\n')
+    server.chmod(0o755)
+    (project / "pyproject.toml").write_text(f'{TABLE}server = "{server}"\nnonsense = 1')
+    _run_tests(session, SERVER_TESTS)
+    session.note_values("fixture, server", **json.loads((session.folder / "servers.json").read_text()))
+
+
+def _use_fixtures(session: Session) -> None:
+    _run_tests(session, TESTS)
     for file in session.folder.glob("test_*.json"):
         session.note_values(f"fixture, {file.stem}", **json.loads(file.read_text()))
