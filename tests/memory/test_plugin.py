@@ -14,8 +14,9 @@ from filelock import FileLock, Timeout
 
 from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import BootstrapError, ClusterSpec, Login, NodeFailed, RuntimeUnavailable, blocking
-from valkey_bootstrap.pytest_plugin import _POOL_KEY, _RUN_KEY, Pool, Run, pytest_sessionfinish
-from valkey_bootstrap.pytest_reports import format_error
+from valkey_bootstrap.pytest_plugin import pytest_sessionfinish
+from valkey_bootstrap.pytest_plugin.pool import _RUN_KEY, POOL_KEY, Pool, Run
+from valkey_bootstrap.pytest_plugin.reports import format_error
 
 
 @pytest.fixture
@@ -77,7 +78,7 @@ def test_a_test_that_runs_again_gets_a_new_cluster(pool: Pool) -> None:
     pool.close()
     assert pool.get(spec, Login()).status().healthy
     # Its fixtures may not be torn down again.
-    config = SimpleNamespace(stash={_RUN_KEY: replace(pool.run, worker=""), _POOL_KEY: pool}, hook=pool.config.hook)
+    config = SimpleNamespace(stash={_RUN_KEY: replace(pool.run, worker=""), POOL_KEY: pool}, hook=pool.config.hook)
     pytest_sessionfinish(cast(pytest.Session, SimpleNamespace(config=config)))
     assert blocking.clusters(runtime="process") == []
 

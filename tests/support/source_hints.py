@@ -6,13 +6,14 @@ import re
 from tests.support.paths import PROJECT
 from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE
 
-NOT_FOR_PYTHON = ("cli", "exports", "python_hints.py", "pytest_plugin.py", "pytest_reports.py")
+NOT_FOR_PYTHON = ("cli", "exports", "python_hints.py", "pytest_plugin/options.py", "pytest_plugin/reports.py")
 
 
 def texts_with_flags():
     """Return the sentences with a flag outside a whole command. `X` stands for an interpolated value."""
     package = PROJECT / "bootstrap"
-    files = [file for file in package.rglob("*.py") if file.relative_to(package).parts[0] not in NOT_FOR_PYTHON]
+    excluded = [package / name for name in NOT_FOR_PYTHON]
+    files = [file for file in package.rglob("*.py") if not any(map(file.is_relative_to, excluded))]
     texts = {text for file in files for text in _strings(ast.parse(file.read_text()))}
     return sorted(filter(_is_sentence_with_flag, texts))
 

@@ -365,7 +365,8 @@ def test_nothing_is_imported_before_it_is_used(suite: Suite) -> None:
 
         def test_once(request):
             found = {name for name in sys.modules if name.split(".")[0] in ("valkey_bootstrap", "redis", "docker")}
-            assert found == {"valkey_bootstrap", "valkey_bootstrap.pytest_plugin"}
+            outside = {name for name in found if not name.startswith("valkey_bootstrap.pytest_plugin.")}
+            assert outside == {"valkey_bootstrap", "valkey_bootstrap.pytest_plugin"}
         """,
     )
     assert "1 passed" in suite()

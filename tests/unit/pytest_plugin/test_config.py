@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from valkey_bootstrap.pytest_config import ProjectConfig
+from valkey_bootstrap.pytest_plugin.config import ProjectConfig
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 from datetime import datetime
 
-from valkey_bootstrap.pytest_reports import select_warnings
+from valkey_bootstrap.pytest_plugin.reports import select_warnings
 
 LOG = """\
 === VALKEY BUG REPORT START: Cut & paste starting from here ===

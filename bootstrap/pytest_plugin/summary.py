@@ -1,0 +1,31 @@
+"""Adds warnings, and the name of the configuration file, to pytest's summary."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+import pytest
+
+CONFIG_LABEL_KEY = pytest.StashKey[str]()
+
+
+def warn(config: pytest.Config, message: str, test: str = "") -> None:
+    """Show a warning in pytest's summary. `warnings.warn` would fail the fixture if warnings are treated as errors."""
+    warning = warnings.WarningMessage(pytest.PytestWarning(message), pytest.PytestWarning, __file__, 0)
+    details = {"warning_message": warning, "when": "runtest", "nodeid": test, "location": None}
+    config.hook.pytest_warning_recorded.call_historic(kwargs=details)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any) -> None:
+    """Record which configuration file a pytest-xdist worker has used."""
+    label = getattr(node, "workeroutput", {}).get("valkey_config")
+    if label:
+        node.config.stash[CONFIG_LABEL_KEY] = label
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Name the configuration file, if a test has used one."""
+    if CONFIG_LABEL_KEY in config.stash:
+        terminalreporter.write_line(f"valkey_cluster: using {config.stash[CONFIG_LABEL_KEY]}")
