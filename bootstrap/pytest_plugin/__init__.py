@@ -4,13 +4,14 @@ pytest loads the plugin on every run, even in projects that use no clusters. The
 the package only when a test uses one of its fixtures.
 
 This module has the hooks around the session and its tests. pytest finds the fixtures and other hooks here too.
+
+Hooks run while a test's mocks are active. So unless that test has failed, they import nothing, open no file, and do not
+use the `time` module.
 """
 
 from __future__ import annotations
 
-import json
 import os
-import shutil
 import sys
 from collections.abc import Generator, Sequence
 from contextlib import suppress
@@ -38,8 +39,8 @@ from valkey_bootstrap.pytest_plugin.fixtures import (
 )
 from valkey_bootstrap.pytest_plugin.markers import marker_fields, warn_of_ignored_marker
 from valkey_bootstrap.pytest_plugin.options import pytest_addoption
-from valkey_bootstrap.pytest_plugin.pool import POOL_KEY, PREFIX, Data, Pool, Run, get_pool, get_run, real_time
-from valkey_bootstrap.pytest_plugin.summary import pytest_terminal_summary, pytest_testnodedown, warn
+from valkey_bootstrap.pytest_plugin.pool import POOL_KEY, PREFIX, Data, Pool, Run, delete_remaining_clusters, get_run
+from valkey_bootstrap.pytest_plugin.summary import flush_warnings, pytest_terminal_summary, pytest_testnodedown, warn
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -60,6 +61,9 @@ LOG_LINES = 8
 
 PROGRAMMING_ERRORS = (AttributeError, ImportError, NameError, SyntaxError, TypeError)
 """Errors that indicate a bug in the code rather than a server problem."""
+
+_MOCK_ERRORS = (Exception, SystemExit, pytest.fail.Exception, pytest.skip.Exception)
+"""What a test's mock may raise. In a hook, that would end the session."""
 
 
 class _PackageFinder:
@@ -163,17 +167,19 @@ def pytest_runtest_makereport(
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Shorten the traceback of a `BootstrapError`, and attach the servers' warnings to the report of a failed test."""
     report = yield
+    pool = item.config.stash.get(POOL_KEY, None)
     is_package_used = "valkey_bootstrap.errors" in sys.modules
     if report.failed and call.excinfo is not None and is_package_used:
-        try:
+        with suppress(*_MOCK_ERRORS):  # the report then keeps the whole traceback
             _shorten_error(report, item, call.excinfo.value)
-            if uses_fixtures(item) and not isinstance(call.excinfo.value, PROGRAMMING_ERRORS):
-                _attach_warnings(report, get_pool(item.config))
-        # The test's mocks are still active, and may raise anything. An exception here would end the session.
-        except (Exception, pytest.fail.Exception, pytest.skip.Exception) as error:  # noqa: BLE001
-            report.sections.append(("valkey-bootstrap", f"the server logs could not be read: {error!r}"))
-    if POOL_KEY in item.config.stash:
-        item.config.stash[POOL_KEY].phase_start = real_time()
+        if pool and uses_fixtures(item) and not isinstance(call.excinfo.value, PROGRAMMING_ERRORS):
+            try:
+                _attach_warnings(report, pool)
+            except _MOCK_ERRORS as error:
+                report.sections.append(("valkey-bootstrap", f"the server logs could not be read: {error!r}"))
+    if pool:
+        with suppress(*_MOCK_ERRORS):
+            pool.phase_start = pool.real_time()
     return report
 
 
@@ -203,27 +209,11 @@ def _attach_warnings(report: pytest.TestReport, pool: Pool) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Delete the remaining clusters: the one that workers shared, and those of crashed workers.
-
-    This process's own clusters may remain too, since plugins that rerun failed tests can prevent the fixture teardown.
-    """
-    run = get_run(session.config)
-    pool = session.config.stash.get(POOL_KEY, None)
-    if run.worker or not (run.directory.is_dir() or (pool and pool.owned)):
-        return
-    from valkey_bootstrap import BootstrapError, RuntimeUnavailable, blocking
-
-    if pool:
-        try:
-            pool.close()
-        except BootstrapError as error:
-            warn(session.config, f"a cluster from this run was not deleted: {error.message}; {error.cli_hint}")
-    for file in sorted(run.directory.glob("*.json")):
-        record = json.loads(file.read_text())
-        try:
-            blocking.delete(record["name"], runtime=record["runtime"], state_root=record["state_root"])
-        except RuntimeUnavailable:
-            pass  # The cluster was probably never created. Otherwise the next run deletes it.
-        except BootstrapError as error:
-            warn(session.config, f"a cluster from this run was not deleted: {error.message}; {error.cli_hint}")
-    shutil.rmtree(run.directory, ignore_errors=True)
+    """Delete the remaining clusters, and add the plugin's warnings to the summary."""
+    try:
+        delete_remaining_clusters(session.config)
+    except _MOCK_ERRORS as error:  # a test may never have stopped its mock
+        advice = "delete them with `valkey-bootstrap delete --orphans`"
+        warn(session.config, f"clusters from this run may still be running: {error!r}; {advice}")
+    with suppress(*_MOCK_ERRORS):
+        flush_warnings(session.config)

@@ -6,8 +6,9 @@ import json
 import os
 import pickle
 import secrets
+import shutil
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -75,12 +76,6 @@ def get_run(config: pytest.Config) -> Run:
     return config.stash[_RUN_KEY]
 
 
-def real_time() -> float:
-    from valkey_bootstrap import clock
-
-    return clock.time()
-
-
 @dataclass(slots=True)
 class Pool:
     """The clusters of this process: one for each specification, and the one that it shares with other workers."""
@@ -95,8 +90,16 @@ class Pool:
     """The values of `valkey_cluster` and the fixtures that configure it, recorded when that cluster was created."""
     deployments: dict[str, Deployment] = field(default_factory=dict)  # of the `clusters`, by name
     orphans_deleted: bool = False
-    phase_start: float = field(default_factory=real_time)
+    real_time: Callable[[], float] = field(init=False)
+    """`clock.time`, for the hooks, which must not import it."""
+    phase_start: float = field(init=False)
     """When the current setup, call or teardown began. pytest's own timestamps follow a frozen clock."""
+
+    def __post_init__(self) -> None:
+        from valkey_bootstrap import clock
+
+        self.real_time = clock.time
+        self.phase_start = clock.time()
 
     @property
     def clusters(self) -> tuple[Cluster, ...]:
@@ -256,6 +259,35 @@ def get_pool(config: pytest.Config) -> Pool:
     if POOL_KEY not in config.stash:
         config.stash[POOL_KEY] = Pool(config, get_run(config))
     return config.stash[POOL_KEY]
+
+
+def delete_remaining_clusters(config: pytest.Config) -> None:
+    """Delete the cluster that workers shared, and those of crashed workers.
+
+    This process's own clusters may remain too, since plugins that rerun failed tests can prevent the fixture teardown.
+    """
+    run = config.stash.get(_RUN_KEY, None)
+    pool = config.stash.get(POOL_KEY, None)
+    if run is None or run.worker:
+        return
+    if not (run.directory.is_dir() or (pool and pool.owned)):
+        return
+    from valkey_bootstrap import BootstrapError, RuntimeUnavailable, blocking
+
+    if pool:
+        try:
+            pool.close()
+        except BootstrapError as error:
+            warn(config, f"a cluster from this run was not deleted: {error.message}; {error.cli_hint}")
+    for file in sorted(run.directory.glob("*.json")):
+        record = json.loads(file.read_text())
+        try:
+            blocking.delete(record["name"], runtime=record["runtime"], state_root=record["state_root"])
+        except RuntimeUnavailable:
+            pass  # The cluster was probably never created. Otherwise the next run deletes it.
+        except BootstrapError as error:
+            warn(config, f"a cluster from this run was not deleted: {error.message}; {error.cli_hint}")
+    shutil.rmtree(run.directory, ignore_errors=True)
 
 
 def _cluster_name(suffix: str) -> str:

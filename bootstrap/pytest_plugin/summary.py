@@ -8,13 +8,22 @@ from typing import Any
 import pytest
 
 CONFIG_LABEL_KEY = pytest.StashKey[str]()
+_WARNINGS_KEY = pytest.StashKey[list[tuple[str, str]]]()
 
 
 def warn(config: pytest.Config, message: str, test: str = "") -> None:
-    """Show a warning in pytest's summary. `warnings.warn` would fail the fixture if warnings are treated as errors."""
-    warning = warnings.WarningMessage(pytest.PytestWarning(message), pytest.PytestWarning, __file__, 0)
-    details = {"warning_message": warning, "when": "runtest", "nodeid": test, "location": None}
-    config.hook.pytest_warning_recorded.call_historic(kwargs=details)
+    """Queue a warning for the summary. pytest imports modules when it records one, which a test may have mocked."""
+    config.stash.setdefault(_WARNINGS_KEY, []).append((message, test))
+
+
+def flush_warnings(config: pytest.Config) -> None:
+    """Pass the queued warnings to pytest. `warnings.warn` would raise if warnings are treated as errors."""
+    queued = config.stash.get(_WARNINGS_KEY, [])
+    config.stash[_WARNINGS_KEY] = []
+    for message, test in queued:
+        warning = warnings.WarningMessage(pytest.PytestWarning(message), pytest.PytestWarning, __file__, 0)
+        details = {"warning_message": warning, "when": "runtest", "nodeid": test, "location": None}
+        config.hook.pytest_warning_recorded.call_historic(kwargs=details)
 
 
 @pytest.hookimpl(optionalhook=True)

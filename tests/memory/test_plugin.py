@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock, patch
 
 import pytest
 from filelock import FileLock, Timeout
@@ -17,6 +18,7 @@ from valkey_bootstrap import BootstrapError, ClusterSpec, Login, NodeFailed, Run
 from valkey_bootstrap.pytest_plugin import pytest_sessionfinish
 from valkey_bootstrap.pytest_plugin.pool import _RUN_KEY, POOL_KEY, Pool, Run
 from valkey_bootstrap.pytest_plugin.reports import format_error
+from valkey_bootstrap.pytest_plugin.summary import flush_warnings
 
 
 @pytest.fixture
@@ -33,7 +35,7 @@ def pool(command: InMemoryCli, warned: list[str]) -> Pool:
         warned.append(str(kwargs["warning_message"].message))
 
     hook = SimpleNamespace(pytest_warning_recorded=SimpleNamespace(call_historic=record))
-    config = SimpleNamespace(getini={"valkey_timeout": "60"}.__getitem__, hook=hook)
+    config = SimpleNamespace(getini={"valkey_timeout": "60"}.__getitem__, hook=hook, stash={})
     return Pool(cast(pytest.Config, config), Run("a-run", os.getpid(), "gw0"))
 
 
@@ -91,6 +93,7 @@ def test_an_orphan_that_cannot_be_deleted_is_only_a_warning(
     monkeypatch.setattr(blocking, "clusters", lambda **_: [replace(record, orphan=True) for record in records])
     command.runtime.leftovers = ["a folder"]
     assert pool.get(ClusterSpec(runtime="process"), Login()).status().healthy
+    flush_warnings(pool.config)
     (warning,) = warned
     assert 'parts of "pytest-oldx" could not be removed: a folder' in warning
     assert "`valkey-bootstrap delete pytest-oldx`" in warning
@@ -148,6 +151,21 @@ def test_a_failed_deletion_at_the_end_of_the_session_is_only_a_warning(
     assert tried == ["a", "b", "c"]
     assert warned == ["a cluster from this run was not deleted: b is left; delete it"]
     assert not pool.run.directory.exists()
+
+
+def test_a_session_without_clusters_ends_without_file_access(pool, warned):
+    with patch("tempfile.gettempdir") as gettempdir:
+        pytest_sessionfinish(SimpleNamespace(config=pool.config))
+    assert (gettempdir.call_count, warned) == (0, [])
+
+
+def test_a_mock_that_outlives_the_last_test_causes_only_a_warning(pool, warned):
+    pool.get(ClusterSpec(nodes=1, replicas=0, runtime="process"), Login())
+    pool.config.stash = {_RUN_KEY: replace(pool.run, worker=""), POOL_KEY: pool}
+    with patch("builtins.__import__", Mock(side_effect=ImportError)):
+        pytest_sessionfinish(SimpleNamespace(config=pool.config))
+    (warning,) = warned
+    assert "`valkey-bootstrap delete --orphans`" in warning
 
 
 def test_hints_name_the_flags_of_the_plugin() -> None:

@@ -1,0 +1,80 @@
+"""The pytest plugin calls no mock of a passing test, and contacts no engine for local processes."""
+
+import pytest
+
+from tests.support.suites import Suite
+
+pytestmark = pytest.mark.servers
+
+
+@pytest.fixture
+def suite(command, tmp_path):
+    project = Suite(tmp_path / "suite", command, {"XDG_STATE_HOME": str(tmp_path / "home")})
+    project.directory.mkdir()
+    project.spec(mode="standalone")
+    return project
+
+
+MOCKS = """
+import builtins, contextlib, io, sys, time
+from unittest.mock import patch
+
+import pytest
+
+TARGETS = [(builtins, "__import__"), (builtins, "open"), (io, "open"), (time, "time"), (time, "monotonic")]
+
+def is_called_by_the_plugin(frame):
+    while frame and not frame.f_globals.get("__name__", "").startswith("valkey_bootstrap"):
+        frame = frame.f_back
+    return frame is not None
+
+@contextlib.contextmanager
+def mocks():
+    calls = []
+
+    def refuse_the_plugin(original):
+        def mock(*args, **kwargs):
+            if is_called_by_the_plugin(sys._getframe()):
+                calls.append(original)
+                raise RuntimeError("mocked")
+            return original(*args, **kwargs)
+        return mock
+
+    with contextlib.ExitStack() as stack:
+        for module, name in TARGETS:
+            stack.enter_context(patch.object(module, name, refuse_the_plugin(getattr(module, name))))
+        yield calls
+
+@pytest.fixture(scope="class")
+def calls():
+    with mocks() as calls:
+        yield calls
+
+class TestPassing:
+    def test_with_a_cluster(self, valkey_cluster, calls): ...
+
+    def test_without_a_cluster(self, calls): ...
+
+    @pytest.mark.valkey_cluster(nodes=2)
+    def test_with_a_warning(self, calls): ...
+
+    def test_no_mock_was_called(self, calls):
+        assert calls == []
+
+class TestFailing:
+    def test_with_a_cluster(self, valkey_cluster, calls):
+        assert False
+
+    def test_without_a_cluster(self, calls):
+        assert False
+"""
+
+
+@pytest.mark.sampled("alone")
+@pytest.mark.parametrize("workers", ["0", "1"], ids=["alone", "xdist"])
+def test_hooks_neither_raise_nor_call_the_mocks_of_a_passing_test(suite, workers):
+    suite.write("test_it.py", MOCKS)
+    output = suite("-n", workers, code=1)
+    assert "2 failed, 4 passed, 1 warning" in output
+    assert "the `valkey_cluster` marker has no effect here" in output
+    assert output.count("the server logs could not be read") == 1
