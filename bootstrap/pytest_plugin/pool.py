@@ -22,7 +22,7 @@ from valkey_bootstrap.pytest_plugin.options import get_option, get_timeout
 from valkey_bootstrap.pytest_plugin.summary import warn
 
 if TYPE_CHECKING:
-    from valkey_bootstrap import BootstrapError, Certificates, ClusterSpec, Login
+    from valkey_bootstrap import BootstrapError, Certificates, ClusterSpec, Login, Record
     from valkey_bootstrap.api import Source
     from valkey_bootstrap.blocking import Cluster
     from valkey_bootstrap.planning.plan import Plan
@@ -33,6 +33,8 @@ Data: TypeAlias = "Source | Sequence[Source]"
 
 PREFIX = "pytest-"
 """The name prefix of all clusters that this plugin creates."""
+
+_RUNTIMES: set[RuntimeKind] = {"docker", "process"}
 
 POOL_KEY = pytest.StashKey["Pool"]()
 _RUN_KEY = pytest.StashKey["Run"]()
@@ -89,7 +91,8 @@ class Pool:
     fixture_values: Mapping[str, object] = field(default_factory=dict)
     """The values of `valkey_cluster` and the fixtures that configure it, recorded when that cluster was created."""
     deployments: dict[str, Deployment] = field(default_factory=dict)  # of the `clusters`, by name
-    orphans_deleted: bool = False
+    swept_runtimes: set[RuntimeKind] = field(default_factory=set)
+    """The runtimes that were searched for orphans."""
     real_time: Callable[[], float] = field(init=False)
     """`clock.time`, for the hooks, which must not import it."""
     phase_start: float = field(init=False)
@@ -152,7 +155,7 @@ class Pool:
         from valkey_bootstrap.events import Reporter
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
-        deployment = find_deployment(_cluster_name(suffix), spec.runtime, spec.state_root)
+        deployment = find_deployment(_cluster_name(suffix), _resolve_runtime(spec), spec.state_root)
         reporter = Reporter(deployment.name, None)
         blocking.run(lambda: reset(deployment, plan, reporter, timeout=get_timeout(self.config)))
 
@@ -172,7 +175,7 @@ class Pool:
         from valkey_bootstrap.pytest_plugin.handles import SharedHandle
         from valkey_bootstrap.pytest_plugin.reports import recommend_state_home
 
-        spec = replace(spec, name=_cluster_name(suffix))
+        spec = replace(spec, name=_cluster_name(suffix), runtime=_resolve_runtime(spec))
         options = CreateOptions(
             get_timeout(self.config),
             owner=self.run.owner,
@@ -204,15 +207,26 @@ class Pool:
     def _record_file(self, name: str) -> Path:
         return self.run.directory / f"{name}.json"
 
+    def _list_unswept_clusters(self, spec: ClusterSpec) -> Sequence[Record]:
+        """List the clusters in the runtimes that a specification may use. Each runtime is queried only once."""
+        from valkey_bootstrap import RuntimeUnavailable, blocking
+
+        runtimes = {kind for kind in _RUNTIMES if spec.runtime in (kind, "auto")} - self.swept_runtimes
+        if not runtimes:
+            return ()
+        self.swept_runtimes |= runtimes
+        runtime = "auto" if runtimes == _RUNTIMES else runtimes.pop()
+        try:
+            return blocking.clusters(runtime=runtime, state_root=spec.state_root)
+        except RuntimeUnavailable:
+            return ()  # `create` reports this if it needs that runtime
+
     def _delete_orphans(self, spec: ClusterSpec) -> None:
         """Delete the clusters of earlier runs that were killed."""
-        if self.orphans_deleted:
-            return
         from valkey_bootstrap import BootstrapError, Conflict, blocking
         from valkey_bootstrap.runtimes.daemons import is_stale
 
-        self.orphans_deleted = True
-        for record in blocking.clusters(state_root=spec.state_root):
+        for record in self._list_unswept_clusters(spec):
             # Another machine may share this state directory, but its local processes can only be stopped there.
             in_containers = record.runtime == "docker"
             is_orphan = record.orphan or (in_containers and is_stale(record.owner, record.created_at))
@@ -288,6 +302,17 @@ def delete_remaining_clusters(config: pytest.Config) -> None:
         except BootstrapError as error:
             warn(config, f"a cluster from this run was not deleted: {error.message}; {error.cli_hint}")
     shutil.rmtree(run.directory, ignore_errors=True)
+
+
+def _resolve_runtime(spec: ClusterSpec) -> RuntimeKind:
+    """Return ``process`` instead of ``auto`` if a specification needs local processes.
+
+    With ``auto``, `create` would first ask the engine for a cluster of that name. The plugin's names are always new.
+    """
+    needs_processes = spec.server is not None or spec.bind is not None
+    if spec.runtime == "auto" and needs_processes and not spec.problems():
+        return "process"
+    return spec.runtime
 
 
 def _cluster_name(suffix: str) -> str:

@@ -117,6 +117,24 @@ def test_a_run_in_another_container_counts_as_killed_after_a_day(
     assert names == {made_now, *([] if deleted else ["pytest-oldx"])}
 
 
+@pytest.mark.parametrize(
+    ("requested", "swept"),
+    [
+        ("process process", "process"),
+        ("docker docker", "docker"),
+        ("process docker auto", "process docker"),
+        ("process auto", "process docker"),
+        ("auto process docker", "auto"),
+        ("podman", ""),
+    ],
+)
+def test_each_requested_runtime_is_swept_once(pool, monkeypatch, requested, swept):
+    monkeypatch.setattr(blocking, "clusters", Mock(side_effect=RuntimeUnavailable("no engine")))
+    for runtime in requested.split():
+        pool._delete_orphans(ClusterSpec(runtime=runtime))
+    assert [call.kwargs["runtime"] for call in blocking.clusters.call_args_list] == swept.split()
+
+
 def test_a_failed_deletion_does_not_keep_the_other_clusters(command: InMemoryCli, pool: Pool) -> None:
     first, _ = (pool.get(ClusterSpec(nodes=nodes, runtime="process"), Login()) for nodes in (3, 4))
     command.runtime.leftovers = ["a folder"]

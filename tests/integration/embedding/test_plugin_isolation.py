@@ -1,7 +1,12 @@
 """The pytest plugin calls no mock of a passing test, and contacts no engine for local processes."""
 
+import socket
+import tempfile
+from dataclasses import replace
+
 import pytest
 
+from tests.support.prerequisites import find_server
 from tests.support.suites import Suite
 
 pytestmark = pytest.mark.servers
@@ -78,3 +83,29 @@ def test_hooks_neither_raise_nor_call_the_mocks_of_a_passing_test(suite, workers
     assert "2 failed, 4 passed, 1 warning" in output
     assert "the `valkey_cluster` marker has no effect here" in output
     assert output.count("the server logs could not be read") == 1
+
+
+FIXTURES = """
+def test_passes(valkey_cluster_client, valkey_standalone_client):
+    assert valkey_cluster_client.ping() and valkey_standalone_client.ping()
+
+def test_fails(valkey_cluster):
+    assert False
+"""
+
+
+@pytest.mark.sampled("alone")
+@pytest.mark.parametrize("workers", ["0", "2"], ids=["alone", "xdist"])
+@pytest.mark.parametrize("option", ["runtime", "server"])
+def test_a_session_with_local_processes_contacts_no_engine(suite, option, workers):
+    value = {"runtime": "process", "server": find_server("valkey-9.1")}[option]
+    suite.spec(runtime="auto")
+    suite.write("test_it.py", FIXTURES)
+    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as engine:
+        engine.bind(f"{directory}/engine")
+        engine.listen()
+        engine.setblocking(False)
+        suite = replace(suite, environment={**suite.environment, "DOCKER_HOST": f"unix://{directory}/engine"})
+        assert "1 failed, 1 passed" in suite(f"--valkey-{option}={value}", "--valkey-shared", "-n", workers, code=1)
+        with pytest.raises(BlockingIOError):
+            engine.accept()
