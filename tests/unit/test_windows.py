@@ -20,6 +20,7 @@ WITHOUT_POSIX = """
 import asyncio, signal, sys
 import anyio._backends._asyncio, click, docker, platformdirs, psutil, pytest, redis, rich.console, structlog
 
+asyncio.new_event_loop().close()  # since Python 3.14, the first call chooses the type of loop by `sys.platform`
 sys.platform = "win32"
 sys.modules["fcntl"] = sys.modules["termios"] = None
 del signal.SIGHUP, signal.SIGQUIT, signal.SIGKILL, signal.SIGCONT, signal.SIGSTOP, signal.SIGTSTP
