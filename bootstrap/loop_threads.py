@@ -24,7 +24,7 @@ from typing import Any, Generic, TypeVar, TypeVarTuple, cast
 import anyio
 
 from valkey_bootstrap import clock
-from valkey_bootstrap.concurrency import is_interpreter_exiting, is_patched_by_gevent, start_in_thread
+from valkey_bootstrap.concurrency import is_interpreter_exiting, start_in_thread
 from valkey_bootstrap.errors import UsageError
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ Ts = TypeVarTuple("Ts")
 _ExceptionInfo = tuple[type[BaseException] | None, BaseException | None, TracebackType | None]
 
 OTHER_LOOP_SECONDS = 60.0
-"""Under gevent, how long a call waits for those of other greenlets."""
+"""Under gevent or eventlet, how long a call waits for those of other greenlets."""
 
 _open_contexts: set[ThreadedContext[Any]] = set()
 
@@ -78,14 +78,15 @@ class _EventLoop(asyncio.SelectorEventLoop):
 
 
 def _wait_for_other_loops() -> None:
-    """Wait until this thread can run a loop. Under gevent, all threads share a native one, and so take turns."""
+    """Wait until this thread can run a loop. Green threads share a native one, and so take turns."""
     deadline = clock.monotonic() + OTHER_LOOP_SECONDS
     while _is_loop_running():
         if clock.monotonic() > deadline:
             raise UsageError(
                 f"another event loop has been running in this thread for {OTHER_LOOP_SECONDS:g} s",
                 code="no-asyncio",
-                hint="under gevent, make one blocking call at a time, and none from a coroutine or an observer",
+                hint="under gevent or eventlet, make one blocking call at a time, and none from a coroutine or "
+                "an observer",
             )
         time.sleep(0.01)
 
@@ -126,6 +127,7 @@ class ThreadedContext(Generic[T]):
     def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
         self._manager = manager
         self._pid = os.getpid()
+        self._caller_native_id = threading.get_native_id()
         self._context_vars = copy_context()
         # Python would wait for a non-daemon thread before it runs the exit handlers.
         # gevent may replace the class after this module is imported, and the original one could then not be joined.
@@ -188,7 +190,8 @@ class ThreadedContext(Generic[T]):
             value = await self._manager.__aenter__()
             exit_request.remove_done_callback(cancel)
             self._entered.set_result(value)
-            if is_patched_by_gevent("threading"):
+            if threading.get_native_id() == self._caller_native_id:
+                # Green threads share a native thread, which can run only one loop. Calls inside the block need theirs.
                 cast("_EventLoop", asyncio.get_running_loop()).suspend_until(self._exit_request)
             return await self._manager.__aexit__(*await exit_request)
         # If the exit handler cancelled the entry, a daemon thread is still waiting in `__enter__`. Make it exit

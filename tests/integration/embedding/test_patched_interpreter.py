@@ -1,4 +1,4 @@
-"""The blocking API under libraries that patch the interpreter: freezegun, time-machine and gevent."""
+"""The blocking API under libraries that patch the interpreter: freezegun, time-machine, gevent and eventlet."""
 
 import sys
 
@@ -79,6 +79,31 @@ def test_a_block_works_under_gevent_and_nest_asyncio(processes):
     code = GREENLETS.replace("patch_all()", "patch_all(); import nest_asyncio; nest_asyncio.apply()")
     assert run_application(code, processes.spec(mode="standalone")) == "0 True\n"
     processes.assert_nothing_left()
+
+
+EVENTLET = """
+import warnings
+
+with warnings.catch_warnings(action="ignore"):  # eventlet announces its deprecation
+    import eventlet
+
+eventlet.monkey_patch()
+
+import valkey_bootstrap
+
+with valkey_bootstrap.blocking.cluster(**SPEC) as server, server.client() as client:
+    client.set("key", "value")
+    server.reset()
+    greenlets = [eventlet.spawn(server.status) for _ in range(3)]
+    print(client.dbsize(), all(greenlet.wait().healthy for greenlet in greenlets))
+"""
+
+
+@pytest.mark.sampled("process-standalone")
+@every_mode
+def test_a_block_works_under_eventlet(rig):
+    assert run_application(EVENTLET, rig.spec(nodes=2, replicas=1)) == "0 True\n"
+    rig.assert_nothing_left()
 
 
 NATIVE_THREADS = """
