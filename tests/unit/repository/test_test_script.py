@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+import yaml
 from hypothesis import HealthCheck, settings
 
 from tests.support.paths import PROJECT
@@ -75,6 +76,14 @@ def test_the_workflow_runs_what_quick_leaves_out(run_script):
     assert "-m not thorough and not servers tests" in memory.stdout
     assert "checks: all." in memory.stderr
     assert '["memory", "processes", "containers"]' in (PROJECT / ".github/workflows/tests.yml").read_text()
+
+
+def test_the_workflow_runs_the_default_tests_on_the_newest_listed_python(run_script):
+    listed = re.findall(r"Python :: 3\.(\d+)", (PROJECT / "pyproject.toml").read_text())
+    job = yaml.safe_load((PROJECT / ".github/workflows/tests.yml").read_text())["jobs"]["newest-python"]
+    assert job["env"]["NEWEST_PYTHON"] == f"3.{max(map(int, listed))}"
+    [part] = re.findall(r"\.ci/run (\w+)", job["steps"][-1]["run"])
+    assert selections(run_script(part, ".ci/run")) == selections(run_script(""))
 
 
 def test_the_default_run_sets_up_its_servers_and_says_what_it_does(run_script, tmp_path):
