@@ -99,7 +99,8 @@ def test_block(valkey_cluster_spec):
 def test_a_failover_a_failure_and_a_reset(rig, tmp_path, library, scope):
     if library == "nest_asyncio" and sys.version_info >= (3, 14):
         pytest.skip("nest_asyncio breaks `asyncio.current_task` on Python 3.14")
-    suite = Suite(tmp_path / "suite", rig.command, environment_for(library))
+    # East of UTC, the new warning of a container would seem old if its timestamp were read as local time.
+    suite = Suite(tmp_path / "suite", rig.command, {"TZ": "JST-9", **environment_for(library)})
     suite.directory.mkdir()
     suite.spec(**rig.spec(nodes=2, replicas=1))
     conftest = (suite.directory / "conftest.py").read_text()

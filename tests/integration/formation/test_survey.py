@@ -40,6 +40,7 @@ CASES = {
     "no-such-module": Case("--set json.max-path-limit=5", 5, "server-died"),
     "tls-value": Case("--tls --set tls-protocols=TLSv9", 5, "server-died"),
     "too-few-replicas": Case("--set min-replicas-to-write=1", 5, "proof-failed"),
+    "just-enough-replicas": Case("--nodes 2 --replicas 1 --set min-replicas-to-write=1"),
     "lone-server": Case("--mode standalone --set min-slaves-to-write=1", 5, "proof-failed"),
     "limit-disabled": Case("--set min-replicas-to-write=1 --set min-replicas-max-lag=0"),
     "hidden-replica": Case(f"{SENTINEL} --nodes 2 --set replica-announced=no --timeout 8", 6, "not-converged", LOCAL),

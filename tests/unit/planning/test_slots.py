@@ -103,6 +103,10 @@ def test_many_keys_have_the_same_slots_as_single_ones() -> None:
     assert key_slots(keys) == [key_slot(key) for key in keys]
 
 
+def test_many_keys_are_hashed_by_a_tag_at_any_position() -> None:
+    assert key_slots([b"foo", b"{foo}:cart", b"user:{foo}:cart", b"user:{foo}"]) == [12182] * 4
+
+
 def test_slots_are_divided_in_order_and_evenly() -> None:
     assert divide([(20, 24), (0, 5)], 3) == [((0, 2),), ((3, 5), (20, 20)), ((21, 24),)]
     assert divide([(7, 7)], 2) == [(), ((7, 7),)]
