@@ -74,7 +74,8 @@ def _restore_directory(stored: Path, root: Path, record_format: int) -> None:
     seed = root.parent / "seed"
     seed.write_text(SEED)
     record.write_text(_move_project(text, root.parent).replace(str(ORIGINAL_ROOT / "seed"), str(seed)))
-    build_module(root.parent)
+    if "tiny.so" in text:  # a core test must not need a compiler
+        build_module(root.parent)
 
 
 def _move_project(record: str, directory: Path) -> str:
