@@ -14,7 +14,7 @@ from valkey_bootstrap.errors import Problem, SpecError, UsageError
 from valkey_bootstrap.planning.field_values import is_cluster_name
 from valkey_bootstrap.planning.server_config import has_shared_socket_path
 from valkey_bootstrap.planning.settings import require_utf8_values
-from valkey_bootstrap.planning.spec import CONTAINER_FIELDS, ClusterSpec
+from valkey_bootstrap.planning.spec import CONTAINER_FIELDS, PROCESS_FIELDS, ClusterSpec
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, expand_primaries, parse_spec
 from valkey_bootstrap.text import listing
 
@@ -166,7 +166,7 @@ class ConfigFile:
 def fields_of_other_runtime(runtime: str | None, names: Collection[str]) -> set[str]:
     """Return those of the field names that a runtime does not support."""
     if runtime == "docker":
-        return {"server", "bind"}.intersection(names)
+        return set(PROCESS_FIELDS).intersection(names)
     if runtime != "process":
         return set()
     unsupported = set(CONTAINER_FIELDS)

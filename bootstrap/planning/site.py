@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from valkey_bootstrap.planning.server_versions import Version, has_bundled_modules, is_optional_setting, listed_settings
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
+from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec, process_only_field
 from valkey_bootstrap.planning.subnets import EngineNetwork
 
 ASSUMED_SERVER: Version = (9, 1, 0)
@@ -171,7 +171,7 @@ class Site:
         major, minor, _ = ASSUMED_SERVER
         assumed = f"Valkey {major}.{minor}"
         free = "all ports are free and no cluster with this name exists"
-        if spec.runtime == "process" or spec.server is not None or spec.bind is not None:
+        if spec.runtime == "process" or process_only_field(spec):
             return cls(
                 runtime="process",
                 hosts=(Host("localhost"),),

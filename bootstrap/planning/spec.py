@@ -88,6 +88,9 @@ class _DefaultNodeCount(int):
 
 _DEFAULT_CLUSTER_NODES = _DefaultNodeCount(6)
 
+PROCESS_FIELDS = ("server", "bind")
+"""The fields that apply to local processes only."""
+
 CONTAINER_FIELDS = ("image", "announce", "announce_host", "audience", "publish", "expose", "ephemeral", "memory")
 
 SENTINEL_FIELDS = ("sentinels", "quorum", "sentinel_port", "primary_name", "sentinel_settings", "sentinel_auth")
@@ -444,7 +447,7 @@ def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
             alternatives = {"--announce-host": "add --bind ADDRESS", "--expose": "use --bind ADDRESS"}
             hint = f"{alternatives.get(flag, f'omit {flag}')}, or use --runtime docker"
             yield Problem("runtime", f"local processes do not support the `{option}` option", hint)
-        for name in ("server", "bind"):
+        for name in PROCESS_FIELDS:
             if getattr(spec, name) is not None:
                 yield Problem(
                     name, f"cannot be combined with `{option}`, which needs containers", f"omit --{name} or {flag}"
@@ -453,6 +456,11 @@ def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("server", "containers run an image, not a server binary", "use --image")
     if spec.bind is not None:
         yield from _bind_problems(spec.bind, spec.runtime)
+
+
+def process_only_field(spec: ClusterSpec) -> str:
+    """Return the name of a field that is set and applies to local processes only; "" if none is set."""
+    return next((name for name in PROCESS_FIELDS if getattr(spec, name) is not None), "")
 
 
 def container_only_field(spec: ClusterSpec) -> str:

@@ -309,8 +309,9 @@ def _resolve_runtime(spec: ClusterSpec) -> RuntimeKind:
 
     With ``auto``, `create` would first ask the engine for a cluster of that name. The plugin's names are always new.
     """
-    needs_processes = spec.server is not None or spec.bind is not None
-    if spec.runtime == "auto" and needs_processes and not spec.problems():
+    from valkey_bootstrap.planning.spec import process_only_field
+
+    if spec.runtime == "auto" and process_only_field(spec) and not spec.problems():
         return "process"
     return spec.runtime
 

@@ -69,7 +69,7 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         RuntimeUnavailable: the engine is unusable, or there is none and the options or the platform need containers.
     """
     from valkey_bootstrap.concurrency import in_thread
-    from valkey_bootstrap.planning.spec import container_only_field
+    from valkey_bootstrap.planning.spec import container_only_field, process_only_field
 
     if _is_gevent_with_native_threads():
         raise RuntimeUnavailable(
@@ -84,7 +84,7 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         if await processes.inventory(spec.name):
             reason = f'servers run as local processes, like the existing servers of "{spec.name}"'
             return RuntimeChoice(processes, reason)
-    option = next((name for name in ("server", "bind") if getattr(spec, name) is not None), "")
+    option = process_only_field(spec)
     if option and not (await list_clusters(state_root=spec.state_root, name=spec.name, optional_engine=True)).clusters:
         processes = runtime_for(spec, "process", owner=owner, probe=probe)
         return RuntimeChoice(processes, f"servers run as local processes because `{option}` is set")
