@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.maintain.configure import Settings
     from valkey_bootstrap.operations.maintain.faults import Fault
     from valkey_bootstrap.operations.maintain.upgrade import Upgrade
+    from valkey_bootstrap.operations.observe.node_status import NodeStatus
     from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.operations.reshape.change import ShapeChange
     from valkey_bootstrap.operations.reshape.requests import Request
@@ -220,11 +221,27 @@ class Handle:
             return {}
         return {"address_remap": lambda address: pairs.get(address, address)}
 
-    def _client_arguments(self, audience: Audience) -> dict[str, Any]:
-        """Return the arguments of `client`. Unlike `redis.Sentinel`, it can map the addresses that Sentinels return."""
+    def _client_arguments(self, audience: Audience, options: Mapping[str, Any], *, is_async: bool) -> dict[str, Any]:
+        """Return the arguments of `client`, including the caller's `options`."""
+        from valkey_bootstrap.reconcile.connections.application_clients import REDIS_PY_MAJOR, connect_timeout_kwargs
+        from valkey_bootstrap.reconcile.rules.connect_timeout import connect_timeout
+
+        deployment = self._deployment
         arguments = self._client_kwargs(audience, self.nodes[0])
-        if self._deployment.sentinels:
+        if deployment.sentinels:
+            # Unlike `redis.Sentinel`, this client can map the addresses that Sentinels return.
             arguments |= self._remap_kwargs(audience)
+        arguments |= options
+        if isinstance(deployment, ManagedDeployment) and deployment.discovery.cluster_mode:
+            timeout = connect_timeout(
+                deployment.record.announcement,
+                node_timeout=deployment.configured["cluster-node-timeout"],
+                client_options=arguments,
+                redis_py_major=REDIS_PY_MAJOR,
+                is_async=is_async,
+            )
+            if timeout is not None:
+                arguments |= connect_timeout_kwargs(timeout)
         return arguments
 
     def snippet(self, client: Client, audience: Audience = "host") -> str:
@@ -375,13 +392,16 @@ class Cluster(Handle):
         In ``standalone`` and ``sentinel`` mode, the client is a `redis.asyncio.Redis` that discovers the current
         primary whenever it connects. See `ReplicationGroup` for its type.
 
+        A cluster client that connects to containers' own addresses may get a `socket_connect_timeout`, so that it gives
+        up on a killed one sooner. It gets none if `options` include a timeout or a retry option.
+
         Raises:
             PortTaken: `attach` found another process at the address of a node, and it is still there.
         """
         from valkey_bootstrap.reconcile.connections.application_clients import cluster_client, primary_client
 
         self._check_port_conflicts(options)
-        arguments = self._client_arguments(audience) | options
+        arguments = self._client_arguments(audience, options, is_async=True)
         mode_info = self._deployment.discovery
         if mode_info.cluster_mode:
             return cluster_client(self.endpoints(audience), **arguments)
@@ -392,6 +412,18 @@ class Cluster(Handle):
         from valkey_bootstrap.operations.observe.status import read_status
 
         return await read_status(await self._current_deployment())
+
+    async def node_for_key(self, key: str | bytes) -> NodeStatus:
+        """Return the primary that currently owns a key, whether or not the key exists. This also works during a fault.
+
+        Without cluster mode, the primary owns all keys.
+
+        Raises:
+            Conflict: the key's primary is down, and no replica has taken over.
+        """
+        from valkey_bootstrap.operations.lookup.key_owner import find_key_owner
+
+        return await find_key_owner(await self._deployment.refreshed(), key)
 
     async def doctor(self, *, quick: bool = False, observer: Observer | None = None) -> Diagnosis:
         """Diagnose the cluster: what is wrong, which node causes it, and how to repair it. This is read-only.
@@ -445,6 +477,11 @@ class Cluster(Handle):
         with suppress(NodeFailed, RuntimeUnavailable):
             return await self._deployment.refreshed()
         return self._deployment
+
+    def _update_deployment(self, deployment: Deployment) -> None:
+        if deployment.nodes != self.nodes:
+            self.created = None
+        self._deployment = deployment
 
     async def call(
         self,
@@ -754,9 +791,7 @@ class Cluster(Handle):
                 self._deployment, to_node_refs(nodes), Reporter(self.name, observer), timeout=timeout
             )
         result = await start(self._deployment, observer, timeout=timeout)
-        if result.deployment.nodes != self.nodes:
-            self.created = None
-        self._deployment = result.deployment
+        self._update_deployment(result.deployment)
         return result.status
 
     async def restart(self, *nodes: NodeLike, timeout: float = 60.0, observer: Observer | None = None) -> Status:
@@ -822,7 +857,10 @@ class Cluster(Handle):
 
         keys = [unset] if isinstance(unset, str) else [str(key) for key in unset]
         reporter = Reporter(self.name, observer)
-        return await configure(self._deployment, format_settings(settings or {}), keys, reporter, timeout=timeout)
+        result = await configure(self._deployment, format_settings(settings or {}), keys, reporter, timeout=timeout)
+        # The connect timeout of new clients depends on the recorded settings.
+        self._update_deployment(await self._current_deployment())
+        return result
 
     async def set_users(
         self, acl: str, *, user: str | None = None, timeout: float = 60.0, observer: Observer | None = None

@@ -194,7 +194,7 @@ class Cluster(Handle):
         )
 
         self._async_cluster._check_port_conflicts(options)  # noqa: SLF001 - the wrapped handle
-        arguments = self._client_arguments(audience) | options
+        arguments = self._client_arguments(audience, options, is_async=False)
         mode_info = self._deployment.discovery
         if mode_info.cluster_mode:
             return blocking_cluster_client(self.endpoints(audience), **arguments)
@@ -205,6 +205,7 @@ class Cluster(Handle):
         return self._async_cluster.client(audience, **options)
 
     status = _wrap_method(api.Cluster.status)
+    node_for_key = _wrap_method(api.Cluster.node_for_key)
     doctor = _wrap_method(api.Cluster.doctor)
     wait = _wrap_method(api.Cluster.wait)
     logs = _wrap_method(api.Cluster.logs)

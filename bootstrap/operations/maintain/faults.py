@@ -17,6 +17,7 @@ from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import driver_for
 from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.lookup.key_owner import require_slot_owner
 from valkey_bootstrap.operations.nodes.availability_warnings import (
     min_remaining_replicas,
     warn_of_disabled_failover,
@@ -30,7 +31,6 @@ from valkey_bootstrap.planning.slots import ALL_SLOTS, key_slot
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE
-from valkey_bootstrap.reconcile.rules.manual_failover import find_slot_owner
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_nodes, responding_servers
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, FaultName, InjectedFault, StoredState
@@ -159,14 +159,11 @@ def _refuse_ambiguous_target(cluster: ManagedDeployment, request: FaultRequest, 
 async def _find_targets(cluster: ManagedDeployment, request: FaultRequest, clients: Clients) -> FaultTargets:
     responding = responding_nodes(await clients.poll_with_retries())
     _refuse_ambiguous_target(cluster, request, responding)
-    if not request.nodes and not any(view.slots for view in responding.values()):
-        hint = f"bring it back first: {cluster.command('heal')}"
-        raise Conflict("no primary responds", code="not-healthy", hint=hint)
     if request.key is not None:
         slot = key_slot(request.key)
-        return FaultTargets([find_slot_owner(slot, responding)], slot, responding)
+        return FaultTargets([require_slot_owner(cluster, slot, responding)], slot, responding)
     if not request.nodes:
-        return FaultTargets([find_slot_owner(0, responding)], None, responding)
+        return FaultTargets([require_slot_owner(cluster, 0, responding)], None, responding)
     names = [(await find_node(cluster, ref)).name for ref in request.nodes]
     unresponsive = [name for name in names if name not in responding]
     if unresponsive:

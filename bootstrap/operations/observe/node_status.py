@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from valkey_bootstrap.planning.addressing import NodeAddresses
+from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.plan import Role
 from valkey_bootstrap.planning.slots import SlotRange
 
@@ -37,6 +37,11 @@ class NodeStatus:
     primary: str | None
     health: str
     server: str = ""
+
+    @property
+    def address(self) -> Address:
+        """The host and port to which clients on this machine connect."""
+        return self.addresses.host
 
     @property
     def sentinel(self) -> bool:

@@ -18,10 +18,15 @@ import redis.asyncio.cluster
 import redis.asyncio.sentinel
 import redis.cluster
 import redis.sentinel
+from redis.backoff import FullJitterBackoff, NoBackoff
+from redis.retry import Retry
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.reconcile.connections.credentials import DISCOVERY_KWARGS
+from valkey_bootstrap.reconcile.rules.connect_timeout import RETRIES
+
+REDIS_PY_MAJOR = int(redis.VERSION[0])
 
 _HostAndPort = tuple[str, int]
 
@@ -86,6 +91,29 @@ def _is_primary(role: Sequence[object]) -> bool:
 def _address_of(node: Any) -> _HostAndPort:
     kwargs = node.connection_pool.connection_kwargs
     return kwargs["host"], kwargs["port"]
+
+
+def connect_timeout_kwargs(seconds: float) -> dict[str, Any]:
+    """Return a cluster client's arguments for the result of `connect_timeout`, with the retries that it assumes."""
+    kwargs: dict[str, Any] = {"socket_connect_timeout": seconds}
+    if REDIS_PY_MAJOR == 5:
+        kwargs["cluster_error_retry_attempts"] = RETRIES
+        kwargs["retry"] = _TimeoutAsConnectionError(NoBackoff(), 0)
+    elif REDIS_PY_MAJOR < 8:
+        # Only transactions use the backoff. With their default one, these retries would take a minute.
+        kwargs["retry"] = Retry(FullJitterBackoff(cap=1, base=0.01), RETRIES)
+    return kwargs
+
+
+class _TimeoutAsConnectionError(Retry):
+    """Lets the pipelines of redis-py 5 follow a failover: they retry after a connection error, but not a timeout."""
+
+    def call_with_retry(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return super().call_with_retry(*args, **kwargs)
+        except TimeoutError as error:
+            # Both are Python's exceptions, which redis-py then converts to its own.
+            raise ConnectionError("timed out") from error
 
 
 def cluster_client(addresses: Iterable[Address], **options: Any) -> redis.asyncio.cluster.RedisCluster:

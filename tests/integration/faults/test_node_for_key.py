@@ -1,0 +1,34 @@
+"""`node_for_key` returns the current primary, also during a fault."""
+
+import pytest
+
+from tests.support.commands.rigs import every_mode
+from valkey_bootstrap import Conflict, blocking
+
+
+@pytest.mark.sampled("process")
+@every_mode
+def test_it_follows_a_failover(rig):
+    cluster = blocking.create(**rig.spec(nodes=2, replicas=1))
+    first = cluster.node_for_key("key")
+    assert first == cluster.status().nodes[0]
+    assert first.address == cluster.node(0).address
+
+    cluster.freeze(first, promote=True)
+    second = cluster.node_for_key(b"\xff")
+    assert (second.name, second.role) == (rig.node(1), "primary")
+
+    cluster.kill(second, wait=False)
+    with pytest.raises(Conflict, match="no primary responds"):
+        cluster.node_for_key("key")
+
+
+def test_only_the_keys_of_a_lost_shard_have_no_primary(processes):
+    cluster = blocking.create(**processes.spec(nodes=2, replicas=0))
+    assert [cluster.node_for_key(key).index for key in ("b", "a", "a{b}")] == [0, 1, 0]
+    assert blocking.attach(cluster.url).node_for_key("a").address == cluster.node(1).address
+
+    cluster.kill(0, wait=False)
+    assert cluster.node_for_key("a").index == 1
+    with pytest.raises(Conflict, match="no responding node owns slot 3300"):
+        cluster.node_for_key("b")
