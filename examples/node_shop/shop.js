@@ -6,6 +6,8 @@ const addresses = (process.env.VALKEY_CLUSTER_NODES ?? "127.0.0.1:6379").split("
 
 export const client = createCluster({
   rootNodes: addresses.map((address) => ({ url: `redis://${address}` })),
+  // Give up on a dead node after a second.
+  defaults: { socket: { connectTimeout: 1000 } },
   // Ask the other nodes for the new primary when a lost one has not come back for this many milliseconds.
   topologyRefreshOnReconnectionAttemptStrategy: 200,
 });

@@ -3,12 +3,16 @@
 from functools import cache
 
 from django.conf import settings
+from redis.backoff import ConstantBackoff
 from redis.cluster import RedisCluster
+from redis.retry import Retry
 
 
 @cache
 def client() -> RedisCluster:
-    return RedisCluster.from_url(settings.VALKEY_URL)
+    # Give up on a dead node after a second, and retry until a replica has taken over.
+    retry = Retry(ConstantBackoff(1), 15, RedisCluster.ERRORS_ALLOW_RETRY)
+    return RedisCluster.from_url(settings.VALKEY_URL, socket_connect_timeout=1, retry=retry)
 
 
 def count(product: str) -> int:

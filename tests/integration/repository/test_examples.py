@@ -136,7 +136,7 @@ def test_the_documented_tests_run_in_one_directory(reader, configuration):
     allow_httpx = ("-W", "ignore:Using `httpx` with `starlette.testclient` is deprecated")
     done = run_suite(reader, reader.directory, *allow_httpx, "-o", "asyncio_default_fixture_loop_scope=function")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "25 passed" in done.stdout
+    assert "26 passed" in done.stdout
 
 
 @pytest.mark.core
