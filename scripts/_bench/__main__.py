@@ -173,8 +173,12 @@ def draw(file: Path, picture: Path | None) -> None:
 @runs_option
 @server_option
 def cold(nodes: int, kinds: tuple[Kind, ...], runs: int, server: str | None) -> None:
-    """Measure `create` from a cold start, and how long it takes after the last server has started."""
-    for line in run_cold(kinds, nodes, runs, find_server(server).path, log_progress):
+    """Measure `create` from a cold start, and compare it with starting containers and running valkey-cli."""
+    # Only Linux has a route to the containers' own addresses.
+    cli = shutil.which("valkey-cli") if sys.platform == "linux" else None
+    if cli is None and "docker" in kinds:
+        log_progress("containers and valkey-cli: not measured: that needs Linux, and valkey-cli from scripts/programs")
+    for line in run_cold(kinds, nodes, runs, find_server(server).path, log_progress, cli=cli):
         click.echo(line)
 
 
@@ -253,8 +257,9 @@ def reset(kinds: tuple[Kind, ...], runs: int, **where: str | None) -> None:
 @runs_option
 @server_option
 def failover(runs: int, server: str | None) -> None:
-    """Measure a failover test with `promote=True`, compared with the servers' own failure detection."""
-    for line in run_failover(runs, find_server(server).path):
+    """Measure the README's failover test with its client, in both runtimes, with and without `promote=True`."""
+    specs = [spec for _, spec in _available_specs(KINDS, server=server, image=None)]
+    for line in run_failover(specs, runs):
         click.echo(line)
 
 

@@ -21,6 +21,7 @@ from scripts._bench.child import MeasuredProcess
 from scripts._bench.failures import BenchmarkError
 from scripts._bench.formation import TIMEOUT, bootstrap_argv, clean_environment, close_connections, poll_until_ready
 from scripts._bench.link import MeteredConnection
+from scripts._bench.manual_containers import ManualTimings, measure_manual_containers
 from scripts._bench.results import spread
 from scripts._bench.servers import START_SECONDS
 from scripts._bench.witness import ExpectedLayout, ReadinessMonitor
@@ -196,20 +197,42 @@ def unavailable_reason(kind: Kind, image: str | None = None) -> str:
     return ""
 
 
-def run_cold(kinds: Sequence[Kind], nodes: int, runs: int, server: str, log: Callable[[str], None]) -> list[str]:
-    """Benchmark the available runtimes, and return the table rows, in seconds."""
+def run_cold(
+    kinds: Sequence[Kind], nodes: int, runs: int, server: str, log: Callable[[str], None], *, cli: str | None
+) -> list[str]:
+    """Benchmark the available runtimes, and return the table rows, in seconds.
+
+    With the path of valkey-cli, the runs in containers alternate with those of a manual setup.
+    """
     lines = [f"{'runtime':8} {'last start':18} {'until ready':18} {'ready':18} {'exit':18} printed"]
+    comparison = []
     machine.raise_file_limit(nodes)
     for kind in kinds:
         if reason := unavailable_reason(kind):
             log(f"{kind}: not measured: {reason}")
             continue
         timings = []
+        manual = []
         for iteration in range(runs):
             machine.wait_for_conntrack(nodes, log)
             timings.append(run := measure_cold(kind, ExpectedLayout.of(nodes), server))
             log(f"{kind:8} {iteration + 1}/{runs}  {run.formed:.2f} s until ready, exit {run.exit:.2f} s")
+            if kind == "docker" and cli:
+                manual.append(measure_manual_containers(ExpectedLayout.of(nodes), cli))
         columns = [[run.last_start, run.formed, run.ready, run.exit, run.printed] for run in timings]
         cells = " ".join(f"{spread(column)!s:18}" for column in zip(*columns, strict=True))
         lines.append(f"{kind:8} {cells}".rstrip())
-    return lines
+        if manual:
+            comparison = _comparison_rows(manual, timings)
+    return lines + comparison
+
+
+def _comparison_rows(manual: Sequence[ManualTimings], ours: Sequence[ColdStartTimings]) -> list[str]:
+    ready = spread(run.ready for run in manual)
+    exited = spread(run.exit for run in manual)
+    ratio = spread(slow.ready / fast.exit for slow, fast in zip(manual, ours, strict=True))
+    return [
+        "",
+        f"{'':27} {'ready':18} {'exit':18} ready/our exit",
+        f"{'containers and valkey-cli':27} {ready!s:18} {exited!s:18} {ratio}",
+    ]

@@ -1,48 +1,60 @@
-"""Measures failover tests with `promote=True`, compared with the servers' own failure detection."""
+"""Measures the README's failover test with its client, and the same test without `promote=True`."""
 
 from __future__ import annotations
 
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import product
 from statistics import median
 from typing import NamedTuple
 
-from valkey_bootstrap import blocking
+from scripts._bench.failures import BenchmarkError
+from valkey_bootstrap import ClusterSpec, blocking
 from valkey_bootstrap.planning.modes import Mode
 
+MODES: tuple[Mode, ...] = ("cluster", "sentinel")
 
-class BlockTimes(NamedTuple):
-    """The seconds until a `killed` block was entered, and until it was left."""
+
+class Timings(NamedTuple):
+    """The seconds of one test. `whole` also includes the fixtures' reset and client, and the first write."""
 
     kill: float
+    read: float
+    heal: float
     whole: float
 
 
-def run_failover(runs: int, server: str) -> Iterator[str]:
-    """Alternate between both ways on one deployment of local processes per mode, and yield the table rows."""
-    yield f"{'medians, seconds':26} {'default':>8} {'promote':>8} {'ratio':>6}"
-    modes: tuple[Mode, ...] = ("cluster", "sentinel")
-    for mode in modes:
-        detected = []
+def run_failover(specs: Sequence[ClusterSpec], runs: int) -> Iterator[str]:
+    """Alternate between both tests on one deployment per runtime and mode, and yield the table rows."""
+    yield "runtime  mode        kill    read    heal   whole  without promote  ratio"
+    for spec, mode in product(specs, MODES):
         promoted = []
+        elected = []
         with (
             tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory,
-            blocking.cluster(mode=mode, runtime="process", server=server, state_root=directory) as cluster,
+            blocking.cluster(replace(spec, state_root=directory), mode=mode) as cluster,
         ):
             for _ in range(runs):
-                detected.append(_time_block(cluster, promote=False))
-                promoted.append(_time_block(cluster, promote=True))
-        yield _row(f"{mode}: kill", [run.kill for run in detected], [run.kill for run in promoted])
-        yield _row(f"{mode}: kill and heal", [run.whole for run in detected], [run.whole for run in promoted])
+                promoted.append(time_test(cluster, promote=True))
+                elected.append(time_test(cluster, promote=False).whole)
+        medians = Timings(*map(median, zip(*promoted, strict=True)))
+        cells = "".join(f"{seconds:8.2f}" for seconds in medians)
+        yield f"{spec.runtime:8} {mode:8}{cells} {median(elected):16.2f} {median(elected) / medians.whole:6.1f}"
 
 
-def _time_block(cluster: blocking.Cluster, *, promote: bool) -> BlockTimes:
+def time_test(cluster: blocking.Cluster, *, promote: bool) -> Timings:
     started = time.monotonic()
-    with cluster.killed(key="order:1", promote=promote):
-        entered = time.monotonic()
-    return BlockTimes(entered - started, time.monotonic() - started)
-
-
-def _row(case: str, detected: Sequence[float], promoted: Sequence[float]) -> str:
-    return f"{case:26} {median(detected):8.2f} {median(promoted):8.2f} {median(detected) / median(promoted):6.1f}"
+    cluster.reset()
+    with cluster.client() as client:
+        client.set("order:1", "paid")
+        written = time.monotonic()
+        with cluster.killed(key="order:1", promote=promote):
+            killed = time.monotonic()
+            value = client.get("order:1")
+            read = time.monotonic()
+        healed = time.monotonic()
+    if value != b"paid":
+        raise BenchmarkError(f"the client read {value!r} after the failover", "run the README's test by itself")
+    return Timings(kill=killed - written, read=read - killed, heal=healed - read, whole=time.monotonic() - started)

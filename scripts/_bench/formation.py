@@ -15,6 +15,7 @@ from scripts._bench.child import MeasuredProcess
 from scripts._bench.link import MeteredConnection
 from scripts._bench.servers import UnformedServers, fresh_servers
 from scripts._bench.witness import Clock, ExpectedLayout, ReadinessMonitor, poll_seconds
+from valkey_bootstrap.planning.addressing import Address
 
 Case = Literal["up", "start"]
 CASES: tuple[Case, ...] = get_args(Case)
@@ -163,12 +164,16 @@ def poll_until_ready(child: MeasuredProcess, monitor: ReadinessMonitor, layout: 
 
 def formation_argv(tool: Tool, servers: UnformedServers, layout: ExpectedLayout, config: RunConfig) -> Sequence[str]:
     """Return the command line that forms running servers, given only their addresses."""
-    addresses = [str(address) for address in servers.addresses]
     if tool == "valkey-cli":
-        replicas = ("--cluster-replicas", str(layout.replicas_each))
-        return [config.cli, "--cluster", "create", *addresses, *replicas, "--cluster-yes"]
+        return valkey_cli_argv(config.cli, servers.addresses, layout)
+    addresses = [str(address) for address in servers.addresses]
     flags = ("--timeout", f"{TIMEOUT:g}", "--output", "json", "--progress", "quiet")
     return [*bootstrap_argv("form", *addresses), "--replicas", str(layout.replicas_each), *flags]
+
+
+def valkey_cli_argv(cli: str, addresses: Sequence[Address], layout: ExpectedLayout) -> list[str]:
+    replicas = ("--cluster-replicas", str(layout.replicas_each))
+    return [cli, "--cluster", "create", *map(str, addresses), *replicas, "--cluster-yes"]
 
 
 def bootstrap_argv(*arguments: str) -> list[str]:

@@ -88,6 +88,18 @@ def test_measures_moves_of_slots(valkey_cli: str) -> None:
 
 
 @pytest.mark.thorough
+@pytest.mark.servers
+@pytest.mark.docker
+@pytest.mark.slow
+@pytest.mark.usefixtures("valkey_cli", "engine")
+def test_measures_failovers_and_cold_starts_in_both_runtimes() -> None:
+    _, *rows = bench("failover", "--runs", "1").splitlines()
+    assert [tuple(row.split()[:2]) for row in rows] == list(product(("process", "docker"), ("cluster", "sentinel")))
+    rows = bench("cold", "--runs", "1").splitlines()
+    assert {"process", "docker", "containers and valkey-cli"} < {row.split("  ")[0] for row in rows}
+
+
+@pytest.mark.thorough
 def test_measures_imports() -> None:
     lines = bench("import", "--rounds", "1").splitlines()
     assert [line.rsplit(maxsplit=1)[1] for line in lines] == ["than", lines[1].split()[-1], "pass", "pass", "pass",
