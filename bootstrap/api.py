@@ -20,6 +20,7 @@ from valkey_bootstrap.api_arguments import (
     Weights,
     move_name_to_fields,
     to_command_argument,
+    to_key,
     to_node_ref,
     to_node_refs,
 )
@@ -419,11 +420,12 @@ class Cluster(Handle):
         Without cluster mode, the primary owns all keys.
 
         Raises:
-            Conflict: the key's primary is down, and no replica has taken over.
+            Conflict: the key's primary is down or partitioned, and no replica has taken over.
+            NodeFailed: the cluster was deleted.
         """
         from valkey_bootstrap.operations.lookup.key_owner import find_key_owner
 
-        return await find_key_owner(await self._deployment.refreshed(), key)
+        return await find_key_owner(await self._deployment.refreshed(), to_key(key))
 
     async def doctor(self, *, quick: bool = False, observer: Observer | None = None) -> Diagnosis:
         """Diagnose the cluster: what is wrong, which node causes it, and how to repair it. This is read-only.
@@ -1084,6 +1086,8 @@ class Cluster(Handle):
     ) -> Fault:
         from valkey_bootstrap.operations.maintain.faults import FaultRequest, inject_fault
 
+        if key is not None:
+            key = to_key(key)
         self._before_disruption()
         request = FaultRequest(kind, to_node_refs(nodes), key, wait, timeout, promote)
         return await inject_fault(self._deployment, request, Reporter(self.name, observer))

@@ -38,6 +38,14 @@ def to_command_argument(value: object) -> Any:
     raise TypeError(f"a command consists of strings, bytes and numbers, not {type(value).__name__}")
 
 
+def to_key(value: object) -> str | bytes:
+    """Accept the same types of keys as redis-py."""
+    if isinstance(value, bytearray | memoryview):
+        return bytes(value)
+    key: str | bytes = to_command_argument(value)
+    return key
+
+
 def move_name_to_fields(
     spec: ClusterSpec | str | None, fields: SpecArguments
 ) -> tuple[ClusterSpec | None, SpecArguments]:

@@ -43,5 +43,5 @@ def find_slot_owner(slot: int, nodes: Mapping[str, NodeView]) -> str:
     for name, view in nodes.items():
         if common(view.slots, [(slot, slot)]):
             return name
-    hint = "run `valkey-bootstrap heal` to undo injected faults"
+    hint = "wait until a replica has taken over, or bring the primary back: `valkey-bootstrap heal`"
     raise Conflict(f"no responding node owns slot {slot}", code="not-healthy", hint=hint)

@@ -25,7 +25,9 @@ def test_it_follows_a_failover(rig):
 
 def test_only_the_keys_of_a_lost_shard_have_no_primary(processes):
     cluster = blocking.create(**processes.spec(nodes=2, replicas=0))
-    assert [cluster.node_for_key(key).index for key in ("b", "a", "a{b}")] == [0, 1, 0]
+    assert [cluster.node_for_key(key).index for key in ("b", "a", "a{b}", bytearray(b"a"), 1)] == [0, 1, 0, 1, 1]
+    with pytest.raises(TypeError, match="not NoneType"):
+        cluster.node_for_key(None)
     assert blocking.attach(cluster.url).node_for_key("a").address == cluster.node(1).address
 
     cluster.kill(0, wait=False)
