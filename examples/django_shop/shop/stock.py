@@ -11,6 +11,7 @@ from redis.retry import Retry
 @cache
 def client() -> RedisCluster:
     # Give up on a dead node after a second, and retry until a replica has taken over.
+    # The pause between the retries needs redis-py 8.2.
     retry = Retry(ConstantBackoff(1), 15, RedisCluster.ERRORS_ALLOW_RETRY)
     return RedisCluster.from_url(settings.VALKEY_URL, socket_connect_timeout=1, retry=retry)
 
