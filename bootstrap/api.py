@@ -1370,7 +1370,7 @@ async def attach(
 
     Args:
         where: the name of a managed cluster, or the ``host:port`` or URL of one or more nodes of any cluster. May be
-            omitted if there is only one managed cluster.
+            omitted if there is only one managed cluster, or for the cluster of an enclosing `run` command.
         login: the servers' password, or `Credentials` to specify a user or TLS settings.
         runtime: where to look for a managed cluster: ``docker``, ``process``, or ``auto`` for both.
         state_root: the directory where clusters of local processes are stored.
@@ -1381,13 +1381,15 @@ async def attach(
         RuntimeUnavailable: a runtime that may host the cluster cannot be queried.
     """
     from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, is_address
+    from valkey_bootstrap.operations.lookup.enclosing_run import current_run_scope
     from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, open_cluster_or_seeds
     from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
 
     if len(where) > 1 and not all(map(is_address, where)):
         raise UsageError("pass one cluster name, or one or more node addresses", code="bad-address")
     refuse_database(where, "attach")
-    query = ClusterQuery(tuple(map(url_to_address, where)))
+    run = None if where else current_run_scope(state_root)
+    query = ClusterQuery(tuple(map(url_to_address, where)), run=run)
     # The handle can delete data, so an address must not match a stopped cluster, which may be the wrong one.
     located = await find_cluster_or_seeds(query, runtime, state_root=state_root, stopped=False)
     deployment = await open_cluster_or_seeds(located, make_access(login, urls=where))

@@ -35,7 +35,11 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
     with_arg_replaced,
     with_option,
 )
-from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
+from valkey_bootstrap.operations.lookup.enclosing_run import (
+    current_run_cluster,
+    current_run_scope,
+    state_roots_in_environment,
+)
 from valkey_bootstrap.planning.field_values import is_cluster_name
 from valkey_bootstrap.planning.spec import RuntimeKind
 from valkey_bootstrap.reconcile.connections.urls import is_url, url_to_address, with_url_credentials
@@ -160,8 +164,7 @@ class ClusterCliContext(CliContext):
         addresses = tuple(map(url_to_address, clusters))
         node_refs = tuple(map(url_to_address, nodes))
         query = ClusterQuery(addresses, node_refs, url_to_address(default), raw_args(), for_one_node)
-        self.query = with_project(query, self.output)
-        self._is_named = bool(clusters or default)
+        self.query = with_scope(query, self.output)
         self._only_displays = only_displays
         self._fallback_name = ""  # the last one that was reported; `wait` looks up its cluster repeatedly
         self.urls = [ref for ref in (*(clusters or [default]), *nodes) if is_url(ref)]
@@ -170,10 +173,9 @@ class ClusterCliContext(CliContext):
         self._credentials = options.pop_credentials(flags)
         if not self._only_managed:
             self._credentials = with_url_credentials(self._credentials, self.urls)
-        self._location_flags = {name: flags[name] for name in ("runtime", "state_root")}
         self._runtime, self._state_root = pop_location(flags, self.query)
         self._external_seeds: tuple[str, ...] = ()
-        self._warn_on_other_cluster = not self._is_named
+        self._warn_on_other_cluster = not (clusters or default)
 
     def run_disruptive(self, work: Callable[[Cluster], Awaitable[T]]) -> T:
         """Call `run_on_cluster`. Under `run`, warn about any cluster but its own, even an explicitly named one."""
@@ -229,6 +231,9 @@ class ClusterCliContext(CliContext):
         deployment = await open_cluster_or_seeds(target, access, every_seed=every_seed)
         # External servers respond at these addresses, so no managed cluster can acquire them.
         self._external_seeds = target if isinstance(target, tuple) else ()
+        if self.query.run and self.query.run.cluster.is_same(deployment):
+            # Later lookups must not switch to a cluster that is created meanwhile.
+            self.query = replace(self.query, default=deployment.name)
         self._warn_if_not_run_cluster(deployment)
         return deployment
 
@@ -237,13 +242,6 @@ class ClusterCliContext(CliContext):
         try:
             return await self._look_up(self.query)
         except UsageError as error:
-            if self._is_named or error.code not in ("which-cluster", "no-such-cluster"):
-                raise
-            run_info = current_run_cluster()
-            if run_info is not None:
-                self.query = replace(self.query, clusters=(run_info.name,))
-                self._runtime, self._state_root = pop_location(dict(self._location_flags), self.query)
-                return await self._look_up(self.query)
             if self.query.project and self._only_displays and error.code == "no-such-cluster":
                 return await self._find_outside_project(error)
             raise
@@ -275,15 +273,20 @@ class ClusterCliContext(CliContext):
             self.reporter(deployment).warn(message)
 
 
-def with_project(query: ClusterQuery, output: OutputOptions) -> ClusterQuery:
-    """Restrict a query that names no cluster to the current project, if any. An enclosing `run` takes precedence."""
+def with_scope(query: ClusterQuery, output: OutputOptions) -> ClusterQuery:
+    """Restrict a query that names no cluster to the enclosing `run`, or else to the current project, if any."""
     if query.clusters or query.default:
         return query
-    project = find_named_project(partial(show_warning, output))
-    run_info = current_run_cluster()
-    if project and run_info:
-        return replace(query, default=run_info.name)
-    return replace(query, project=project)
+    run = current_run_scope(output.state_root)
+    if run is None:
+        return replace(query, project=find_named_project(partial(show_warning, output)))
+    # The cluster of `run` takes the place of the project's. `run` has already warned about a table that is ignored.
+    if find_named_project(warn=lambda _: None):
+        return replace(query, run=run, default=run.cluster.name)
+    state_roots = state_roots_in_environment()
+    if state_roots and state_roots[0] not in run.cluster.inherited_state_roots:
+        run = replace(run, has_own_state_root=True)
+    return replace(query, run=run)
 
 
 def pop_location(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKind, str | None]:
@@ -296,7 +299,9 @@ def pop_location(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKin
     run_info = current_run_cluster()
     if run_info is None or is_from_command_line("state_root"):
         return runtime, state_root
-    targets_run_node = not query.clusters and any(map(KnownCluster(run_info.name).has_node, query.nodes))
+    has_run_node_name = any(map(KnownCluster(run_info.name).has_node, query.nodes))
+    has_run_node_index = query.default == run_info.name and all(node.isdecimal() for node in query.nodes)
+    targets_run_node = not query.clusters and (has_run_node_name or has_run_node_index)
     if query.name != run_info.name and not targets_run_node:
         return runtime, state_root
     if not is_from_command_line("runtime"):

@@ -54,18 +54,37 @@ def _is_in_project(directory: Path, file: Path) -> bool:
     return directory.is_relative_to(file.parent) and find_project_file(directory, warn=lambda _: None) == file
 
 
-def find_project_file(start: Path, warn: Callable[[str], None]) -> Path | None:
-    """Search `start` and its parents, up to the root of the repository."""
+def is_outside_project(directory: Path, start: Path) -> bool:
+    """Return whether `start` is in a project, and `directory` is not in it. Without a table, compare repositories."""
+    if directory == start:
+        return False
+    file = find_project_file(start, warn=lambda _: None)
+    if file is not None:
+        return not _is_in_project(directory, file)
+    repositories = {_find_repository(directory), _find_repository(start)}
+    return None not in repositories and len(repositories) > 1
+
+
+def find_project_file(start: Path, warn: Callable[[str], None], flag: str = "--config") -> Path | None:
+    """Search `start` and its parents, up to the root of the repository. `flag` is the one that names a file."""
     for directory in (start, *start.parents):
         file = directory / PYPROJECT
-        if _is_project_file(file, warn):
+        if _is_project_file(file, warn, flag):
             return file
-        if any(os.path.lexists(directory / marker) for marker in _REPOSITORY_MARKERS):
+        if _is_repository(directory):
             break
     return None
 
 
-def _is_project_file(file: Path, warn: Callable[[str], None]) -> bool:
+def _find_repository(start: Path) -> Path | None:
+    return next(filter(_is_repository, (start, *start.parents)), None)
+
+
+def _is_repository(directory: Path) -> bool:
+    return any(os.path.lexists(directory / marker) for marker in _REPOSITORY_MARKERS)
+
+
+def _is_project_file(file: Path, warn: Callable[[str], None], flag: str) -> bool:
     """Return whether a file configures this tool, and warn if it was meant to. Errors in others do not concern it."""
     if not os.path.isfile(file):  # noqa: PTH113 - `Path` raises an error in a directory without permissions
         return False
@@ -82,7 +101,8 @@ def _is_project_file(file: Path, warn: Callable[[str], None]) -> bool:
             warn(f"ignoring {TABLE}: `{file}` is not UTF-8 text")
         return False
     if not _is_trusted(file):
-        warn(f"`{file}` is ignored because it is owned by another user")
+        remedy = f"if you trust it, pass {flag} {shlex.quote(str(file))}"
+        warn(f"`{file}` is ignored because it is owned by another user; {remedy}")
         return False
     return True
 

@@ -118,7 +118,7 @@ class ProjectConfig:
         directory = self.config.invocation_params.dir
         if not directory.is_relative_to(self.config.rootpath):
             directory = self.config.rootpath
-        return self._explicit_path or find_project_file(directory, self.warn)
+        return self._explicit_path or find_project_file(directory, self.warn, "--valkey-config")
 
 
 def _implied_runtime(fields: Mapping[str, Any]) -> str | None:

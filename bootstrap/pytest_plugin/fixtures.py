@@ -241,7 +241,10 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
 
     run_ref = current_run_cluster()
     if run_ref is None:
-        hint = "start the tests with `valkey-bootstrap run -- pytest`; otherwise use the `valkey_cluster` fixture"
+        hint = (
+            "start the tests with `valkey-bootstrap run -- pytest`, or use the `valkey_cluster` fixture; if a tool"
+            " hides the environment variables of `run`, let them through, as with `pass_env = VALKEY_*` in tox"
+        )
         raise UsageError("`valkey_run_cluster` needs a cluster started by `run`", code="no-such-cluster", hint=hint)
     pool = get_pool(request.config)
     pool.deployments[run_ref.name] = find_deployment(run_ref.name, run_ref.runtime, run_ref.state_root)

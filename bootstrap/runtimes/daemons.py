@@ -406,6 +406,18 @@ def has_owner_exited(owner: Mapping[str, Any]) -> bool:
     return bool(started != owner["started"])
 
 
+def is_owner_descendant_of(owner: Mapping[str, Any], pid: int) -> bool:
+    """Return whether a process has started an owner (see `owner_info`), directly or through other processes."""
+    import psutil
+
+    if owner.get("machine") != _machine_identity():
+        return False
+    try:
+        return any(parent.pid == pid for parent in psutil.Process(owner["pid"]).parents())
+    except psutil.Error:
+        return False
+
+
 def _has_legacy_owner_exited(owner: Mapping[str, Any]) -> bool:
     """Implement `has_owner_exited` for an owner recorded by 6cdf782, with a host name and a start time in seconds."""
     import psutil

@@ -5,7 +5,6 @@ from unittest.mock import AsyncMock
 import pytest
 
 from valkey_bootstrap import ClusterSpec, UsageError, blocking
-from valkey_bootstrap.operations.lookup.enclosing_run import RUN_ENV_VAR, RunCluster
 
 
 def roles(document):
@@ -62,32 +61,6 @@ def test_primaries_of_an_existing_cluster(command):
 )
 def test_an_error_names_the_right_command(command, guess, suggestion):
     assert f"`valkey-bootstrap {suggestion}`" in command.fails(2, *guess.split())
-
-
-def enter_run(command, monkeypatch, **fields):
-    """Create two clusters, and behave as the child of a `run` that has the second one."""
-    command.ok("create", "dev", "--nodes", 1)
-    command.ok("create", "tests", "--nodes", 1)
-    created_at = command.json("list")["clusters"][1]["created_at"]
-    run = RunCluster("tests", "process", "/state", created_at)._replace(**fields)
-    monkeypatch.setenv(RUN_ENV_VAR, run.as_env()[RUN_ENV_VAR])
-
-
-def test_under_run_only_delete_asks_for_the_cluster(command, monkeypatch):
-    enter_run(command, monkeypatch, temporary=True)
-    assert command.json("status")["name"] == command.json("reset")["name"] == "tests"
-    assert command.json("stop", "--node", 0)["stopped"] == ["tests0"]
-    assert "(which-cluster)" in command.fails(2, "delete", "--yes")
-    assert "(no-such-cluster)" in command.fails(2, "status", "missing")
-    monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "dev")
-    assert command.json("status")["name"] == "dev"
-    assert "(which-cluster)" in command.fails(2, "reset")
-
-
-@pytest.mark.parametrize("fields", [{}, {"temporary": True, "created_at": "earlier"}])
-def test_reset_asks_unless_run_created_the_cluster(command, monkeypatch, fields):
-    enter_run(command, monkeypatch, **fields)
-    assert "(which-cluster)" in command.fails(2, "reset")
 
 
 def test_settings_take_numbers_and_booleans(command):

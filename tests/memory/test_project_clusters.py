@@ -6,7 +6,6 @@ from contextlib import chdir
 import pytest
 
 from valkey_bootstrap import blocking
-from valkey_bootstrap.operations.lookup.enclosing_run import RUN_ENV_VAR, RunCluster
 
 HEADER = "[tool.valkey-bootstrap]\n"
 
@@ -80,19 +79,6 @@ def test_a_nested_project_keeps_its_clusters(command, table):
     with chdir(make_project(table.parent / "admin").parent):
         command.ok("create", "ci")
     assert "(no-such-cluster)" in command.fails(2, "delete")
-
-
-def test_the_command_line_the_environment_and_run_take_precedence(command, monkeypatch, tmp_path):
-    command.ok("create")
-    assert selected(command, "-c", "blog") == selected(command, "--node", "blog0") == "blog"
-    existing = RunCluster("blog", "process", str(tmp_path), "")
-    monkeypatch.setenv(RUN_ENV_VAR, existing.as_env()[RUN_ENV_VAR])
-    assert "(which-cluster)" in command.fails(2, "delete")
-    monkeypatch.setenv(RUN_ENV_VAR, existing._replace(temporary=True).as_env()[RUN_ENV_VAR])
-    assert [selected(command)] == [selected(command, "--node", 0)] == to_delete(command) == ["blog"]
-    command.ok("create", "ci")
-    monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "ci")
-    assert [selected(command)] == to_delete(command) == ["ci"]
 
 
 def test_a_table_without_a_name_changes_nothing(command, table):

@@ -87,7 +87,8 @@ def test_a_broken_table_is_an_error_that_names_the_file(command, project, text):
 def test_a_file_of_another_user_is_ignored(command, project):
     os.chown(project, 12345, -1)
     assert planned(command) == DEFAULT
-    assert "is owned by another user" in command("--dry-run").stderr
+    assert f"is owned by another user; if you trust it, pass --config {project}" in command("--dry-run").stderr
+    assert planned(command, "--config", project) != DEFAULT
 
 
 def test_insecure_needs_an_explicit_config(command, project):

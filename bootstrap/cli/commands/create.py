@@ -17,10 +17,11 @@ from valkey_bootstrap.cli.context import (
     reject_multiple_clusters,
     reject_positional_count,
 )
-from valkey_bootstrap.cli.create_output import observe_creation, show_created
+from valkey_bootstrap.cli.create_output import get_create_result, observe_creation, show_created
 from valkey_bootstrap.cli.dry_run import show_plan
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.project_config import choose_config
+from valkey_bootstrap.cli.project_notes import note_reused_cluster, noting_conflicting_cluster
 from valkey_bootstrap.cli.signals import RERUN_HINT
 from valkey_bootstrap.cli.suggestions import misplaced_command_error
 from valkey_bootstrap.errors import UsageError
@@ -83,7 +84,10 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
         compare=explicit_fields,
         **sources,
     )
-    show_created(ctx.run(work, abort_hint=RERUN_HINT), ctx.output)
+    with noting_conflicting_cluster(spec, ctx.output):
+        cluster = ctx.run(work, abort_hint=RERUN_HINT)
+    note_reused_cluster(get_create_result(cluster), ctx.output)
+    show_created(cluster, ctx.output)
 
 
 @click.command(cls=GroupedCommand, short_help="Form a cluster from servers that are already running.")

@@ -9,14 +9,13 @@ from typing import Any, NamedTuple
 import click
 
 from valkey_bootstrap.cli import options, style
-from valkey_bootstrap.cli.context import CliContext, pop_clusters, pop_location, raw_args, with_project
+from valkey_bootstrap.cli.context import CliContext, pop_clusters, pop_location, raw_args, with_scope
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import print_error
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.events import Observer
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, find_similar_name, no_cluster_error
-from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind
 from valkey_bootstrap.reconcile.connections.urls import url_to_address
@@ -38,6 +37,7 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     """Delete clusters with their servers, data and logs. The command does not ask for confirmation.
 
     Without a name, it deletes the only cluster. If pyproject.toml names a cluster, only the project's clusters count.
+    Under `run`, only clusters that were created since it started count.
 
     Your own containers on a cluster's network are detached from it, and otherwise left alone.
 
@@ -51,13 +51,10 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
         raise UsageError("a cluster name, --all and --orphans cannot be combined", hint="pass only one of them")
     queries = [ClusterQuery((cluster,), argv=raw_args(), node_command="remove-node") for cluster in clusters]
     if not (clusters or all_ or orphans):
-        queries = [with_project(ClusterQuery(default=default, argv=raw_args()), ctx.output)]
+        queries = [with_scope(ClusterQuery(default=default, argv=raw_args()), ctx.output)]
     # Several names are all looked up in the regular runtime and state root, even under `run`.
     runtime, state_root = pop_location(flags, queries[0] if len(queries) == 1 else ClusterQuery())
-    run_info = current_run_cluster()
-    if run_info is not None and not run_info.temporary:
-        # A cluster that `run` did not create is never the default for deletion.
-        queries = [replace(query, default=default) for query in queries]
+    queries = [_for_deletion(query, runtime) for query in queries]
     deleter = _ClusterDeleter(runtime, state_root, ctx.progress, dry_run=dry_run)
     if queries:
         ctx.run(lambda: deleter.delete_matching(queries))
@@ -76,6 +73,16 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
         print_error(error, ctx.output)
     if deleter.errors:
         raise deleter.errors[-1]
+
+
+def _for_deletion(query: ClusterQuery, runtime: RuntimeKind) -> ClusterQuery:
+    """Apply the stricter rules of `delete` to a query that names no cluster under `run`."""
+    if query.run is None:
+        return query
+    cluster = query.run.cluster
+    if query.default and cluster.temporary and runtime == cluster.runtime:
+        return query
+    return replace(query, default="", run=replace(query.run, deletes=True))
 
 
 def _format_dry_run(records: Sequence[Record]) -> list[str]:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.context import ClusterCliContext, is_from_command_line, raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
+from valkey_bootstrap.cli.progress import show_note
+from valkey_bootstrap.cli.project_notes import find_table_with_other_seed_data
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import with_option
@@ -20,7 +24,10 @@ from valkey_bootstrap.text import listing
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.state.preview import Preview
     from valkey_bootstrap.operations.transfer.sources import Sources
+    from valkey_bootstrap.reconcile.connections.credentials import Credentials
     from valkey_bootstrap.reconcile.deployment import Deployment
+
+_USES_RECORDED_SOURCES = "`reset` loads the sources that were recorded at creation"
 
 
 @click.command(cls=GroupedCommand, short_help="Delete all keys and reload the cluster's seed data.")
@@ -50,35 +57,22 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     if given and empty:
         raise UsageError("--from and --empty cannot be combined", hint="pass only one of them")
     config: ConfigFile | None = flags["config"]
-    credentials = options.pop_source_credentials(flags)
+    request = _SeedRequest(given if given or empty else None, config, options.pop_source_credentials(flags))
     allow_eviction = flags.pop("allow_eviction")
     if allow_eviction is None:
         allow_eviction = config is not None and config.allows_eviction()
     implied = _implied_run_cluster(flags)
     if implied:
         flags["words"] = (implied.name,)
+        flags["runtime"] = implied.runtime
     ctx = ClusterCliContext(flags)
     if not (ctx.query.clusters and ctx.query.name):
         raise _name_required_error()
 
-    async def read_sources(deployment: Deployment) -> Sources | None:
-        from valkey_bootstrap.api import make_sources
-
-        try:
-            sources = make_sources(given if given or empty else _default_sources(deployment, config), credentials)
-            if sources is not None:
-                await sources.read(ctx.reporter(deployment), timeout)
-        except BootstrapError as error:
-            error.message += "; no key was deleted"
-            if not given:
-                error.cli_hint = _unreadable_source_hint(error)
-            raise
-        return sources
-
     async def work(deployment: Deployment, preview: Preview | None = None) -> tuple[str, Sequence[str]]:
         if implied and not implied.is_same(deployment):
             raise _name_required_error()
-        sources = await read_sources(deployment)
+        sources = await _read_sources(deployment, request, ctx, timeout)
         await operation.reset(
             deployment,
             None,
@@ -119,20 +113,65 @@ def _name_required_error() -> UsageError:
     )
 
 
-def _default_sources(deployment: Deployment, config: ConfigFile | None) -> Sequence[str]:
-    """Return the sources that a reset loads unless a flag overrides them."""
+class _SeedRequest(NamedTuple):
+    """What the command line says about the data to load. `sources` is None without --from and --empty."""
+
+    sources: Sequence[str] | None
+    config: ConfigFile | None
+    credentials: Credentials
+
+
+async def _read_sources(
+    deployment: Deployment, request: _SeedRequest, ctx: ClusterCliContext, timeout: float
+) -> Sources | None:
+    """Read the sources of the flags, or else those of the --config file, or else the recorded ones."""
+    from valkey_bootstrap.api import make_sources
     from valkey_bootstrap.operations.lifecycle.seed_data import recorded_sources
     from valkey_bootstrap.reconcile.deployment import require_managed
 
-    if config is not None and config.sources is not None:
-        return config.sources
-    return recorded_sources(require_managed(deployment).record)
+    record = require_managed(deployment).record
+    requested = request.sources
+    table = None
+    if requested is None and request.config is not None:
+        requested = request.config.sources
+    elif requested is None:
+        table = find_table_with_other_seed_data(record)
+    try:
+        sources = make_sources(recorded_sources(record) if requested is None else requested, request.credentials)
+        if sources is not None:
+            await sources.read(ctx.reporter(deployment), timeout)
+    except BootstrapError as error:
+        error.message += "; no key was deleted"
+        if request.sources is None:
+            error.cli_hint = _unreadable_source_hint(error, table, is_recorded=requested is None)
+        raise
+    if table is not None:
+        ctx.progress.close()
+        show_note(ctx.output, _other_seed_data_advice(table))
+    return sources
 
 
-def _unreadable_source_hint(error: BootstrapError) -> str:
+def _other_seed_data_advice(table: Path) -> str:
+    command = with_option(raw_args(), "--config", os.path.relpath(table))
+    return (
+        f"{_USES_RECORDED_SOURCES}, and `from` in {table.name} differs; load the project's data once: {command};"
+        " or recreate the cluster to make it the default"
+    )
+
+
+def _unreadable_source_hint(error: BootstrapError, table: Path | None, *, is_recorded: bool) -> str:
     """Return the hint for unreadable default sources. A hint about a source server comes first."""
     from_command = with_option(raw_args(), "--from", "SOURCE")
-    hint = f"specify the seed data: {from_command}; or load none: {with_option(raw_args(), '--empty')}"
+    if table is not None:
+        hint = _other_seed_data_advice(table)
+    elif is_recorded and error.code == "bad-source":
+        hint = (
+            f"{_USES_RECORDED_SOURCES}; load other data once with --config FILE or {from_command};"
+            " or recreate the cluster to make it the default"
+        )
+    else:
+        hint = f"specify the seed data: {from_command}"
+    hint += f"; or load none: {with_option(raw_args(), '--empty')}"
     if error.cli_hint and not isinstance(error, UsageError):
         return f"{error.cli_hint}; or {hint}"
     return hint

@@ -16,14 +16,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from valkey_bootstrap import platforms
+from valkey_bootstrap import clock, platforms
 from valkey_bootstrap.cli import create_output, options, signals
-from valkey_bootstrap.cli.context import CliContext, Exit
+from valkey_bootstrap.cli.context import CliContext, Exit, is_from_command_line, is_from_environment
 from valkey_bootstrap.cli.help_format import GroupedCommand
+from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.project_config import choose_config
+from valkey_bootstrap.cli.project_notes import note_reused_cluster, noting_conflicting_cluster
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.exports.environment import OPTIONAL_VARIABLES
-from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
+from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster, state_roots_in_environment
 from valkey_bootstrap.planning.spec import RuntimeKind, StateRoot
 from valkey_bootstrap.reconcile.connections.urls import format_url
 
@@ -74,6 +76,7 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
 
     Exits with the command's exit code, with 126 or 127 if it cannot be run, or with 128 + N if signal N terminated it.
     """
+    started_at = clock.now().isoformat()
     ctx = CliContext(flags)
     config = choose_config(flags, ctx)
     if config is not None and config.is_project:
@@ -96,6 +99,9 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
     ignored = {signum for signum in _IGNORABLE_SIGNALS if signal.getsignal(signum) is signal.SIG_IGN}
     ctx.signal_handler.signals = tuple(signum for signum in FORWARDED_SIGNALS if signum not in ignored)
     observer = create_output.observe_creation(ctx)
+    named_by_flag = is_from_command_line("name")
+    named_by_file = config is not None and not config.is_project and config.fields.get("name") == spec.name
+    named_only_by_variable = is_from_environment("name") and not named_by_file
 
     async def work() -> int:
         code = 0
@@ -110,7 +116,11 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
                 **sources,
             ) as cluster:
                 ctx.progress.close()
-                environment = _child_environment(cluster, spec.state_root)
+                note_reused_cluster(create_output.get_create_result(cluster), ctx.output)
+                run_cluster = _make_run_cluster(cluster, spec.state_root, started_at, named_by_flag=named_by_flag)
+                if named_only_by_variable and not run_cluster.temporary:
+                    show_warning(ctx.output, _reused_by_variable_warning(cluster))
+                environment = _child_environment(cluster, run_cluster)
                 environment |= dict.fromkeys(url_variables, _url_with_credentials(cluster))
                 code = await _run_child(child, cluster, environment, ctx)
         except BootstrapError as failure:
@@ -125,13 +135,21 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
             ctx.output.print_message(f'Kept {_noun(cluster)} "{cluster.name}": it already existed')
         return code
 
-    exit_code = ctx.run(work, abort_hint=signals.RERUN_HINT)
+    with noting_conflicting_cluster(spec, ctx.output):
+        exit_code = ctx.run(work, abort_hint=signals.RERUN_HINT)
     if exit_code:
         raise Exit(exit_code)
 
 
 def _noun(cluster: Cluster) -> str:
     return create_output.get_create_result(cluster).deployment.discovery.noun
+
+
+def _reused_by_variable_warning(cluster: Cluster) -> str:
+    return (
+        f'{options.env_var("name")} selects the existing {_noun(cluster)} "{cluster.name}", so the command can change'
+        f" or delete its data; unset the variable to get a temporary one, or confirm with --name {cluster.name}"
+    )
 
 
 async def _run_child(child: ChildProcess, cluster: Cluster, environment: Mapping[str, str], ctx: CliContext) -> int:
@@ -163,9 +181,9 @@ def _url_with_credentials(cluster: Cluster) -> str:
     return format_url(create_output.seed_node(cluster).addresses.host, credentials)
 
 
-def _child_environment(cluster: Cluster, state_root: StateRoot) -> dict[str, str]:
+def _child_environment(cluster: Cluster, run_cluster: RunCluster) -> dict[str, str]:
     """Return the child's environment, including the variables that point to the cluster."""
-    variables = create_output.cluster_env_vars(cluster) | _make_run_cluster(cluster, state_root).as_env()
+    variables = create_output.cluster_env_vars(cluster) | run_cluster.as_env()
     # This process may itself be the child of another `run`. Remove the outer cluster's variables, including those that
     # are empty for this cluster.
     removed = set(variables)
@@ -176,15 +194,23 @@ def _child_environment(cluster: Cluster, state_root: StateRoot) -> dict[str, str
     return {**inherited, **{name: value for name, value in variables.items() if value}}
 
 
-def _make_run_cluster(cluster: Cluster, state_root: StateRoot) -> RunCluster:
+def _make_run_cluster(cluster: Cluster, state_root: StateRoot, started_at: str, *, named_by_flag: bool) -> RunCluster:
     from valkey_bootstrap.reconcile.deployment import require_managed
     from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 
     result = create_output.get_create_result(cluster)
     record = require_managed(result.deployment).record
-    runtime: RuntimeKind = "process" if record.network is None else "docker"
+    runtime: RuntimeKind = "docker" if record.runtime == "docker" else "process"
     return RunCluster(
-        record.name, runtime, str(resolve_state_root(state_root)), record.created_at, temporary=result.made
+        record.name,
+        runtime,
+        str(resolve_state_root(state_root)),
+        record.created_at,
+        temporary=result.made,
+        named_by_flag=named_by_flag,
+        run_started_at=started_at,
+        run_pid=os.getpid(),
+        inherited_state_roots=state_roots_in_environment(),
     )
 
 

@@ -17,6 +17,7 @@ from valkey_bootstrap.cli.create_output import show_created
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.project_config import choose_config
+from valkey_bootstrap.cli.project_notes import note_reused_cluster
 from valkey_bootstrap.cli.signals import Interrupted
 from valkey_bootstrap.concurrency import first_exception
 from valkey_bootstrap.errors import Conflict, UsageError
@@ -88,6 +89,7 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
             tracker.in_use = True
             noun = result.deployment.discovery.noun  # an existing one keeps its mode
             ctx.progress.close()
+            note_reused_cluster(result, output)
             show_created(Cluster(result.deployment, result), output)
             print_lines([""])
             try:

@@ -22,9 +22,10 @@ from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.exports.environment import deployment_env_vars, format_env_vars, hosts_line
+from valkey_bootstrap.operations.lookup.cluster_query import DELETE_ORPHANS_HINT, describe_orphans
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.reconcile.connections.urls import format_public_url
-from valkey_bootstrap.text import plural
+from valkey_bootstrap.text import listing, plural
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import Status
@@ -52,6 +53,10 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
     messages = []
     if not inventory.errors and not inventory.clusters:
         messages.append("No clusters found. Create one: `valkey-bootstrap --nodes 6 --replicas 1`")
+    orphans = [record.name for record in records if record.orphan]
+    if orphans:
+        messages.append(f"note: {describe_orphans(len(orphans))}: {listing(orphans)}")
+        messages.append(f"hint: {DELETE_ORPHANS_HINT}")
     ctx.show(
         {"format_version": FORMAT_VERSION, "clusters": [render.record_dict(record) for record in records]},
         render.format_records(records) if records else (),

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.operations.lookup.enclosing_run import RunScope
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec import node_name, sentinel_name
 from valkey_bootstrap.reconcile.connections.urls import is_url
@@ -22,6 +23,8 @@ OPTIONAL_NODE_COMMANDS = {
     "cut", "failover", "fill-memory", "freeze", "kill", "partition",
 }  # fmt: skip
 """The commands that apply to all nodes of a cluster, or to its only primary, if the command line names none."""
+
+DELETE_ORPHANS_HINT = "delete all orphans and their data: `valkey-bootstrap delete --orphans`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +47,13 @@ class KnownCluster:
         addresses: the ``host:port`` addresses of its nodes. Empty if none of its servers is running, since other
             servers may have taken the ports.
         in_project: whether it belongs to the project of the query.
+        orphan: see `Record`.
     """
 
     name: str
     addresses: frozenset[str] = frozenset()
     in_project: bool = False
+    orphan: bool = False
 
     def has_node(self, node: str) -> bool:
         """Return whether `node` is the address or full name of a node. Names match with any index."""
@@ -67,6 +72,7 @@ class ClusterQuery:
         node_command: the single-node equivalent of the command, for hints: ``remove-node`` for ``delete``; "" if there
             is none.
         project: the project in which the command runs. It applies if nothing else identifies a cluster.
+        run: the enclosing `run`, if the user named no cluster. `default` is then either "" or the name of its cluster.
     """
 
     clusters: tuple[str, ...] = ()
@@ -75,6 +81,7 @@ class ClusterQuery:
     argv: tuple[str, ...] = field(default=(), repr=False)
     node_command: str = ""
     project: Project | None = None
+    run: RunScope | None = None
 
     @property
     def name(self) -> str:
@@ -111,8 +118,8 @@ def split_addresses(arg: str) -> tuple[str, ...]:
 
 def choose_cluster(
     query: ClusterQuery, known: Sequence[KnownCluster], *, complete: bool = True
-) -> str | tuple[str, ...]:
-    """Return the name of the selected cluster, or node addresses if this tool did not create it.
+) -> str | tuple[str, ...] | RunScope:
+    """Return the name of the selected cluster, node addresses if this tool did not create it, or the scope to guess in.
 
     The first matching case wins.
 
@@ -152,20 +159,33 @@ def choose_cluster(
     if cluster_as_node:
         raise _cluster_as_node_error(query.argv, cluster_as_node, has_other_nodes=len(query.nodes) > 1)
 
-    # Case 5: the command line does not identify a cluster. Use the default.
+    # Case 5: the command line does not identify a cluster.
+    return _choose_unnamed(query, known, complete=complete)
+
+
+def _choose_unnamed(
+    query: ClusterQuery, known: Sequence[KnownCluster], *, complete: bool
+) -> str | tuple[str, ...] | RunScope:
+    # Case 1: `run` started the command.
+    if query.run:
+        return query.run
+
+    # Case 2: there is a default.
     if query.default:
         return choose_cluster(replace(query, clusters=split_addresses(query.default), nodes=()), known)
 
-    # Case 6: there is only one cluster. Inside a project, only its own clusters count.
+    # Case 3: there is only one cluster. Inside a project, only its own clusters count.
     candidates = list(dict.fromkeys(cluster.name for cluster in known if cluster.in_project or not query.project))
     if len(candidates) == 1 and complete:
         return candidates[0]
     if not candidates:
         raise no_cluster_error(query, known)
+    names = {cluster.name for cluster in known}
     misplaced_name = next((arg for arg in query.argv[1:] if arg in names), "")
     if misplaced_name:
         raise misplaced_cluster_error(query.argv, misplaced_name)
-    raise _ambiguous_cluster_error(query, candidates)
+    orphans = {cluster.name for cluster in known if cluster.orphan}.intersection(candidates)
+    raise _ambiguous_cluster_error(query, candidates, len(orphans))
 
 
 def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: bool) -> UsageError:
@@ -179,12 +199,30 @@ def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: b
     return UsageError(f'"{name}" is a cluster, not a node', code="no-such-node", hint=hint)
 
 
-def _ambiguous_cluster_error(query: ClusterQuery, names: Sequence[str]) -> UsageError:
+def _ambiguous_cluster_error(query: ClusterQuery, names: Sequence[str], orphan_count: int) -> UsageError:
     hint = "specify one by name"
     if query.argv:
         hint = f"specify one: {with_option(query.argv, '-c', 'NAME')}"
     subject = "this project has" if query.project else "there are"
-    return UsageError(f"{subject} {len(names)} clusters: {listing(names)}", code="which-cluster", hint=hint)
+    message = f"{subject} {len(names)} clusters: {listing(names)}"
+    if orphan_count:
+        message += f"; {describe_orphans(orphan_count)}"
+        hint += f"; or {DELETE_ORPHANS_HINT}"
+    return UsageError(message, code="which-cluster", hint=hint)
+
+
+def describe_orphans(count: int) -> str:
+    subject = "1 cluster is an orphan" if count == 1 else f"{count} clusters are orphans"
+    return f"{subject}, left behind by a killed `run`, test or application"
+
+
+def name_required_under_run_error(query: ClusterQuery, run: RunScope, *, has_clusters: bool) -> UsageError:
+    """Return the error for a `delete` that `RunScope.guess` finds no cluster for."""
+    return UsageError(
+        "`delete` cannot tell which cluster this script under `run` means",
+        code="which-cluster" if has_clusters else "no-such-cluster",
+        hint=f'pass its name: {with_option(query.argv, "-c", "NAME")}; the cluster of `run` is "{run.cluster.name}"',
+    )
 
 
 def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:

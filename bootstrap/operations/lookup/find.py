@@ -4,10 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, KnownCluster, Project, choose_cluster
+from valkey_bootstrap.operations.lookup.cluster_query import (
+    ClusterQuery,
+    KnownCluster,
+    Project,
+    choose_cluster,
+    name_required_under_run_error,
+)
+from valkey_bootstrap.operations.lookup.enclosing_run import RunScope
 from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
 from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.operations.security.protection import open_deployment
@@ -37,6 +45,8 @@ async def find_cluster_or_seeds(
         Conflict: the cluster's record cannot be read.
         RuntimeUnavailable: an engine cannot be queried, and either no cluster was found or the query has no name.
     """
+    if query.run and query.name:
+        return await _find_run_cluster(query, query.run)
     if query.name:
         # Looking up one name is faster than listing all clusters. It also raises an error for an unreadable record,
         # whereas a listing skips that cluster.
@@ -52,6 +62,12 @@ async def find_cluster_or_seeds(
         if by_address:
             return query.clusters
         raise
+    return await _find_in_inventory(query, inventory, stopped=stopped)
+
+
+async def _find_in_inventory(
+    query: ClusterQuery, inventory: Inventory, *, stopped: bool
+) -> ListedCluster | tuple[str, ...]:
     known = [
         known_cluster(listed.record, in_project=await _belongs_to(query.project, listed.record))
         for listed in inventory.clusters
@@ -62,6 +78,8 @@ async def find_cluster_or_seeds(
         _raise_if_engine_failed(error, inventory.errors, known)
         _mention_skipped_engine(error, inventory, query.name)
         raise
+    if isinstance(chosen, RunScope):
+        return await _find_under_run(query, chosen, inventory)
     if isinstance(chosen, tuple):
         if not stopped:
             return chosen
@@ -72,6 +90,33 @@ async def find_cluster_or_seeds(
     if query.addresses and await _is_address_reused(query.addresses, cluster):
         return query.addresses
     return cluster
+
+
+async def _find_under_run(query: ClusterQuery, run: RunScope, inventory: Inventory) -> ListedCluster | tuple[str, ...]:
+    """Return the cluster that the scope guesses, or else the cluster of `run`."""
+    from valkey_bootstrap.runtimes.daemons import is_owner_descendant_of
+
+    def is_owned_by_script(record: Record) -> bool:
+        return is_owner_descendant_of(record.owner, run.cluster.run_pid)
+
+    if query.default:
+        return await _find_run_cluster(query, run)
+    raise_engine_error(inventory.errors)
+    records = [listed.record for listed in inventory.clusters]
+    record = await in_thread(run.guess, records, is_owned_by_script)
+    if record is None and run.deletes:
+        raise name_required_under_run_error(query, run, has_clusters=bool(records))
+    if record is None:
+        return await _find_run_cluster(query, run)
+    if record.error:
+        raise record.error
+    return next(listed for listed in inventory.clusters if listed.record is record)
+
+
+async def _find_run_cluster(query: ClusterQuery, run: RunScope) -> ListedCluster | tuple[str, ...]:
+    """Look only in its own runtime and state directory, since others may have a cluster of the same name."""
+    named = replace(query, clusters=(run.cluster.name,), run=None)
+    return await find_cluster_or_seeds(named, run.cluster.runtime, state_root=run.cluster.state_root)
 
 
 async def _belongs_to(project: Project | None, record: Record) -> bool:
@@ -154,7 +199,7 @@ async def _is_any_port_open(addresses: Sequence[str]) -> bool:
 def known_cluster(record: Record, *, in_project: bool = False) -> KnownCluster:
     """Return the name and the addresses by which a command line can refer to a recorded cluster."""
     addresses = _address_aliases(record) if record.running else frozenset()
-    return KnownCluster(record.name, addresses, in_project)
+    return KnownCluster(record.name, addresses, in_project, record.orphan)
 
 
 def _address_aliases(record: Record) -> frozenset[str]:

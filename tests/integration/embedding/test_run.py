@@ -158,6 +158,23 @@ def test_a_command_authenticates_over_tls(rig, tmp_path):
     rig.assert_nothing_left()
 
 
+@pytest.mark.sampled("process")
+def test_commands_without_a_name_leave_the_development_cluster_alone(rig, tmp_path):
+    rig.ok("create", "--nodes", 1)
+    rig.ok("cli", "SET", "a", "mine")
+    # With processes, only the state directory tells the two clusters apart.
+    name = rig.name if rig.runtime == "process" else f"{rig.name}-run"
+    commands = """
+        unset VALKEY_BOOTSTRAP_NAME
+        "$@" cli FLUSHALL && "$@" stop --node 0 && "$@" delete "$VALKEY_CLUSTER_NAME" && "$@" delete --dry-run
+    """
+    flags = ("--nodes", 1, "--name", name, "--state-root", tmp_path / "other")
+    done = rig("run", *flags, "--", "sh", "-c", commands, "sh", sys.executable, "-m", "valkey_bootstrap")
+    assert f'Deleted cluster "{name}"\n' in done.stderr
+    assert (done.stdout.splitlines()[0], f"  {rig.name}  " in done.stdout) == ("OK", False)
+    assert rig.ok("cli", "GET", "a") == "mine\n"
+
+
 def test_flags_after_the_command_are_its_own(kept: Command) -> None:
     for separator in ((), ("--",)):
         done = kept("run", *THREE, *separator, "echo", "--nodes", 9, "--", "-q", "--progress", "json")
@@ -169,8 +186,8 @@ def test_flags_after_the_command_are_its_own(kept: Command) -> None:
 
 def test_stdin_is_passed_through_and_quiet_is_quiet(kept: Command) -> None:
     done = subprocess.run(
-        kept.argv("run", *THREE, "-q", "cat"), input="a\nb\n", capture_output=True, text=True, timeout=60,
-        env=kept.env(), check=False,
+        kept.argv("run", *THREE, "--name", "kept", "-q", "cat"), input="a\nb\n", capture_output=True, text=True,
+        timeout=60, env=kept.env(), check=False,
     )  # fmt: skip
     assert (done.returncode, done.stdout, done.stderr) == (0, "a\nb\n", "")
 
@@ -259,7 +276,7 @@ def test_a_deletion_that_fails(command: Command, code: int, exit_code: int) -> N
 
 
 def test_signals_are_forwarded_once(kept: Command, tmp_path: Path) -> None:
-    with started(kept, "-q", *script(tmp_path, LISTENING)) as process:
+    with started(kept, "--name", "kept", "-q", *script(tmp_path, LISTENING)) as process:
         assert line_of(process) == "up"
         for signum in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR2, signal.SIGTERM):
             process.send_signal(signum)

@@ -1,0 +1,231 @@
+"""The order in docs/reference/cli.md by which a command selects its cluster, with and without `run`."""
+
+import json
+import os
+from contextlib import chdir
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.support.commands.in_memory import KillableRuntime
+from valkey_bootstrap import UsageError, blocking, clock
+from valkey_bootstrap.cli.app import COMMANDS
+from valkey_bootstrap.operations.lookup.enclosing_run import RUN_ENV_VAR, current_run_cluster
+from valkey_bootstrap.runtimes import daemons
+from valkey_bootstrap.runtimes.file_locks import resolve_state_root
+from valkey_bootstrap.runtimes.records import dump_record
+
+ASKS = None
+
+DESTRUCTIVE = [
+    "cli FLUSHALL", "call FLUSHALL", "load seed.txt", "set maxmemory=1mb", "upgrade --server valkey-server", "stop",
+    "restart", "heal", "scale --nodes 1", "rebalance", "hold-slot 1", "kill --key k",
+]  # fmt: skip
+DESTRUCTIVE_WITH_NODE = [
+    "stop --node {}", "restart --node {}", "call --node {} FLUSHALL", "cli --node {} FLUSHALL", "failover {}",
+    "remove-node {}", "reshard --to {} --slots 1", "kill {}", "freeze {}", "cut {}", "partition {}", "fill-memory {}",
+]  # fmt: skip
+HARMLESS = {
+    "create", "form", "run", "serve", "list", "status", "wait", "logs", "doctor", "export", "completion", "announce",
+    "start", "add-node", "save",
+}  # fmt: skip
+
+RUN = "run --name tests"
+RUN_ELSEWHERE = "run --name tests --state-root other"
+
+SELECTIONS = [
+    # What happened after `create dev`, the command's flags, and the cluster of: most commands, `delete`, `reset`.
+    # 1. The command line.
+    (f"create a; {RUN}; NAME=a", "-c dev --config a.toml", "dev", "dev", "dev"),
+    # 2. The file of --config.
+    ("create a; project dev", "--config a.toml", "a", "a", "a"),
+    ("create a; NAME=dev", "--config a.toml", ASKS, ASKS, ASKS),
+    (f"create a; {RUN}", "--config a.toml", ASKS, ASKS, ASKS),
+    (RUN_ELSEWHERE, "--config unnamed.toml", "tests", "tests", "tests"),
+    # 3. A node's name: the test tries one in every row without flags.
+    # 4. VALKEY_BOOTSTRAP_NAME.
+    ("project a; create a; NAME=dev", "", "dev", "dev", ASKS),
+    (f"{RUN_ELSEWHERE}; NAME=dev", "", "dev", "dev", ASKS),
+    ("NAME=tests; run --state-root other", "", "tests", "tests", "tests"),
+    # 5. `run`, which created its cluster.
+    (RUN, "", "tests", "tests", "tests"),
+    (RUN_ELSEWHERE, "", "tests", ASKS, "tests"),
+    (f"{RUN} --runtime docker", "--runtime process", "tests", ASKS, "tests"),
+    (f"{RUN}; delete tests", "", ASKS, ASKS, ASKS),
+    (f"{RUN}; delete tests; create tests", "", "tests", "tests", ASKS),
+    (f"project dev; {RUN_ELSEWHERE}; create a", "", "tests", "tests", "tests"),
+    (f"project dev; {RUN} --runtime docker", "--runtime process", "tests", ASKS, "tests"),
+    (f"delete dev; run --name outer; {RUN_ELSEWHERE}", "", "tests", ASKS, "tests"),
+    # 5. `run`, which reused its cluster.
+    ("run --name dev", "", "dev", "dev", ASKS),
+    ("create a; run --name dev", "", "dev", ASKS, ASKS),
+    ("run --name dev; create a", "", "dev", ASKS, ASKS),
+    ("create a; run --name dev; delete dev", "", ASKS, ASKS, ASKS),
+    ("delete dev; create a; run --config a.toml", "", "a", ASKS, ASKS),
+    ("create a --state-root other; project dev; run --name a --state-root other", "", "a", "a", ASKS),
+    # 5. `run`, whose script has a cluster or a state directory of its own.
+    (f"{RUN}; create a", "", "tests", ASKS, "tests"),
+    (f"{RUN_ELSEWHERE}; create a", "", "tests", "a", "tests"),
+    (f"delete dev; {RUN_ELSEWHERE}; create a", "", "a", "a", "tests"),
+    (f"create a --state-root own; {RUN}", "--state-root own", "a", "a", ASKS),
+    (f"create a --state-root own; {RUN}; STATE_ROOT=own", "", "a", "a", "tests"),
+    (f"STATE_ROOT=own; create a; {RUN_ELSEWHERE}", "", "tests", ASKS, "tests"),
+    (f"STATE_ROOT=own; {RUN}; STATE_ROOT=", "", "tests", ASKS, "tests"),
+    (f"create a --runtime docker; {RUN}; STATE_ROOT=own", "--runtime auto", "tests", ASKS, "tests"),
+    # 6. The project.
+    ("project a; create a", "", "a", "a", ASKS),
+    ("project a; create b", "", "b", "b", ASKS),
+    ("project a; create a; create b", "", ASKS, ASKS, ASKS),
+    ("project a", "", ASKS, ASKS, ASKS),
+    # 7. The only cluster.
+    ("", "", "dev", "dev", ASKS),
+    ("create a", "", ASKS, ASKS, ASKS),
+]
+
+
+@pytest.fixture
+def play(command, monkeypatch, tmp_path):
+    """Return a function that runs steps. Those after `run` are its script. Each location has its own clusters."""
+
+    @cache
+    def runtime_at(kind, _state_root):
+        runtime = KillableRuntime(command)
+        runtime.kind = kind
+        return runtime
+
+    def runtime_for(spec, kind, **_):
+        return runtime_at(kind, resolve_state_root(spec.state_root) if kind == "process" else None)
+
+    async def enter_child(_child, environment):
+        monkeypatch.setenv(RUN_ENV_VAR, environment[RUN_ENV_VAR])
+        return 0
+
+    async def keep_cluster(*_):
+        return True
+
+    def dump_with_real_time(plan, **fields):
+        return dump_record(plan, **{**fields, "created_at": clock.now().isoformat()})
+
+    monkeypatch.setattr("valkey_bootstrap.runtimes.runtime_for", runtime_for)
+    monkeypatch.setattr("valkey_bootstrap.testing.runtime.dump_record", dump_with_real_time)
+    monkeypatch.setattr("valkey_bootstrap.cli.commands.run.ChildProcess.run", enter_child)
+    monkeypatch.setattr("valkey_bootstrap.operations.lifecycle.delete.delete_temporary", keep_cluster)
+    monkeypatch.chdir(tmp_path)
+    Path("a.toml").write_text('name = "a"')
+    Path("unnamed.toml").touch()
+    Path("seed.txt").write_text("SET a 1")
+
+    def play_steps(steps):
+        for step in filter(None, steps.split("; ")):
+            match step.replace("=", " = ").split():
+                case ["project", name]:
+                    Path("pyproject.toml").write_text(f'[tool.valkey-bootstrap]\nname = "{name}"')
+                case [variable, "=", *value]:
+                    monkeypatch.setenv(f"VALKEY_BOOTSTRAP_{variable}", "".join(value))
+                case ["create", *args]:
+                    command.ok("create", *args, "--nodes", 1)
+                case ["run", *args]:
+                    command.ok("run", *args, "--nodes", 1, "true")
+                case args:
+                    command.ok(*args)
+
+    with chdir("/"):
+        play_steps("create dev")
+    return play_steps
+
+
+def dry_run(command, name, *flags):
+    """Return the cluster that `delete` or `reset` selects."""
+    result = command(name, *flags, "--dry-run", "--json")
+    if result.returncode:
+        return refusal(result)
+    document = json.loads(result.stdout)
+    return document["would_delete"][0] if name == "delete" else document["name"]
+
+
+def refusal(result):
+    assert result.returncode == 2, result.stderr
+    assert "(which-cluster)" in result.stderr or "(no-such-cluster)" in result.stderr, result.stderr
+    return ASKS
+
+
+def selected(command, line, *flags):
+    """Return the cluster that a command opens. The command ends there."""
+    opened = []
+
+    async def end_command(listed, *_, **__):
+        opened.append(listed.record.name)
+        raise UsageError("ended by the test")
+
+    name, *args = line.split()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("valkey_bootstrap.operations.lookup.find.open_cluster_or_seeds", end_command)
+        result = command(name, *flags, *args)
+    return opened[0] if opened else refusal(result)
+
+
+@pytest.mark.parametrize("row", SELECTIONS, ids=lambda row: f"{row[0]} {row[1]}")
+def test_the_documented_order(command, play, row):
+    steps, flags, expected, expected_by_delete, expected_by_reset = row
+    play(steps)
+    assert dry_run(command, "delete", *flags.split()) == expected_by_delete
+    assert dry_run(command, "reset", *flags.split()) == expected_by_reset
+    for line in DESTRUCTIVE + DESTRUCTIVE_WITH_NODE:
+        assert selected(command, line.format(0), *flags.split()) == expected, line
+    if not flags and "dev" in command.ok("list", "-q").split():
+        for line in DESTRUCTIVE_WITH_NODE:
+            assert selected(command, line.format("dev0")) == "dev", line
+
+
+def test_the_table_covers_every_command():
+    covered = {line.split()[0] for line in DESTRUCTIVE + DESTRUCTIVE_WITH_NODE}
+    assert covered | {"delete", "reset"} == set(COMMANDS) - HARMLESS
+
+
+def test_attach_without_a_name_takes_the_cluster_of_run(play):
+    play(f"create a --state-root own; {RUN_ELSEWHERE}")
+    assert blocking.attach().name == "tests"
+    assert blocking.attach("dev").name == "dev"
+    assert blocking.attach(state_root="own").name == "a"
+
+
+def create_owned(command, name, owner):
+    def dump_with_owner(plan, **_):
+        return dump_record(plan, created_at=clock.now().isoformat(), owner=owner)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("valkey_bootstrap.testing.runtime.dump_record", dump_with_owner)
+        command.ok("create", name, "--nodes", 1)
+
+
+def test_a_temporary_cluster_counts_only_if_the_script_owns_it(command, play, monkeypatch):
+    play(f"delete dev; {RUN_ELSEWHERE}")
+    create_owned(command, "job", daemons.owner_info())
+    assert (selected(command, "stop"), dry_run(command, "delete")) == ("tests", ASKS)
+    run_as_parent = current_run_cluster()._replace(run_pid=os.getppid())
+    monkeypatch.setenv(RUN_ENV_VAR, run_as_parent.as_env()[RUN_ENV_VAR])
+    assert (selected(command, "stop"), dry_run(command, "delete")) == ("job", "job")
+
+
+@pytest.mark.parametrize(
+    ("name", "flags", "warns"),
+    [("a", "", True), ("a", "--name a", False), ("a", "--config a.toml", False), ("new", "", False)],
+)
+def test_run_warns_if_only_the_variable_names_an_existing_cluster(command, play, name, flags, warns):
+    play(f"project a; create a; NAME={name}")
+    result = command("run", "--nodes", 1, "-q", *flags.split(), "true")
+    assert result.returncode == 0
+    assert ('warning: VALKEY_BOOTSTRAP_NAME selects the existing cluster "a"' in result.stderr) == warns
+
+
+def test_list_and_the_error_count_the_orphans(command, play):
+    play("create a")
+    assert "orphan" not in command("list").stderr + command.fails(2, "status")
+    for name in ("b", "c"):
+        create_owned(command, name, {**daemons.owner_info(), "started": "earlier"})
+    for stderr in (command("list").stderr, command.fails(2, "status")):
+        assert "2 clusters are orphans" in stderr
+        assert "`valkey-bootstrap delete --orphans`" in stderr
+    assert "orphan" not in command.ok("list") + command("list", "-q").stderr
+    assert command.json("delete", "--orphans")["deleted"] == ["b", "c"]
