@@ -2,7 +2,11 @@
 
 import { createCluster } from "redis";
 
-const addresses = (process.env.VALKEY_CLUSTER_NODES ?? "127.0.0.1:6379").split(",");
+// There is no default, which could lead the tests to a development cluster.
+const addresses = process.env.VALKEY_CLUSTER_NODES?.split(",");
+if (!addresses) {
+  throw new Error("VALKEY_CLUSTER_NODES is not set: use `npm test` or `valkey-bootstrap run`");
+}
 
 export const client = createCluster({
   rootNodes: addresses.map((address) => ({ url: `redis://${address}` })),

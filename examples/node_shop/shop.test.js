@@ -5,18 +5,15 @@ import { promisify } from "node:util";
 
 import { client, count, takeOne } from "./shop.js";
 
-const name = process.env.VALKEY_CLUSTER_NAME;
-assert.ok(name, "these tests need the cluster of `valkey-bootstrap run`: start them with `npm test`");
-
-// Runs a command on the cluster, and returns its result.
+// Runs a command on the cluster of `run`, and returns its result.
 async function cluster(...words) {
-  const { stdout } = await promisify(execFile)("valkey-bootstrap", [...words, "--cluster", name, "--json"]);
+  const { stdout } = await promisify(execFile)("valkey-bootstrap", [...words, "--json"]);
   return JSON.parse(stdout);
 }
 
 before(() => client.connect());
 after(() => client.destroy());
-// Restore the data in seed.txt before each test.
+// Restore the data in seed.txt before each test. Without a name, `reset` accepts only a cluster that `run` created.
 beforeEach(() => cluster("reset"));
 
 for (const attempt of [1, 2]) {

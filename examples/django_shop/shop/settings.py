@@ -2,7 +2,8 @@
 
 import os
 
-VALKEY_URL = os.environ.get("VALKEY_URL", "redis://127.0.0.1:6379")
+# There is no default, which could lead the tests to a development cluster.
+VALKEY_URL = os.environ["VALKEY_URL"]
 
 ROOT_URLCONF = "shop.urls"
 DEBUG = True

@@ -49,6 +49,12 @@ def test_vitest(reader):
     assert "2 passed" in run_recipe(reader, "nodejs", prepare_node(reader))
 
 
+def test_no_recipe_leads_tests_to_the_development_cluster():
+    files = [*PROJECT.glob("docs/**/*.md"), *EXAMPLES.glob("**/*.py"), *EXAMPLES.glob("*/*.js")]
+    risky = re.compile(r"export VALKEY_BOOTSTRAP_NAME|(environ|getenv|process\.env)\b.*6379")
+    assert [file for file in files if risky.search(file.read_text())] == []
+
+
 def test_the_tls_url_for_other_libraries(reader):
     blocks = SHELL_BLOCK.findall((PROJECT / "docs/guides/connect.md").read_text())
     (command,) = [block for block in blocks if "--tls" in block]
