@@ -499,7 +499,20 @@ def test_the_fixture_of_run_does_not_empty_a_cluster_whose_data_it_cannot_bring_
 
 def test_without_run_its_fixture_says_what_to_do(suite: Suite) -> None:
     suite.write("test_it.py", "def test_it(valkey_run_cluster): pass")
-    assert "hint: start the tests with `valkey-bootstrap run -- pytest`" in suite(code=1)
+    output = suite(code=1)
+    assert "hint: start the tests with `valkey-bootstrap run -- pytest`" in output
+    assert "pass_env" in output
+
+
+@pytest.mark.root
+def test_the_table_of_another_user_needs_a_flag(suite: Suite) -> None:
+    suite.write("conftest.py", "")
+    suite.write("pyproject.toml", "[tool.valkey-bootstrap]\nnodes = 2\n")
+    suite.write("test_it.py", "def test_it(valkey_cluster_spec): assert valkey_cluster_spec['nodes'] == 2")
+    file = suite.directory / "pyproject.toml"
+    os.chown(file, 12345, -1)
+    assert f"pass --valkey-config {file}" in suite(code=1)
+    assert "1 passed" in suite("--valkey-config", str(file))
 
 
 def test_a_fault_of_a_fixture_on_an_event_loop(suite: Suite) -> None:
