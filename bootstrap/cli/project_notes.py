@@ -49,7 +49,8 @@ def noting_conflicting_cluster(spec: ClusterSpec, output: OutputOptions) -> Iter
 def _note_origin(record: Record, output: OutputOptions) -> None:
     if _was_created_elsewhere(record):
         origin = f'"{record.name}" was created outside this project, in `{record.working_directory}`'
-        show_note(output, f"{origin}; for a separate {record.discovery.noun}, choose another name with --name")
+        remedy = f"for a separate {record.discovery.noun}, use another name: `valkey-bootstrap create NAME`"
+        show_note(output, f"{origin}; {remedy}")
 
 
 def _was_created_elsewhere(record: Record) -> bool:

@@ -53,7 +53,7 @@ SELECTIONS = [
     (RUN_ELSEWHERE, "", "tests", ASKS, "tests"),
     (f"{RUN} --runtime docker", "--runtime process", "tests", ASKS, "tests"),
     (f"{RUN}; delete tests", "", ASKS, ASKS, ASKS),
-    (f"{RUN}; delete tests; create tests", "", "tests", "tests", ASKS),
+    (f"{RUN}; delete tests; create tests", "", "tests", ASKS, ASKS),
     (f"project dev; {RUN_ELSEWHERE}; create a", "", "tests", "tests", "tests"),
     (f"project dev; {RUN} --runtime docker", "--runtime process", "tests", ASKS, "tests"),
     (f"delete dev; run --name outer; {RUN_ELSEWHERE}", "", "tests", ASKS, "tests"),
@@ -66,7 +66,7 @@ SELECTIONS = [
     ("create a --state-root other; project dev; run --name a --state-root other", "", "a", "a", ASKS),
     # 5. `run`, whose script has a cluster or a state directory of its own.
     (f"{RUN}; create a", "", "tests", ASKS, "tests"),
-    (f"{RUN_ELSEWHERE}; create a", "", "tests", "a", "tests"),
+    (f"{RUN_ELSEWHERE}; create a", "", "tests", ASKS, "tests"),  # another job may have created it
     (f"delete dev; {RUN_ELSEWHERE}; create a", "", "a", "a", "tests"),
     (f"create a --state-root own; {RUN}", "--state-root own", "a", "a", ASKS),
     (f"create a --state-root own; {RUN}; STATE_ROOT=own", "", "a", "a", "tests"),

@@ -37,7 +37,7 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     """Delete clusters with their servers, data and logs. The command does not ask for confirmation.
 
     Without a name, it deletes the only cluster. If pyproject.toml names a cluster, only the project's clusters count.
-    Under `run`, only clusters that were created since it started count.
+    Under `run`, it leaves older clusters alone, unless `run --name` reused one.
 
     Your own containers on a cluster's network are detached from it, and otherwise left alone.
 

@@ -143,7 +143,7 @@ async def _read_sources(
     except BootstrapError as error:
         error.message += "; no key was deleted"
         if request.sources is None:
-            error.cli_hint = _unreadable_source_hint(error, table, is_recorded=requested is None)
+            error.cli_hint = _unreadable_source_hint(error, table, has_config=request.config is not None)
         raise
     if table is not None:
         ctx.progress.close()
@@ -154,17 +154,17 @@ async def _read_sources(
 def _other_seed_data_advice(table: Path) -> str:
     command = with_option(raw_args(), "--config", os.path.relpath(table))
     return (
-        f"{_USES_RECORDED_SOURCES}, and `from` in {table.name} differs; load the project's data once: {command};"
-        " or recreate the cluster to make it the default"
+        f"{_USES_RECORDED_SOURCES}, not those in this project's {table.name};"
+        f" load the project's data once: {command}; or recreate the cluster to make it the default"
     )
 
 
-def _unreadable_source_hint(error: BootstrapError, table: Path | None, *, is_recorded: bool) -> str:
+def _unreadable_source_hint(error: BootstrapError, table: Path | None, *, has_config: bool) -> str:
     """Return the hint for unreadable default sources. A hint about a source server comes first."""
     from_command = with_option(raw_args(), "--from", "SOURCE")
     if table is not None:
         hint = _other_seed_data_advice(table)
-    elif is_recorded and error.code == "bad-source":
+    elif not has_config and error.code == "bad-source":
         hint = (
             f"{_USES_RECORDED_SOURCES}; load other data once with --config FILE or {from_command};"
             " or recreate the cluster to make it the default"

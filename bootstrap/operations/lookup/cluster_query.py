@@ -216,13 +216,13 @@ def describe_orphans(count: int) -> str:
     return f"{subject}, left behind by a killed `run`, test or application"
 
 
-def name_required_under_run_error(query: ClusterQuery, run: RunScope, *, has_clusters: bool) -> UsageError:
-    """Return the error for a `delete` that `RunScope.guess` finds no cluster for."""
-    return UsageError(
-        "`delete` cannot tell which cluster this script under `run` means",
-        code="which-cluster" if has_clusters else "no-such-cluster",
-        hint=f'pass its name: {with_option(query.argv, "-c", "NAME")}; the cluster of `run` is "{run.cluster.name}"',
-    )
+def name_required_under_run_error(query: ClusterQuery, names: Sequence[str]) -> UsageError:
+    """Return the error for a `delete` that `RunScope.guess` finds no cluster for, among those with these names."""
+    message = "`delete` cannot tell which cluster this script under `run` means"
+    hint = f"specify it: {with_option(query.argv, '-c', 'NAME')}; `run` puts its cluster's name in VALKEY_CLUSTER_NAME"
+    if not names:
+        return UsageError(message, code="no-such-cluster", hint=hint)
+    return UsageError(f"{message}; existing clusters: {listing(names)}", code="which-cluster", hint=hint)
 
 
 def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:

@@ -76,18 +76,23 @@ class RunScope:
         if len(candidates) != 1:
             return None
         (candidate,) = candidates
-        is_only_cluster = len(records) == 1
+        is_run_cluster = self.cluster.has_record(candidate)
 
-        # Case 2: the command can fall back to the cluster of `run`, which is safer than choosing among clusters.
-        if not self.deletes:
-            return candidate if is_only_cluster else None
+        # Case 2: `run` created the candidate.
+        if is_run_cluster and self.cluster.temporary:
+            return candidate
 
-        # Case 3: `run` reused the candidate, so it may be the development cluster.
-        if self.cluster.has_record(candidate) and not self.cluster.temporary:
+        # Case 3: there are other clusters, so the command would not guess without `run` either. A new cluster is not
+        # always the script's: another job may have created it.
+        if len(records) > 1:
+            return None
+
+        # Case 4: `run` reused the only cluster, which may be the development cluster.
+        if is_run_cluster and self.deletes:
             is_explicit = self.cluster.named_by_flag or self._is_in_own_state_root(candidate)
-            return candidate if is_explicit and is_only_cluster else None
+            return candidate if is_explicit else None
 
-        # Case 4: the candidate belongs to `run` or to its script.
+        # Case 5: the candidate is the only cluster.
         return candidate
 
     def _is_candidate(self, record: Record, is_owned_by_script: Callable[[Record], bool]) -> bool:

@@ -105,7 +105,7 @@ async def _find_under_run(query: ClusterQuery, run: RunScope, inventory: Invento
     records = [listed.record for listed in inventory.clusters]
     record = await in_thread(run.guess, records, is_owned_by_script)
     if record is None and run.deletes:
-        raise name_required_under_run_error(query, run, has_clusters=bool(records))
+        raise name_required_under_run_error(query, [other.name for other in records])
     if record is None:
         return await _find_run_cluster(query, run)
     if record.error:
