@@ -30,7 +30,7 @@ def note_reused_cluster(result: CreateResult, output: OutputOptions) -> None:
 
 @contextmanager
 def noting_conflicting_cluster(spec: ClusterSpec, output: OutputOptions) -> Iterator[None]:
-    """Show the same note if the existing cluster differs from `spec`, since that error advises changing the cluster."""
+    """Show the same note if the existing cluster differs from the request, since the error may advise changing it."""
     import anyio
 
     from valkey_bootstrap.runtimes import list_clusters
@@ -38,7 +38,7 @@ def noting_conflicting_cluster(spec: ClusterSpec, output: OutputOptions) -> Iter
     try:
         yield
     except BootstrapError as error:
-        if error.code == "spec-differs":
+        if error.code in ("spec-differs", "login-differs"):
             with suppress(BootstrapError):
                 inventory = anyio.run(partial(list_clusters, spec.runtime, state_root=spec.state_root, name=spec.name))
                 for listed in inventory.clusters:

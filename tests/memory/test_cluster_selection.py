@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands.in_memory import KillableRuntime
-from valkey_bootstrap import UsageError, blocking, clock
+from valkey_bootstrap import RuntimeUnavailable, UsageError, blocking, clock, runtimes
 from valkey_bootstrap.cli.app import COMMANDS
 from valkey_bootstrap.operations.lookup.enclosing_run import RUN_ENV_VAR, current_run_cluster
 from valkey_bootstrap.runtimes import daemons
@@ -188,6 +188,17 @@ def test_attach_without_a_name_takes_the_cluster_of_run(play):
     assert blocking.attach().name == "tests"
     assert blocking.attach("dev").name == "dev"
     assert blocking.attach(state_root="own").name == "a"
+
+
+def test_a_failing_engine_leads_to_the_name_of_the_run_cluster(command, play, monkeypatch):
+    async def fail(_name):
+        raise RuntimeUnavailable("the engine does not respond", hint="restart it")
+
+    play(f"{RUN}; RUNTIME=auto")
+    monkeypatch.setattr(runtimes.runtime_for(None, "docker"), "inventory", fail)
+    monkeypatch.setattr(runtimes, "can_be_skipped", lambda _: False)
+    assert "`-c tests`" in command.fails(3, "stop")
+    assert selected(command, "stop", "-c", "tests") == "tests"
 
 
 def create_owned(command, name, owner):

@@ -53,6 +53,16 @@ def test_another_checkout_learns_where_the_cluster_was_created(command, shop, pa
     assert f'note: "shop" {ELSEWHERE}, in `{shop / "app"}`; for a separate cluster' in result.stderr
 
 
+def test_serve_and_another_password_also_lead_to_the_note(command, tmp_path, monkeypatch):
+    command.ok("create", "locked", "--generate-password")
+    monkeypatch.chdir(make_checkout(tmp_path / "worktree"))
+    assert ELSEWHERE in command.fails(4, "serve", "--generate-password")
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_PASSWORD", "another")
+    stderr = command.fails(4, "create", "locked")
+    assert "(login-differs)" in stderr
+    assert ELSEWHERE in stderr
+
+
 def test_reset_says_that_from_has_changed(command, shop):
     (shop / "new.txt").write_text("SET b 1")
     (shop / "pyproject.toml").write_text(TABLE.replace("seed.txt", "new.txt"))

@@ -17,7 +17,7 @@ from valkey_bootstrap.cli.create_output import show_created
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.project_config import choose_config
-from valkey_bootstrap.cli.project_notes import note_reused_cluster
+from valkey_bootstrap.cli.project_notes import note_reused_cluster, noting_conflicting_cluster
 from valkey_bootstrap.cli.signals import Interrupted
 from valkey_bootstrap.concurrency import first_exception
 from valkey_bootstrap.errors import Conflict, UsageError
@@ -101,7 +101,8 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
                 marker.set_healthy(False)
 
     try:
-        ctx.run(work, abort_hint=_abort_hint(spec.name, output))
+        with noting_conflicting_cluster(spec, output):
+            ctx.run(work, abort_hint=_abort_hint(spec.name, output))
     except Conflict as error:
         if error.code in ("spec-differs", "login-differs") and _is_main_process_of_container():
             # No command can run in a container that has exited.

@@ -101,6 +101,8 @@ async def _find_under_run(query: ClusterQuery, run: RunScope, inventory: Invento
 
     if query.default:
         return await _find_run_cluster(query, run)
+    if run.cluster.runtime == "process":
+        _advise_naming_cluster(inventory.errors, run.cluster.name)
     raise_engine_error(inventory.errors)
     records = [listed.record for listed in inventory.clusters]
     record = await in_thread(run.guess, records, is_owned_by_script)
@@ -131,9 +133,14 @@ def _raise_if_engine_failed(
     """Raise an engine failure in preference to `error`, since that engine may be running the cluster."""
     if error.code == "which-cluster" and known:
         example = next((cluster for cluster in known if cluster.in_project), known[0])
-        for failure in failures:
-            failure.cli_hint = f"specify the cluster, for example `-c {example.name}`; or {failure.cli_hint}"
+        _advise_naming_cluster(failures, example.name)
     raise_engine_error(failures)
+
+
+def _advise_naming_cluster(failures: Sequence[RuntimeUnavailable], example: str) -> None:
+    """Extend the hints: with its name, a cluster of local processes is found without the engine."""
+    for failure in failures:
+        failure.cli_hint = f"specify the cluster, for example `-c {example}`; or {failure.cli_hint}"
 
 
 def _mention_skipped_engine(error: UsageError, inventory: Inventory, name: str) -> None:
