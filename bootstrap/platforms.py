@@ -253,7 +253,7 @@ def refusal_delay() -> float:
 
 
 def describe_socket_error(error: OSError) -> str:
-    """Return the system's message for an error, in lower case. Callers rely on the POSIX wording."""
+    """Return the system's message for an error, in lower case. Common errors get the POSIX wording everywhere."""
     if sys.platform == "win32":
         # `os.strerror` does not know Winsock's codes, and Windows translates its own messages.
         if isinstance(error, ConnectionRefusedError):

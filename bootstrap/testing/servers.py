@@ -173,7 +173,7 @@ class FakeClient(NodeClient):
                 # Gossip arrived while the first command was blocked. The server replies only to that one, and then
                 # closes the connection.
                 if len(commands) > 1:
-                    raise Unreachable(f"{self.address} cannot be reached: connection closed by server")
+                    raise Unreachable(f"{self.address} cannot be reached: connection closed by server", cause="closed")
                 return [ServerError(_UNBLOCKED)]
             return [self._servers.answer(server, command) for command in commands]
 

@@ -11,8 +11,6 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.connect import routing
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.connections.base import (
-    CLIENT_CERTIFICATE_HINT,
-    NEEDS_CLIENT_CERTIFICATE,
     NodeClient,
     NotAMember,
     Reply,
@@ -20,7 +18,9 @@ from valkey_bootstrap.reconcile.connections.base import (
     StreamingClient,
     Unreachable,
 )
+from valkey_bootstrap.reconcile.connections.urls import CERTIFICATE_NAME_HINT
 from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
 
 
 class ConnectionId(NamedTuple):
@@ -126,8 +126,9 @@ class Connections:
                 error.cli_hint = f"allow more time with --timeout; or {error.cli_hint}"
             elif error.code == "login-failed":
                 error.cli_hint = "pass the credentials with --user and --password-file"
-            elif NEEDS_CLIENT_CERTIFICATE in error.message:
-                error.cli_hint = CLIENT_CERTIFICATE_HINT
-            elif "certificate" in error.message:
+            elif error.cause == "certificate-name":
+                error.cli_hint = CERTIFICATE_NAME_HINT
+            elif error.code == "certificate":
                 error.cli_hint = "pass its CA certificate with --tls-ca FILE"
+            error.cli_hint = client_certificate_hint(error.cause) or error.cli_hint
             raise error.with_node(self.name_of(address)) from error

@@ -130,7 +130,7 @@ class Session:
                 await self._execute_alone(command)
         except BaseException as error:
             await self._disconnect()
-            if not (isinstance(error, Unreachable) and has_shut_down(command[0].decode(errors="replace"), error)):
+            if not has_shut_down(command[0].decode(errors="replace"), error):
                 raise
 
     def _check_supported(self, command: Sequence[bytes]) -> None:

@@ -29,6 +29,7 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
 from valkey_bootstrap.reconcile.rules.admission import Rejection, check_can_form
+from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
 from valkey_bootstrap.reconcile.rules.shards import with_current_slots
 from valkey_bootstrap.reconcile.rules.views import (
     TIMEOUT_CODES,
@@ -136,6 +137,7 @@ async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadlin
     """Wait until every server resolves and responds. Other problems are left to `_plan_from_servers`."""
     total = len(clients.names)
     absent = dict.fromkeys(clients.names, "does not respond")
+    failures: dict[str, PollFailure] = {}
     with reporter.phase("appear", "Waiting for the servers", "All servers are up", total=total) as phase:
         with anyio.move_on_after(deadline.remaining):
             while True:
@@ -150,11 +152,12 @@ async def _await_servers(clients: Clients, reporter: Reporter, deadline: Deadlin
                 name, reason = next(iter(absent.items()))
                 phase.progress(total - len(absent), f"{name} {reason}")
                 await anyio.sleep(_WAIT_POLL_SECONDS)
+        certificate_hint = client_certificate_hint(*(failure.cause for failure in failures.values()))
         raise NodeFailed(
             f"{listing(list(absent), 3)} did not come up within {deadline.seconds:g} s",
             code="unreachable",
             nodes=absent,
-            hint="start the servers, correct the addresses, or wait longer with --timeout",
+            hint=certificate_hint or "start the servers, correct the addresses, or wait longer with --timeout",
         )
 
 

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from valkey_bootstrap.concurrency import run_per_node
-from valkey_bootstrap.errors import BootstrapError, UsageError
+from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
 from valkey_bootstrap.operations.observe.node_status import NodeStatus
 from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.planning.plan import Node, Role
 from valkey_bootstrap.planning.slots import expand, key_slot
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message
-from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, escape_reply
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable, escape_reply
 from valkey_bootstrap.reconcile.deployment import Deployment, resolve_node
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
@@ -91,9 +91,9 @@ async def call(
     return answers
 
 
-def has_shut_down(command_name: str, error: BootstrapError) -> bool:
+def has_shut_down(command_name: str, error: BaseException) -> bool:
     """Return whether the error indicates a successful `SHUTDOWN`, which closes the connection without a reply."""
-    return command_name.upper() == "SHUTDOWN" and "connection closed by server" in error.message
+    return command_name.upper() == "SHUTDOWN" and isinstance(error, Unreachable) and error.cause == "closed"
 
 
 async def _owner_of_first_key(

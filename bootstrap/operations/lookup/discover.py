@@ -15,10 +15,11 @@ from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.slots import SlotRange
 from valkey_bootstrap.planning.spec import BUS_OFFSET
 from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
-from valkey_bootstrap.reconcile.connections.base import CLIENT_CERTIFICATE_HINT, NEEDS_CLIENT_CERTIFICATE, Unreachable
+from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.connections.membership import Membership, mismatched_addresses
 from valkey_bootstrap.reconcile.connections.urls import CERTIFICATE_HINT
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, external_deployment
+from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause, client_certificate_hint
 from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
     Peer,
@@ -44,9 +45,7 @@ _ADVICE: Mapping[str, _ErrorAdvice] = {
     "certificate": _ErrorAdvice(code="certificate", hint=CERTIFICATE_HINT),
     "tls": _ErrorAdvice(code="tls", hint="omit --tls, or use the server's TLS port"),
     "unreachable": _ErrorAdvice(
-        code="unreachable",
-        hint="use an address that a running node listens on (see its `bind` setting); "
-        "if the cluster uses TLS, add --tls",
+        code="unreachable", hint="use an address that a running node listens on (see its `bind` setting)"
     ),
 }
 
@@ -54,9 +53,9 @@ _SERVER_FAULTS: frozenset[PollFailureCode] = frozenset({"forbidden", "protected"
 """The server-side reasons why a running server does not respond as a cluster node."""
 
 
-def bus_port_hint(seed: Address, reason: str) -> str:
+def bus_port_hint(seed: Address, cause: FailureCause) -> str:
     """Return a hint if the port is probably a cluster bus port, which resets client connections, otherwise ""."""
-    if "reset by peer" not in reason or seed.port <= BUS_OFFSET:
+    if cause != "reset" or seed.port <= BUS_OFFSET:
         return ""
     port = seed.port - BUS_OFFSET
     return (
@@ -205,8 +204,11 @@ def _unreachable_error(views: Views, seeds: Sequence[Address], access: Access) -
     name, reason = next(iter(reasons.items()))
     codes = {view.code for view in views.values() if isinstance(view, PollFailure)}
     code, hint = next((advice for kind, advice in _ADVICE.items() if kind in codes), _ADVICE["unreachable"])
-    if NEEDS_CLIENT_CERTIFICATE in reason:
-        hint = CLIENT_CERTIFICATE_HINT
+    causes: list[FailureCause] = [view.cause if isinstance(view, PollFailure) else "other" for view in views.values()]
+    if code == "unreachable" and access.credentials.tls:
+        hint = client_certificate_hint(*causes) or hint
+    elif code == "unreachable":
+        hint += "; if the cluster uses TLS, add --tls"
     if not codes:
         code = "no-cluster-mode"
     if _has_server_faults(views) and codes.isdisjoint(_ADVICE):
@@ -219,7 +221,8 @@ def _unreachable_error(views: Views, seeds: Sequence[Address], access: Access) -
         message,
         code=code,
         nodes=reasons,
-        hint="; or ".join(filter(None, (hint, bus_port_hint(seeds[0], reason)))),
+        hint="; or ".join(filter(None, (hint, bus_port_hint(seeds[0], causes[0])))),
+        cause=causes[0],
     )
 
 

@@ -18,6 +18,7 @@ from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import diagnosis_interval, poll_seconds
 from valkey_bootstrap.reconcile.probe import check_health
+from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause, client_certificate_hint
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector
 
@@ -120,7 +121,7 @@ def _timeout_error(last: _HealthPoll, findings: Sequence[Finding], *, timeout: f
         return NotConverged(message, nodes=nodes, hint=last.status.unfinished)
     if causes:
         return NotConverged(message, nodes=nodes, hint=causes[0].repair)
-    hint = "allow more time with --timeout"
+    hint = client_certificate_hint(last.cause) or "allow more time with --timeout"
     if last.status is not None and len(last.status.stopped) == len(last.status.nodes):
         hint = f"start it: `valkey-bootstrap start {last.status.name}`; or {hint}"
     elif last.doctor:
@@ -137,6 +138,7 @@ class _HealthPoll:
     nodes: Mapping[str, str] = field(default_factory=dict)  # what each node is missing
     doctor: str = ""  # the command that diagnoses the causes
     refusal: Unreachable | None = None  # set if servers are running but unusable: wrong password, no cluster mode
+    cause: FailureCause = "other"  # why the cluster was not found
 
     @property
     def healthy_nodes(self) -> int:
@@ -153,7 +155,7 @@ async def _poll_health(
         deployment = await find()
     except Unreachable as error:
         if error.code == "unreachable":
-            return _HealthPoll(error.message)
+            return _HealthPoll(error.message, cause=error.cause)
         return _HealthPoll(error.message, refusal=error)
     state = await read_state(deployment)
     checker = deployment.topology

@@ -21,8 +21,8 @@ from valkey_bootstrap.operations.transfer.permissions import (
 from valkey_bootstrap.operations.transfer.save import refuse_moved_slots, slot_owners, take_snapshots
 from valkey_bootstrap.operations.transfer.scan import KeyScanner
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
-from valkey_bootstrap.reconcile.connections.base import NEEDS_CLIENT_CERTIFICATE, SnapshotRefused, Unreachable
-from valkey_bootstrap.reconcile.connections.urls import CA_ONLY_HINT, ServerUrl
+from valkey_bootstrap.reconcile.connections.base import SnapshotRefused, Unreachable
+from valkey_bootstrap.reconcile.connections.urls import CERTIFICATE_NAME_HINT, ServerUrl
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure
 
@@ -34,7 +34,7 @@ async def fetch_snapshots(source: ServerUrl, access: Access, reporter: Reporter,
     access = access.with_login(source.merge_credentials(access.credentials))
     name = str(source.address)
     async with open_clients(access.connect, {name: source.address}) as clients:
-        view = await _poll_source(name, clients)
+        view = await _poll_source(name, clients, tls=access.credentials.tls)
     cluster = await discover([source.address], access) if view.cluster_mode else None
     connections = cluster.clients() if cluster else open_clients(access.connect, {name: source.address})
     with ExitStack() as stack, reporter.phase("fetch", f"Fetching from {name}", f"Fetched from {name}") as phase:
@@ -47,30 +47,32 @@ async def fetch_snapshots(source: ServerUrl, access: Access, reporter: Reporter,
         return [await in_thread(Snapshot, owner, file, only_database=source.database) for owner, file in files.items()]
 
 
-async def _poll_source(name: str, clients: Clients) -> NodeView:
+async def _poll_source(name: str, clients: Clients, *, tls: bool) -> NodeView:
     view = (await clients.poll_with_retries())[name]
     if not isinstance(view, PollFailure):
         return view
     if view.code == "forbidden":
         rules = await missing_permissions(name, clients, CLUSTER_INSPECT_COMMANDS)
         raise permission_error(name, [*rules, *await missing_permissions(name, clients, SCAN_COMMANDS)], _PSYNC_HINT)
-    raise _unreachable_error(name, view)
+    raise _unreachable_error(name, view, tls=tls)
 
 
-def _unreachable_error(name: str, view: PollFailure) -> Unreachable:
+def _unreachable_error(name: str, view: PollFailure, *, tls: bool) -> Unreachable:
     message = f"{name} {view.reason}"
     # Flags without the `--from-` prefix apply to the target cluster.
     if view.code == "login":
         hint = "pass its credentials with --from-password-file and --from-user"
         return Unreachable(message, code="login-failed", hint=hint)
     hint = ""
-    if view.code == "certificate" and "mismatch" in view.reason:
-        hint = f"use an address that the certificate is valid for; {CA_ONLY_HINT}"
+    if view.cause == "certificate-name":
+        hint = CERTIFICATE_NAME_HINT
     elif view.code == "certificate":
         hint = "pass its CA certificate with --from-tls-ca"
-    elif NEEDS_CLIENT_CERTIFICATE in view.reason:
+    elif view.cause == "client-certificate-missing":
         hint = "pass one with --from-tls-cert and --from-tls-key"
-    elif "connection reset" in view.reason or "closed by server" in view.reason:
+    elif view.cause == "client-certificate-rejected":
+        hint = "pass a valid client certificate from a CA that it trusts, with --from-tls-cert and --from-tls-key"
+    elif view.cause in ("reset", "closed") and not tls:
         hint = f"if it requires TLS, use rediss://{name}, or add --from-tls-ca"
     return Unreachable(message, code="unreachable", hint=hint)
 

@@ -10,6 +10,7 @@ from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause
 from valkey_bootstrap.reconcile.rules.views import (
     HIDDEN,
     NodeView,
@@ -55,25 +56,32 @@ def escape_reply(reply: Reply) -> Reply:
     return reply
 
 
-NEEDS_CLIENT_CERTIFICATE = "it may require a client certificate"
-CLIENT_CERTIFICATE_HINT = "pass one with --tls-cert and --tls-key"
-
-
 class Unreachable(NodeFailed):
     """A node could not be queried: the connection failed or was lost, authentication failed, or a reply timed out.
 
     Clients format the message as "ADDRESS REASON". The code is a `PollFailureCode`, except that ``login-failed``
-    replaces ``login``.
+    replaces ``login``. `cause` distinguishes failures with the same code.
     """
 
     default_code = "unreachable"
 
+    def __init__(
+        self,
+        message: str,
+        *,
+        code: str = "",
+        hint: str = "",
+        nodes: Mapping[str, str] | None = None,
+        cause: FailureCause = "other",
+    ) -> None:
+        super().__init__(message, code=code, hint=hint, nodes=nodes)
+        self.cause: FailureCause = cause
+
     def with_node(self, name: str) -> Unreachable:
         """Return a copy of this error that includes the node's name as well as its address."""
         message = self.message if self.message.startswith(name) else f"{name} at {self.message}"
-        return type(self)(
-            message, code=self.code, hint=self.cli_hint, nodes={name: self.message.removeprefix(f"{name} ")}
-        )
+        nodes = {name: self.message.removeprefix(f"{name} ")}
+        return type(self)(message, code=self.code, hint=self.cli_hint, nodes=nodes, cause=self.cause)
 
 
 class ForeignServer(Unreachable):
@@ -160,7 +168,7 @@ def failure_from_error(error: Unreachable) -> PollFailure:
     if error.code == "login-failed":
         return PollFailure(reason, "login")
     code: PollFailureCode = next((known for known in get_args(PollFailureCode) if known == error.code), "unreachable")
-    return PollFailure(reason, code, mismatch=isinstance(error, NotAMember))
+    return PollFailure(reason, code, mismatch=isinstance(error, NotAMember), cause=error.cause)
 
 
 Connect = Callable[[Address], Awaitable[NodeClient]]

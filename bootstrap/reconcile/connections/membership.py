@@ -12,7 +12,8 @@ from functools import partial
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.connections.base import Connect, NodeClient, NotAMember, Query, Reply, ServerError
-from valkey_bootstrap.reconcile.rules.views import STANDALONE_SERVER, PollFailure, Views, parse_nodes
+from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, parse_nodes
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +50,7 @@ class Membership:
 
         # Case 1: it cannot be a node.
         if any("cluster support disabled" in error.text for error in errors):
-            raise _mismatch_error(address, STANDALONE_SERVER)
+            raise _mismatch_error(address, "a server without cluster mode", cause="no-cluster-mode")
 
         # Case 2: it does not identify itself. The commands are forbidden or renamed, or it is busy.
         if errors == [node_id, nodes]:
@@ -68,9 +69,9 @@ def mismatched_addresses(views: Views) -> tuple[Address, ...]:
     return tuple(Address.parse(name) for name, view in views.items() if isinstance(view, PollFailure) and view.mismatch)
 
 
-def _mismatch_error(address: Address, server: str) -> NotAMember:
+def _mismatch_error(address: Address, server: str, *, cause: FailureCause = "other") -> NotAMember:
     hint = "publish each node at the address that it announces, or correct its `cluster-announce-*` settings"
-    return NotAMember(f"{address} is announced by the cluster, but reaches {server}", hint=hint)
+    return NotAMember(f"{address} is announced by the cluster, but reaches {server}", hint=hint, cause=cause)
 
 
 def _working_node_ids(nodes: Reply) -> list[str]:

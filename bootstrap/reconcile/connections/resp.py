@@ -24,7 +24,6 @@ import hiredis
 from valkey_bootstrap import platforms
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.reconcile.connections.base import (
-    NEEDS_CLIENT_CERTIFICATE,
     Connect,
     NodeClient,
     RawCommand,
@@ -37,6 +36,7 @@ from valkey_bootstrap.reconcile.connections.base import (
 )
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause
 from valkey_bootstrap.reconcile.rules.views import parse_info
 from valkey_bootstrap.redaction import escape_control_chars
 from valkey_bootstrap.text import mid_sentence
@@ -57,7 +57,11 @@ _REPLY_READ_BYTES = 1 << 16
 _SNAPSHOT_HEADER = re.compile(rb"\$(?:EOF:(?P<end_mark>.{40})|(?P<size>\d+))")
 """The line that precedes a snapshot. It contains either an EOF marker or the snapshot's size."""
 
-_CLIENT_CERTIFICATE_ALERT = re.compile("ALERT_.*(UNKNOWN_CA|CERTIFICATE)")
+_CLIENT_CERTIFICATE_ALERT = re.compile("ALERT_.*(UNKNOWN_CA|CERTIFICATE|DECRYPT_ERROR)")
+"""DECRYPT_ERROR is a bad signature, as from an earlier CA with the same name."""
+
+_NAME_MISMATCH_CODES = (62, 64)
+"""OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH."""
 
 _AUTH_ERRORS = ("NOAUTH ", "WRONGPASS ")
 
@@ -75,6 +79,13 @@ def connector(credentials: Credentials | None = None, *, timeout: float = 2.0) -
     return connect
 
 
+class _ClosedByServer(ConnectionError):
+    """The stream ended while a reply was expected."""
+
+    def __str__(self) -> str:
+        return "connection closed by server"
+
+
 class _Stream:
     """An open connection. Raises `OSError` if it is lost, and `hiredis.ProtocolError` on invalid RESP."""
 
@@ -87,6 +98,7 @@ class _Stream:
             replyError=error_factory, encoding="utf-8", errors="surrogateescape", notEnoughData=_INCOMPLETE
         )
         self.last_reply: Reply = None
+        self.has_received = False
 
     async def send(self, commands: Iterable[RawCommand], seconds: float | None) -> None:
         await self.write(b"".join(map(_encode_command, commands)), seconds)
@@ -106,7 +118,8 @@ class _Stream:
         while line == b"\n":
             line = await self._reader.readline()
         if not line:
-            raise ConnectionError("connection closed by server")
+            raise _ClosedByServer
+        self.has_received = True
         return line.rstrip(b"\r\n")
 
     async def read_chunk(self, seconds: float) -> bytes:
@@ -116,7 +129,8 @@ class _Stream:
     async def _read(self, max_bytes: int) -> bytes:
         data = await self._reader.read(max_bytes)
         if not data:
-            raise ConnectionError("connection closed by server")
+            raise _ClosedByServer
+        self.has_received = True
         return data
 
     async def receive_many(self, count: int, seconds: float) -> list[Reply]:
@@ -292,8 +306,7 @@ class NodeConnection(NodeClient, StreamingClient):
                 raise await self._diagnose_timeout(connected=stream is not None) from error
             # Invalid host names and ports raise the last two.
             if isinstance(error, OSError | hiredis.ProtocolError | UnicodeError | OverflowError):
-                last_reply = stream.last_reply if stream else None
-                raise self._connection_error(error, last_reply) from error
+                raise self._connection_error(error, stream) from error
             raise
 
     async def _connect(self, seconds: float | None) -> _Stream:
@@ -354,36 +367,55 @@ class NodeConnection(NodeClient, StreamingClient):
             return Unreachable(f"{self.address} does not accept the connection in time", code="no-connection")
         return self._reply_timeout_error()
 
-    def _connection_error(self, error: Exception, last_reply: Reply) -> Unreachable:
+    def _connection_error(self, error: Exception, stream: _Stream | None) -> Unreachable:
+        """Explain a network error. `stream` is None if connecting or the TLS handshake failed."""
         # A server that refuses a client sends the reason, and then closes the connection.
-        refusal = last_reply.text if isinstance(last_reply, ServerError) else ""
+        refusal = stream.last_reply.text if stream and isinstance(stream.last_reply, ServerError) else ""
         if refusal.startswith("DENIED"):
             message = f"{self.address} is in protected mode: it accepts only local clients"
             return Unreachable(message, code="protected")
         if "max number of clients" in refusal:
             return Unreachable(f"{self.address} has reached its client limit (`maxclients`)", code="full")
-        unreachable = Unreachable(f"{self.address} cannot be reached: {_describe_error(error)}")
-        return self._tls_error(error) or unreachable
+        if isinstance(error, ssl.SSLError):
+            return self._tls_error(error)
+        cause = _network_cause(error)
+        if cause == "reset" and self._may_be_certificate_refusal(stream):
+            return self._client_certificate_error()
+        return Unreachable(f"{self.address} cannot be reached: {_describe_error(error)}", cause=cause)
 
-    def _tls_error(self, error: Exception) -> Unreachable | None:
+    def _tls_error(self, error: ssl.SSLError) -> Unreachable:
         if isinstance(error, ssl.SSLCertVerificationError):
             reason = mid_sentence(error.verify_message)
             if self._credentials.has_cert_reqs_none:
                 reason += "; `ssl_cert_reqs=none` in the URL is ignored"
             return Unreachable(
-                f"{self.address} presents a certificate that fails verification: {reason}", code="certificate"
+                f"{self.address} presents a certificate that fails verification: {reason}",
+                code="certificate",
+                cause="certificate-name" if error.verify_code in _NAME_MISMATCH_CODES else "other",
             )
-        cert_required = isinstance(error, ssl.SSLError) and "CERTIFICATE_REQUIRED" in str(error.reason)
-        cert_missing = self._credentials.tls and not self._credentials.certificate
-        if cert_required or (cert_missing and isinstance(error, ConnectionResetError)):
-            # The server sends a TLS alert and closes the connection. The client may see either event first.
-            message = f"{self.address} closed the connection: {NEEDS_CLIENT_CERTIFICATE}"
-            return Unreachable(message)
-        if isinstance(error, ssl.SSLError) and _CLIENT_CERTIFICATE_ALERT.search(str(error.reason)):
-            return Unreachable(f"{self.address} rejects the client certificate `{self._credentials.certificate}`")
-        if isinstance(error, ssl.SSLError):
+        if not _CLIENT_CERTIFICATE_ALERT.search(str(error.reason)):
             return Unreachable(f"{self.address} does not respond over TLS", code="tls")
-        return None
+        if not self._credentials.certificate:
+            return self._client_certificate_error()
+        message = f"{self.address} rejects the client certificate `{self._credentials.certificate}`"
+        return Unreachable(message, cause="client-certificate-rejected")
+
+    def _may_be_certificate_refusal(self, stream: _Stream | None) -> bool:
+        """Return whether a reset may hide a TLS alert. The server sends both, and the client may see either first."""
+        if not self._credentials.tls:
+            return False
+        if stream is None:
+            # Docker's proxy also resets a handshake while its server is down, so do not blame a certificate for it.
+            return not self._credentials.certificate
+        # With TLS 1.3, the client's handshake ends before the server checks its certificate. After a reply, it has.
+        return not stream.has_received
+
+    def _client_certificate_error(self) -> Unreachable:
+        closed = f"{self.address} closed the connection"
+        if not self._credentials.certificate:
+            return Unreachable(f"{closed}: it may require a client certificate", cause="client-certificate-missing")
+        message = f"{closed}: it may have rejected the client certificate `{self._credentials.certificate}`"
+        return Unreachable(message, cause="client-certificate-rejected")
 
 
 async def _receive_snapshot(
@@ -417,6 +449,15 @@ def _encode_command(command: RawCommand) -> bytes:
 def _server_error(message: str) -> ServerError:
     """Build an error reply that keeps a specific code ("NOPERM", "MOVED") but drops the generic "ERR"."""
     return ServerError(escape_control_chars(message.removeprefix("ERR ").lstrip()))
+
+
+def _network_cause(error: Exception) -> FailureCause:
+    if isinstance(error, _ClosedByServer):
+        return "closed"
+    # A write after a reset fails with EPIPE, and Windows may report a reset as an abort.
+    if isinstance(error, ConnectionResetError | BrokenPipeError | ConnectionAbortedError):
+        return "reset"
+    return "other"
 
 
 def _describe_error(error: Exception) -> str:

@@ -18,6 +18,7 @@ from valkey_bootstrap.reconcile.connections.credentials import Credentials, auth
 TLS_BY_SCHEME = {"redis": False, "valkey": False, "rediss": True, "valkeys": True}
 URL_SYNTAX = "redis://HOST:PORT/DATABASE, with any user and password before the host"
 CA_ONLY_HINT = "to verify only the CA, use the URL `rediss://HOST:PORT?ssl_check_hostname=False`"
+CERTIFICATE_NAME_HINT = f"use an address that the certificate is valid for; {CA_ONLY_HINT}"
 CERTIFICATE_HINT = (
     f"pass its CA certificate with --tls-ca FILE, and connect to an address that its certificate covers; {CA_ONLY_HINT}"
 )

@@ -11,6 +11,7 @@ from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.server_versions import MIN_SERVER_VERSION, is_bus_compatible
 from valkey_bootstrap.planning.slots import expand, format_ranges, is_partition, merge
 from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE, HealthReport, check_converged, has_same_counts
+from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause
 from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.shards import find_shard_mismatches
 from valkey_bootstrap.reconcile.rules.views import (
@@ -40,6 +41,7 @@ class Rejection:
     node: str
     kind: RejectionKind
     text: str
+    cause: FailureCause = "other"  # of a failed poll
 
 
 def check_can_form(plan: Plan, views: Views, *, managed: bool, by_shards: bool = False) -> tuple[Rejection, ...]:
@@ -198,7 +200,7 @@ _POLL_FAILURE_KINDS: Mapping[PollFailureCode, RejectionKind] = {
 def _check_usable(views: Views) -> Iterator[Rejection]:
     for name, view in views.items():
         if isinstance(view, PollFailure):
-            yield Rejection(name, _POLL_FAILURE_KINDS.get(view.code, "unreachable"), view.reason)
+            yield Rejection(name, _POLL_FAILURE_KINDS.get(view.code, "unreachable"), view.reason, view.cause)
             continue
         if not view.cluster_mode:
             yield Rejection(name, "mode", "is not in cluster mode")

@@ -17,6 +17,7 @@ from valkey_bootstrap.planning.plan import Role
 from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
+from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause
 
 UNKNOWN_HOST = "?"
 """The host to which a node sends clients if it prefers host names, and knows none. Clients cannot connect to it."""
@@ -191,6 +192,7 @@ class PollFailure:
     stopped: bool = False  # whether the runtime reports the server as stopped
     port_taken: bool = False  # whether another process has the port of the stopped server; `reason` names it
     mismatch: bool = False  # whether the announced address of an external node reaches a server outside its cluster
+    cause: FailureCause = "other"
 
     @classmethod
     def busy(cls, reply: str) -> PollFailure:
@@ -202,9 +204,6 @@ class PollFailure:
         """Whether the server is still loading its data."""
         return self.reply.startswith("LOADING")
 
-
-STANDALONE_SERVER = "a server without cluster mode"
-"""The end of the `reason` for a `mismatch` with such a server."""
 
 STOPPED = PollFailure("stopped", stopped=True)
 """The view of a node whose server is not running."""

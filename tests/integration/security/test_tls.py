@@ -326,6 +326,28 @@ def test_external_servers(command: Command, theirs: tuple[list[str], list[str]])
     assert "--tls-cert and --tls-key" in stderr
 
 
+def test_every_command_explains_a_rejected_client_certificate(command, theirs, tmp_path):
+    where, flags = theirs
+    until(lambda: command("status", where[0], *flags).returncode == 0)
+    certificate, key = make_certificate(make_ca("other"), "other", ["127.0.0.1"])
+    (tmp_path / "cert").write_bytes(certificate)
+    (tmp_path / "key").write_bytes(key)
+    wrong = [*flags[:2], "--tls-cert", str(tmp_path / "cert"), "--tls-key", str(tmp_path / "key")]
+    for exit_code, *args in (
+        (5, "status", where[0], *wrong),
+        (5, "doctor", where[0], *wrong),
+        (5, "cli", "-c", where[0], *wrong, "PING"),
+        (5, "form", where[0], *wrong),
+        (5, "form", where[0], "--wait", "--timeout", "2", *wrong),
+        (6, "wait", where[0], "--timeout", "2", *wrong),
+    ):
+        assert "hint: pass a valid client certificate" in command.fails(exit_code, *args), args
+    source_flags = [arg.replace("--tls-", "--from-tls-") for arg in wrong]
+    target = ["--runtime", "process", "--server", find_server("redis-7.0"), "--nodes", "1", "--base-port", "auto"]
+    stderr = command.fails(5, "create", *target, "--from", where[0], *source_flags)
+    assert "a CA that it trusts, with --from-tls-cert" in stderr
+
+
 @pytest.mark.parametrize("theirs", ["localhost"], indirect=True)
 def test_external_servers_with_certificates_for_host_names(
     command: Command, theirs: tuple[list[str], list[str]]

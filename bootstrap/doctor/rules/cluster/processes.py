@@ -25,8 +25,9 @@ from valkey_bootstrap.doctor.rules.unresponsive import (
 )
 from valkey_bootstrap.planning.slots import common
 from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE
+from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
-from valkey_bootstrap.reconcile.rules.views import HIDDEN, STANDALONE_SERVER, NodeView, PollFailure, responding_servers
+from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, PollFailure, responding_servers
 from valkey_bootstrap.text import listing, plural
 
 
@@ -165,6 +166,9 @@ def _report_no_cluster_mode(evidence: Evidence, name: str, view: NodeView) -> Fi
 
 def _explain_failure(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
     """Explain why a node did not respond. Return None if a failed probe explains it better."""
+    certificate_hint = client_certificate_hint(view.cause)
+    if certificate_hint and not evidence.cluster:
+        return Finding(name, "silent", view.reason, certificate_hint)
     if view.code in NOT_CONNECTED:
         return _explain_unreachable(evidence, name, view)
     if view.code == "login":
@@ -204,7 +208,7 @@ def _explain_mismatch(evidence: Evidence, name: str, view: PollFailure) -> Findi
         return finding("leads-elsewhere", message, repair, turn=Turn.START)
 
     # Case 2: it is down, or was restarted with another configuration.
-    if view.reason.endswith(STANDALONE_SERVER):
+    if view.cause == "no-cluster-mode":
         repair = (
             "if this server is the node, set `cluster-enabled yes` in its configuration file and restart it; "
             "otherwise free the port, and start the node"

@@ -18,6 +18,7 @@ from valkey_bootstrap.reconcile.rules.admission import (
     check_can_form,
     is_misrouted,
 )
+from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
 from valkey_bootstrap.reconcile.rules.views import Views, cluster_views
 
 
@@ -64,6 +65,8 @@ def rejection_error(rejections: Sequence[Rejection], cluster: str = "") -> Confl
     affected = list(dict.fromkeys(rejection.node for rejection in rejections if rejection.kind == kind))
     code = _ERROR_TEMPLATES[kind].code
     hint = _rejection_hint(kind, affected, cluster)
+    if kind == "unreachable" and not cluster:
+        hint = client_certificate_hint(*(rejection.cause for rejection in rejections)) or hint
     if kind in ("unreachable", "login", "protected", "certificate"):
         return NodeFailed(message, code=code, nodes=nodes, hint=hint)
     return Conflict(message, code=code, nodes=nodes, hint=hint)

@@ -7,7 +7,6 @@ from valkey_bootstrap.planning.addressing import Address
 
 
 def test_a_bus_port_is_recognised_and_the_data_port_is_named() -> None:
-    reset = "cannot be reached: connection reset by peer"
-    assert bus_port_hint(Address("10.0.0.1", 17000), reset).endswith("data port: 10.0.0.1:7000")
-    assert not bus_port_hint(Address("10.0.0.1", 7000), reset)
-    assert not bus_port_hint(Address("10.0.0.1", 17000), "cannot be reached: connection refused")
+    assert bus_port_hint(Address("10.0.0.1", 17000), "reset").endswith("data port: 10.0.0.1:7000")
+    assert not bus_port_hint(Address("10.0.0.1", 7000), "reset")
+    assert not bus_port_hint(Address("10.0.0.1", 17000), "other")
