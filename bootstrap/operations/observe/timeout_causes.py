@@ -5,6 +5,7 @@ Permanent failures, which waiting cannot fix, are reported long before the deadl
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -18,6 +19,7 @@ from valkey_bootstrap.doctor.rules.permanent_failures import find_permanent_fail
 from valkey_bootstrap.errors import NotConverged
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.runtime_facts import initial_evidence, with_engine_facts, with_runtime_facts
+from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
@@ -90,13 +92,24 @@ class TimeoutDiagnoser:
 
     def _build_error(self, evidence: Evidence, findings: Sequence[Finding], seconds: float) -> NotConverged:
         causes: dict[str, str] = {}
-        hint = _container_address_hint(evidence, self.plan)
-        for finding in findings:
+        repairs = []
+        # These come first: until all of them are repaired, the others still look broken.
+        misconfigured = _containers_announcing_loopback(evidence)
+        for finding in sorted(findings, key=lambda finding: finding.node not in misconfigured):
             # If the nodes of a new cluster simply have not met yet, the timeout was too short. That is not a cause.
             if finding.level == "error" and not (finding.cause == "unknown" and is_unformed(evidence.views)):
                 causes.setdefault(finding.node or "cluster", finding.text)
-                hint = hint or finding.repair
+                repairs.append(finding.repair)
+        hint = _container_address_hint(evidence, self.plan) or self._repair_hint(repairs)
         return not_converged_error(self.plan, evidence.views, seconds=seconds, causes=causes, hint=hint)
+
+    def _repair_hint(self, repairs: Sequence[str]) -> str:
+        """Return the first repair. External servers stay as they are, so the doctor can list the others."""
+        distinct = list(dict.fromkeys(filter(None, repairs)))
+        if self.managed or len(distinct) <= 1:
+            return next(iter(distinct), "")
+        doctor = shlex.join(["valkey-bootstrap", "doctor", *self.clients.names, *self.credentials.flags])
+        return f"{distinct[0]}; then see the other repairs: `{doctor}`"
 
 
 async def wait_for_permanent_findings(
@@ -168,9 +181,17 @@ def _container_address_hint(evidence: Evidence, plan: Plan) -> str:
     meet_hosts = {node.addresses.meet.host for node in plan.nodes}
     if evidence.cluster or not all(server.addresses for server in evidence.servers.values()) or not evidence.servers:
         return ""
+    # Nodes meet at the addresses that they announce. Those may be useless, or the ones that just failed.
+    if _containers_announcing_loopback(evidence) or all(evidence.meet_address(name) == name for name in evidence.views):
+        return ""
     if meet_hosts <= {address for server in evidence.servers.values() for address in server.addresses}:
         return ""
     return f"pass the containers' own addresses: {evidence.repair_command('--replicas', str(plan.spec.replicas))}"
+
+
+def _containers_announcing_loopback(evidence: Evidence) -> set[str]:
+    containers = [name for name, server in evidence.servers.items() if server.container and server.addresses]
+    return {name for name in containers if Address(evidence.current_addresses(name)[0], 0).loopback}
 
 
 def not_converged_error(

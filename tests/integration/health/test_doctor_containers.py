@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -342,6 +343,20 @@ def test_external_containers_are_formed_at_their_own_addresses_and_entered(
     assert [finding["cause"] for finding in document["findings"]] == ["single-point-of-failure"], "no replicas"
     origins = {probe["from"] for probe in document["dials"]}
     assert origins == {"this machine", *(f"inside {each.name}" for each in theirs.created)}
+
+
+@pytest.mark.slow
+def test_the_hints_of_form_repair_containers_that_announce_loopback(theirs):
+    ports = [free_block(1) for _ in range(2)]
+    for port in ports:
+        theirs.run(
+            "--port", str(port), "--cluster-announce-ip", "127.0.0.1", ports={f"{port}/tcp": ("127.0.0.1", port)}
+        )
+        until(partial(responds, "127.0.0.1", port))
+    command = theirs.containers.command
+    for expected in ("call", "call", "form"):
+        hint = command.fails(6, "form", *(f"127.0.0.1:{port}" for port in ports)).partition("hint: ")[2]
+        command.ok(expected, *re.search(rf"`[^`]*? {expected} ([^`]*)`", hint)[1].split())
 
 
 @pytest.mark.thorough
