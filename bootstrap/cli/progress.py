@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, TextIO
 
 from valkey_bootstrap import clock
@@ -242,10 +242,11 @@ def log_events(stream: TextIO) -> None:
     handler.addFilter(lambda record: not is_warning_text(record))
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
-            foreign_pre_chain=[structlog.stdlib.add_log_level, structlog.stdlib.ExtraAdder()],
+            foreign_pre_chain=[structlog.stdlib.add_log_level, structlog.stdlib.ExtraAdder(), _unpack_event_fields],
             processors=[
                 structlog.stdlib.ProcessorFormatter.remove_processors_meta,
-                structlog.dev.ConsoleRenderer(colors=stream.isatty()),
+                # Without `repr`, old versions of structlog print a line break in a value as it is.
+                structlog.dev.ConsoleRenderer(colors=stream.isatty(), repr_native_str=True),
             ],
         )
     )
@@ -253,3 +254,9 @@ def log_events(stream: TextIO) -> None:
     logger.addHandler(handler)
     logger.setLevel(logging.DEBUG)
     logger.propagate = False
+
+
+def _unpack_event_fields(_logger: object, _method: str, entry: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    """Give each field of an event its own key. This is a structlog processor."""
+    entry.update(entry.pop("event_fields", {}))
+    return entry
