@@ -16,7 +16,7 @@ import tempfile
 from rich.console import Console
 from rich.text import Text
 
-COMMAND = "valkey-bootstrap --nodes 6 --replicas 1"
+COMMAND = "valkey-bootstrap --nodes 5 --replicas 1"
 TIMING = re.compile(r" *\(?\d+\.\ds\)?")
 """Timings are omitted: they are those of a single run, and the README has the benchmarked figure."""
 

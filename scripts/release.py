@@ -21,6 +21,11 @@ PROJECT = ROOT / "pyproject.toml"
 SPEC = ROOT / "bootstrap/planning/spec.py"
 
 
+def marked_paragraph(comment: str) -> str:
+    """Return the pattern of an HTML comment and the paragraph or code block below it."""
+    return rf"(?m)^<!-- {comment} -->\n(.+\n)*\n"
+
+
 def find_outdated_files(repository: str) -> dict[Path, str]:
     """Return the updated content of each file that does not yet name the published package or image."""
     changes = {
@@ -32,7 +37,7 @@ def find_outdated_files(repository: str) -> dict[Path, str]:
         r"'\.\[embedded\]'": "'valkey-bootstrap[embedded]'",
         r"Run `git pull` in the checkout, and repeat": "Repeat",
         r"(?m)^# Until the first release,.*\n": "",
-        r"(?m)^<!-- until released -->\n(.+\n)*\n": "",  # the whole paragraph
+        marked_paragraph("until released"): "",
     }
     updates = {}
     for path in (
@@ -51,7 +56,7 @@ def find_outdated_files(repository: str) -> dict[Path, str]:
 
 
 def prepare(tag: str, repository: str) -> None:
-    """Print the default image's name and tag and the release notes, and make links absolute for PyPI."""
+    """Print the default image's name and tag and the release notes, and adapt the README to PyPI."""
     version = tomllib.loads(PROJECT.read_text())["project"]["version"]
     if tag != f"v{version}":
         sys.exit(f"error: the tag is {tag}, and the version in pyproject.toml is {version}")
@@ -63,10 +68,11 @@ def prepare(tag: str, repository: str) -> None:
         names = ", ".join(str(path.relative_to(ROOT)) for path in files)
         sys.exit(f"error: wrong names in {names}\n\nhint: run `scripts/release.py names {repository}`, and commit")
 
-    # Relative links do not work on PyPI.
+    # Readers on PyPI have no clone, and relative links do not work there.
+    text = re.sub(marked_paragraph("not on PyPI"), "", README.read_text())
     page = f"https://github.com/{repository}"
     raw = f"https://raw.githubusercontent.com/{repository}/{tag}"
-    text = re.sub(r"(!\[[^]]*\]\()(?!http)", rf"\1{raw}/", README.read_text())
+    text = re.sub(r"(!\[[^]]*\]\()(?!http)", rf"\1{raw}/", text)
     README.write_text(re.sub(r"(\]\()(?!http|#)", rf"\1{page}/blob/{tag}/", text))
     urls = f'[project.urls]\nSource = "{page}"\nChangelog = "{page}/blob/HEAD/CHANGELOG.md"\n\n'
     PROJECT.write_text(PROJECT.read_text().replace("[project.scripts]", f"{urls}[project.scripts]"))
