@@ -227,13 +227,23 @@ def run_cli(argv: Sequence[str] | None) -> int:
 
 def _handle_error(error: BootstrapError, argv: Sequence[str]) -> int:
     if isinstance(error, UsageError):
+        from valkey_bootstrap.cli.valkey_cli_syntax import valkey_cli_syntax_error
+
         # Look for valkey-cli syntax only after a usage error, so that a wrong guess never rejects a valid command line.
-        error = suggestions.valkey_cli_syntax_error(argv, COMMANDS) or error
+        error = valkey_cli_syntax_error(argv, COMMANDS, flags_with_values) or error
     output = _early_output_options(argv)
     if argv and argv[0] not in COMMAND_NAMES and not argv[0].startswith("-"):
         # The flags of an unknown command, such as `down -v`, do not ask for a traceback.
         output = replace(output, verbose=0)
     return signals.print_error(error, output)
+
+
+def flags_with_values(command_name: str) -> list[str]:
+    """Return the flags of a command that take a value."""
+    command = cli.get_command(click.Context(cli), command_name)
+    params = command.params if command else []
+    options = [param for param in params if isinstance(param, click.Option) and not (param.is_flag or param.count)]
+    return [flag for option in options for flag in option.opts]
 
 
 def _early_output_options(argv: Sequence[str]) -> OutputOptions:

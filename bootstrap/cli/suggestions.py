@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from difflib import get_close_matches
-from itertools import islice, pairwise, takewhile
+from itertools import islice, pairwise
 
 import click
 
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.options import CLUSTER_FLAGS
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, is_address, misplaced_cluster_error
+from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, misplaced_cluster_error
 from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE
 
 _MIN_SIMILARITY = 0.8
@@ -35,6 +35,17 @@ _SYNONYMS: Mapping[str, tuple[str, ...]] = {
     "flush": ("reset",),
     "version": ("--version",),
 }
+_UNDO_WORDS = {
+    "recover", "reconnect", "rejoin", "resume", "revive", "thaw", "undo",
+    "uncut", "unfreeze", "unkill", "unpartition", "unpause",
+    "free-memory", "unfill", "unfill-memory", "release", "release-slot", "unhold", "unhold-slot",
+}  # fmt: skip
+"""Guesses for the command that undoes an injected fault."""
+
+_SELECTION_FLAGS = (*CLUSTER_FLAGS, "--config", "--runtime", "--state-root")
+_NODE_SUFFIX = re.compile(r"(-sentinel|(?<=\d)-|(?<=[a-z]))\d+$")
+"""What `node_name` and `sentinel_name` append to a cluster's name."""
+
 _SERVER_COMMANDS = {"DBSIZE", "DEL", "FLUSHALL", "GET", "KEYS", "MONITOR", "PING", "PUBLISH", "SCAN", "SUBSCRIBE"}
 
 _CLIENT_FLAG_HINTS: Mapping[str, str] = {
@@ -167,13 +178,33 @@ def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> Usa
         hint = f"use {format_command_hint(rest[0], '-c', name, *rest[1:])}"
     elif name in _SYNONYMS:
         hint = _synonym_hint(name, rest)
+    elif name in _UNDO_WORDS:
+        hint = f"use {format_command_hint('heal', *_heal_arguments(name, rest))}, which undoes all injected faults"
     elif name.upper() in _SERVER_COMMANDS:
         hint = _server_command_hint(name.upper(), rest)
-    elif matches:
+    elif matches and name != f"un{matches[0]}":  # `undelete` asks for the opposite
         hint = f"did you mean {format_command_hint(matches[0], *rest)}?"
     else:
         hint = "see `valkey-bootstrap --help`"
     return UsageError(f"unknown command {name!r}", hint=hint)
+
+
+def _heal_arguments(word: str, args: Sequence[str]) -> list[str]:
+    """Return the arguments that select the same cluster as those of a fault. `heal` takes no node and no key."""
+    selection = []
+    for flag in _SELECTION_FLAGS:
+        value = flag_value(args, flag)
+        if value:
+            selection += [flag, value]
+    takes_key = word.startswith(("release", "unhold"))
+    if takes_key or not set(selection).isdisjoint(CLUSTER_FLAGS):
+        return selection
+    value_flags = (*_SELECTION_FLAGS, "--key", "--zone", "--timeout", "-o", "--output")
+    targets = [arg for previous, arg in pairwise(["", *args]) if previous not in value_flags and arg[:1] != "-"]
+    # An index or a node ID does not name its cluster.
+    if not targets or re.fullmatch(r"\d+|[0-9a-f]{8,}", targets[0]):
+        return selection
+    return [_NODE_SUFFIX.sub("", targets[0]), *selection]
 
 
 def _server_command_hint(name: str, args: list[str]) -> str:
@@ -243,131 +274,3 @@ def _separate_options(args: Sequence[str]) -> tuple[list[str], list[str]]:
         else:
             options += [arg, *islice(remaining, 1)]
     return options, words
-
-
-_VALKEY_CLI_COMMANDS: Mapping[str, tuple[str, ...]] = {
-    # `valkey-cli --cluster` subcommand -> this tool's equivalent arguments, up to the address.
-    "create": ("form",),
-    "check": ("doctor",),
-    "info": ("status",),
-    "fix": ("doctor",),
-    "reshard": ("reshard", "-c"),
-    "rebalance": ("rebalance", "-c"),
-    "add-node": ("add-node",),
-    "del-node": ("remove-node", "-c"),
-    "call": ("call", "-c"),
-    "set-timeout": ("call", "-c"),
-    "import": (),
-    "restore": (),
-    "backup": (),
-}
-_VALKEY_CLI_FLAGS: Mapping[str, str] = {
-    # `valkey-cli` option -> this tool's flag. No other option that begins with --cluster- is needed.
-    "--cluster-replicas": "--replicas",
-    "--cluster-from": "--from",
-    "--cluster-to": "--to",
-    "--cluster-slots": "--count",
-    "--cluster-weight": "--weight",
-    "--cluster-threshold": "--threshold",
-    "--cluster-simulate": "--dry-run",
-    "--cluster-primaries-id": "--replica-of",
-    "--cluster-master-id": "--replica-of",
-    "--cluster-only-primaries": "--primaries",
-    "--cluster-only-masters": "--primaries",
-    "--cluster-only-replicas": "--replicas",
-    "--cluster-only-slaves": "--replicas",
-    "--cacert": "--tls-ca",
-    "--cert": "--tls-cert",
-    "--key": "--tls-key",
-}
-_PASSWORD_FLAGS = {"-a", "--pass", "--cluster-from-pass"}
-
-
-def valkey_cli_syntax_error(argv: Sequence[str], commands: Collection[str]) -> UsageError | None:
-    """Return the error for a command line in `valkey-cli --cluster` syntax. Its hint is this tool's equivalent.
-
-    Args:
-        commands: all commands of this tool. If the line may be meant for one of them, the result is None.
-    """
-    has_prefix = argv[:1] == ["--cluster"]
-    args = argv[1:] if has_prefix else argv
-    name, *rest = args or [""]
-    if name not in _VALKEY_CLI_COMMANDS:
-        return None
-    valkey_cli_only = name not in commands and not has_prefix
-    if not (valkey_cli_only or _is_valkey_cli_syntax(name, rest, has_prefix=has_prefix)):
-        return None
-    # A password in the hint would stay on the screen.
-    rest = [arg for previous, arg in pairwise(["", *rest]) if not {previous, arg} & _PASSWORD_FLAGS]
-    if not _VALKEY_CLI_COMMANDS[name]:
-        return UsageError(
-            f"unknown command {name!r}",
-            hint=f"use {format_command_hint(*_translate_data_command(name, rest))}",
-        )
-    command = format_command_hint(*_VALKEY_CLI_COMMANDS[name], *_translate_arguments(name, rest))
-    return UsageError("this is `valkey-cli --cluster` syntax", hint=f"use {command}")
-
-
-def _translate_arguments(subcommand: str, argv: Sequence[str]) -> list[str]:
-    """Translate the arguments of a `valkey-cli --cluster` subcommand."""
-    args = list(_translate_flags(argv))
-    if subcommand == "add-node":
-        while len(args) < 2:
-            args.append("HOST:PORT")
-        new, existing, *extra = args
-        as_replica = {"--cluster-replica", "--cluster-slave", "--replica-of"} & {*argv, *extra}
-        if as_replica:
-            return ["-c", existing, new, *extra]
-        return ["-c", existing, new, "--primary", *extra]
-    address, rest = args[:1], args[1:]
-    if subcommand == "set-timeout":
-        return [*address, "CONFIG", "SET", "cluster-node-timeout", *rest]
-    if subcommand == "call":
-        flags = [arg for arg in rest if arg in _VALKEY_CLI_FLAGS.values()]
-        command = [arg for arg in rest if arg not in flags]
-        return [*address, *flags, *command]
-    return args
-
-
-def _is_valkey_cli_syntax(subcommand: str, args: Sequence[str], *, has_prefix: bool) -> bool:
-    """Return whether the arguments use valkey-cli syntax. `has_prefix` is whether the line began with ``--cluster``."""
-    own_args = list(takewhile(lambda arg: arg != "--", args))
-    addresses = [arg for arg in own_args if is_address(arg) and not arg.startswith("-")]
-    if has_prefix and addresses:
-        return True
-    # Further on, a flag value may look like an address: `create --image redis:8`.
-    begins_with_address = bool(addresses) and addresses[0] == own_args[0]
-    if subcommand == "create":
-        return begins_with_address
-    if subcommand == "call" and not (has_prefix or begins_with_address):
-        return False  # the remaining arguments are for the servers
-    return any(arg.startswith("--cluster-") for arg in own_args)
-
-
-def _translate_data_command(subcommand: str, args: Sequence[str]) -> list[str]:
-    """Translate ``backup CLUSTER DIR`` and ``import CLUSTER --cluster-from SOURCE``, and their shorter forms."""
-    positionals = [arg for arg in args if not arg.startswith("--cluster-")]
-    cluster = []
-    if len(positionals) >= 2 and is_address(positionals[0]):
-        cluster = ["-c", positionals[0]]
-        positionals = positionals[1:]
-    if subcommand == "backup":
-        if positionals and is_address(positionals[0]):
-            return ["save", *cluster, "-c", *positionals, "DIR"]
-        return ["save", *cluster, *(positionals or ["DIR"])]
-    command = ["load", *cluster, *(positionals or ["SOURCE"])]
-    if "--cluster-replace" in args:
-        command.append("--replace")
-    return command
-
-
-def _translate_flags(args: Sequence[str]) -> Iterator[str]:
-    """Translate `valkey-cli --cluster` options, dropping unneeded ones along with their numeric values."""
-    for previous, arg in pairwise(["", *args]):
-        is_cluster_option = "--cluster-" in previous or "--cluster-" in arg
-        if arg in _VALKEY_CLI_FLAGS:
-            yield _VALKEY_CLI_FLAGS[arg]
-        elif "=" in arg and previous != "--cluster-weight":
-            yield from ("--weight", arg)
-        elif is_address(arg) or previous in _VALKEY_CLI_FLAGS or not is_cluster_option:
-            yield arg

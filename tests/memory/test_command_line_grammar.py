@@ -148,6 +148,12 @@ MISTAKES = {
         "--name must come before the server command (usage)",
         "use `valkey-bootstrap call --name shop PING`, or put `--` before the command to send it as is",
     ),
+    "kill --key shop": (
+        "there are 2 clusters: blog, shop (which-cluster)", "specify one: `valkey-bootstrap kill --key shop -c NAME`",
+    ),
+    "undelete shop": (
+        "unknown command 'undelete' (usage)", "see `valkey-bootstrap --help`",
+    ),
     "status shpo": (
         'there is no cluster "shpo" (no-such-cluster)', "did you mean `valkey-bootstrap status shop`?",
     ),

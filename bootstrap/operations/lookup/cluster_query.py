@@ -9,6 +9,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.enclosing_run import RunScope
@@ -181,7 +182,9 @@ def _choose_unnamed(
     if not candidates:
         raise no_cluster_error(query, known)
     names = {cluster.name for cluster in known}
-    misplaced_name = next((arg for arg in query.argv[1:] if arg in names), "")
+    # After a flag, the name may be its value, as in `kill --key shop`.
+    positionals = [arg for previous, arg in pairwise(query.argv) if not previous.startswith("-")]
+    misplaced_name = next((arg for arg in positionals if arg in names), "")
     if misplaced_name:
         raise misplaced_cluster_error(query.argv, misplaced_name)
     orphans = {cluster.name for cluster in known if cluster.orphan}.intersection(candidates)

@@ -6,8 +6,8 @@ import shlex
 
 import pytest
 
-from valkey_bootstrap.cli.app import COMMANDS
-from valkey_bootstrap.cli.suggestions import valkey_cli_syntax_error
+from valkey_bootstrap.cli.app import COMMANDS, flags_with_values
+from valkey_bootstrap.cli.valkey_cli_syntax import valkey_cli_syntax_error
 
 HERE = {
     "create A:1 B:2 C:3": "form A:1 B:2 C:3",
@@ -31,12 +31,26 @@ HERE = {
     "--cluster add-node A:4 A:1 --cluster-slave": "add-node -c A:1 A:4",
     "add-node A:4 A:1 --cluster-replica --cluster-primaries-id 1f0c": "add-node -c A:1 A:4 --replica-of 1f0c",
     "--cluster call A:1 DBSIZE --cluster-only-masters": "call -c A:1 --primaries DBSIZE",
+    # Without addresses, for a cluster that this tool created.
+    "add-node --cluster-slave --cluster-master-id 1f0c": "add-node --replica-of 1f0c",
+    "add-node -c shop --cluster-slave --dry-run": "add-node -c shop --dry-run",
+    "add-node shop --cluster-master-id=1f0c": "add-node -c shop --replica-of 1f0c",
+    "reshard --cluster-from all --cluster-to 2e0d --cluster-slots 9": "reshard --to 2e0d --count 9",
+    "reshard shop --cluster-from 1f0c,3d --cluster-to 2e0d": "reshard -c shop --from 1f0c --from 3d --to 2e0d",
+    "rebalance --name=shop --cluster-simulate": "rebalance --name shop --dry-run",
+    "del-node 1f0c": "remove-node 1f0c",
+    "set-timeout 5000": "call CONFIG SET cluster-node-timeout 5000",
+    # Options in other places.
+    "add-node --cluster-master-id 1f0c --user app A:4 A:1": "add-node -c A:1 A:4 --replica-of 1f0c --user app",
+    "add-node A:4 --cluster-slave": "add-node -c HOST:PORT A:4",
+    "import --cluster-from B:1 --cluster-from-user app A:1": "load -c A:1 B:1 --from-user app",
+    "--cluster call A:1 ZCOUNT a=b -inf -1 --tls --cacert ca": "call -c A:1 --tls --tls-ca ca ZCOUNT a=b -inf -1",
 }  # fmt: skip
 
 
 @pytest.mark.parametrize(("typed", "right"), HERE.items())
 def test_the_line_that_does_the_same(typed: str, right: str) -> None:
-    error = valkey_cli_syntax_error(shlex.split(typed), COMMANDS)
+    error = valkey_cli_syntax_error(shlex.split(typed), COMMANDS, flags_with_values)
     assert error is not None
     assert error.hint == f"use `valkey-bootstrap {right}`"
 
@@ -54,11 +68,11 @@ def test_the_line_that_does_the_same(typed: str, right: str) -> None:
     ],
 )
 def test_lines_for_this_program(typed: str) -> None:
-    assert valkey_cli_syntax_error(shlex.split(typed), COMMANDS) is None
+    assert valkey_cli_syntax_error(shlex.split(typed), COMMANDS, flags_with_values) is None
 
 
 @pytest.mark.parametrize(
     "line", ["create shop --image valkey/valkey:9.1", "create --image redis:8", "create --image=redis:8"]
 )
 def test_an_image_is_not_an_address(line):
-    assert valkey_cli_syntax_error(line.split(), COMMANDS) is None
+    assert valkey_cli_syntax_error(line.split(), COMMANDS, flags_with_values) is None
