@@ -43,7 +43,7 @@ from valkey_bootstrap.planning.spec import (
     SpecArguments,
     SpecFields,
 )
-from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, override_spec, parse_spec
+from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, override_spec, parse_spec, refuse_creation_arguments
 from valkey_bootstrap.reconcile.connections.credentials import DISCOVERY_KWARGS, Credentials, auth_kwargs
 from valkey_bootstrap.reconcile.connections.urls import (
     format_url,
@@ -1154,6 +1154,7 @@ def plan(
     from valkey_bootstrap.planning.secret_values import SecretValues
 
     spec, fields = move_name_to_fields(spec or None, fields)
+    refuse_creation_arguments(fields)
     requested = override_spec(spec or ClusterSpec(), fields)
     requested.check()
     return build_plan(SecretValues().conceal_spec(requested), site or Site.assumed(requested))

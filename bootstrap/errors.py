@@ -114,6 +114,8 @@ class Problem:
     message: str
     hint: str = ""
     location: str = dataclasses.field(default="", repr=False, compare=False)
+    # The other field, if two need different runtimes.
+    conflicts_with: str = dataclasses.field(default="", repr=False, compare=False, kw_only=True)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "message", redact(self.message))

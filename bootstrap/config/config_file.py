@@ -14,7 +14,7 @@ from valkey_bootstrap.errors import Problem, SpecError, UsageError
 from valkey_bootstrap.planning.field_values import is_cluster_name
 from valkey_bootstrap.planning.server_config import has_shared_socket_path
 from valkey_bootstrap.planning.settings import require_utf8_values
-from valkey_bootstrap.planning.spec import CONTAINER_FIELDS, PROCESS_FIELDS, ClusterSpec
+from valkey_bootstrap.planning.spec import CONTAINER_FIELDS, PROCESS_FIELDS, SPEC_FLAGS, ClusterSpec
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, expand_primaries, parse_spec
 from valkey_bootstrap.text import listing
 
@@ -36,6 +36,7 @@ class ConfigFile:
         url_variables: the default of ``run --url-env``.
         spellings: field -> its name in the file.
         overridden: the files of earlier ``--config`` flags, which are not read.
+        follows_runtime: whether ``--runtime`` drops the fields of the other runtime; see `for_runtime`.
     """
 
     path: Path
@@ -46,6 +47,7 @@ class ConfigFile:
     url_variables: tuple[str, ...] = ()
     spellings: Mapping[str, str] = field(default_factory=dict)
     overridden: tuple[Path, ...] = ()
+    follows_runtime: bool = False
 
     @classmethod
     def read(cls, path: Path, *, only: Collection[str] | None = None) -> ConfigFile:
@@ -86,9 +88,25 @@ class ConfigFile:
             raise SpecError(self._locate(problem, overrides) for problem in error.problems) from None
 
     def _locate(self, problem: Problem, overrides: Collection[str]) -> Problem:
-        if problem.field not in self.fields or problem.field in overrides:
+        own_fields = self.fields.keys() - overrides
+        if problem.conflicts_with:
+            problem = replace(problem, hint=self._conflict_hint(problem, own_fields))
+        if problem.field not in own_fields:
             return problem
         return replace(problem, location=f"`{self.path}`, {self.spellings[problem.field]}")
+
+    def _conflict_hint(self, problem: Problem, own_fields: Collection[str]) -> str:
+        """Return the hint for fields that need different runtimes. One from this file has no flag to omit."""
+        names = (problem.field, problem.conflicts_with)
+        in_file = [name for name in names if name in own_fields]
+        if in_file in ([], ["runtime"]):
+            return problem.hint
+        spelled = " or ".join(f"`{self.spellings[name]}`" for name in in_file)
+        if len(in_file) == 1 and self.follows_runtime:
+            runtime = "docker" if in_file[0] in PROCESS_FIELDS else "process"
+            return f"use --runtime {runtime} to ignore {spelled} in `{self.path}`"
+        omissions = [f"omit {SPEC_FLAGS[name]}" for name in names if name not in in_file]
+        return ", or ".join([*omissions, f"remove {spelled} from `{self.path}`"])
 
     def check_used_values(self, spec: ClusterSpec) -> None:
         """Raise `SpecError` if a spec has a value from this file that is not UTF-8. Overridden ones do not matter."""
@@ -115,7 +133,7 @@ class ConfigFile:
 
     def for_runtime(self, runtime: str | None) -> ConfigFile:
         """Return a copy that drops the fields of the other runtime with a warning."""
-        return self._ignoring(fields_of_other_runtime(runtime, self.fields))
+        return replace(self._ignoring(fields_of_other_runtime(runtime, self.fields)), follows_runtime=True)
 
     def restrict_to(self, names: Collection[str]) -> ConfigFile:
         """Return a copy that drops other fields with a warning. Unknown fields are kept, to be rejected later."""

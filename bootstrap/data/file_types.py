@@ -6,6 +6,7 @@ import errno
 import gzip
 import os
 import re
+import shlex
 import stat
 import sys
 import zlib
@@ -43,13 +44,25 @@ _UNSUPPORTED_TYPES = (
     (rb"\x04\x22\x4d\x18", "compressed with lz4", _UNPACK_HINT),
     (rb".{257}ustar[ \x00]", "a tar archive", "extract it and pass the directory"),
     (rb"file \S+ seq \d+ type [bih]", "an AOF manifest", AOF_HINT),
-    (
-        rb"#!lua\b",
-        "a Lua script",
-        r'write it on one line in a command file, with \n for line breaks: FUNCTION LOAD "#!lua name=...\n..."',
-    ),
     (rb"\s*(\{|\[(?![\w:]*\]:))", "JSON", "convert it to commands, one per line, such as: SET key value"),
 )
+
+
+class LuaSourceError(UsageError):
+    """A source is Lua code. `command` is the server command that takes it, written for a shell."""
+
+    default_code = "bad-source"
+
+    def __init__(self, name: str, *, is_library: bool) -> None:
+        verb = "FUNCTION LOAD REPLACE" if is_library else "SCRIPT LOAD"
+        # `cat` cannot read a pipe again, and does not decompress.
+        is_plain_file = Path(name).is_file() and not name.endswith(".gz")
+        self.command = f'{verb} "$(cat {shlex.quote(name) if is_plain_file else "FILE"})"'
+        super().__init__(
+            f"`{name}` cannot be loaded: it is a Lua script",
+            hint=f"send it to the running cluster: `valkey-bootstrap cli {self.command}`; or, as seed data, write"
+            rf' {verb} "..." on one line of a command file, with \n for line breaks',
+        )
 
 
 def open_file(path: Path) -> Snapshot | Script:
@@ -107,6 +120,8 @@ def _detect_reader(name: str, prefix: bytes) -> type[Snapshot | Script]:
     if parse_rdb_version(prefix):
         return Snapshot
     text = prefix.removeprefix(BOM_UTF8)
+    if re.match(rb"#!lua\b", text):
+        raise LuaSourceError(name, is_library=b"name=" in text.partition(b"\n")[0])
     for magic, kind, hint in _UNSUPPORTED_TYPES:
         if re.match(magic, text, re.DOTALL):
             raise source_error(name, f"cannot be loaded: it is {kind}", hint)

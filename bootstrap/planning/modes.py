@@ -41,14 +41,15 @@ GLOBAL_SENTINEL_SETTINGS = frozenset({"deny-scripts-reconfig"})
 
 _MANAGED_SETTINGS = (
     "sentinel", "myid", "config-epoch", "current-epoch", "leader-epoch", "known-replica", "known-slave",
-    "known-sentinel", "announce-ip", "announce-port", "announce-hostnames", "resolve-hostnames", "loadmodule",
+    "known-sentinel", "announce-hostnames", "resolve-hostnames", "loadmodule",
 )  # fmt: skip
 
 RESERVED_SENTINEL_SETTINGS: Mapping[str, str] = {
     **dict.fromkeys(_MANAGED_SETTINGS, "valkey-bootstrap sets it"),
     "monitor": "use --primary-name and --quorum",
     "quorum": "use --quorum",
-    "port": "use --sentinel-port",
+    "announce-ip": "use --announce-host",
+    **dict.fromkeys(("port", "announce-port"), "use --sentinel-port"),
     **dict.fromkeys(("auth-pass", "auth-user"), "Sentinels get their credentials from --password-file and --user"),
     **dict.fromkeys(("requirepass", "sentinel-pass", "sentinel-user"), "use --sentinel-auth"),
 }

@@ -13,11 +13,15 @@ _MANAGED_REASON = "valkey-bootstrap sets it"
 _MANAGED_SETTINGS = (
     "bind", "daemonize", "dir", "include", "logfile", "pidfile", "protected-mode", "supervised", "tls-port",
     "cluster-enabled", "cluster-config-file", "cluster-port", "cluster-preferred-endpoint-type",
-    "cluster-announce-ip", "cluster-announce-port", "cluster-announce-bus-port", "cluster-announce-tls-port",
-    "cluster-announce-hostname", "cluster-announce-human-nodename",
-    "cluster-announce-client-ipv4", "cluster-announce-client-ipv6",
-    "cluster-announce-client-port", "cluster-announce-client-tls-port",
-    "replica-announce-ip", "replica-announce-port", "slave-announce-ip", "slave-announce-port",
+    "cluster-announce-bus-port", "cluster-announce-human-nodename",
+)  # fmt: skip
+_HOST_SETTINGS = (
+    "cluster-announce-ip", "cluster-announce-hostname", "cluster-announce-client-ipv4", "cluster-announce-client-ipv6",
+    "replica-announce-ip", "slave-announce-ip",
+)  # fmt: skip
+_PORT_SETTINGS = (
+    "port", "cluster-announce-port", "cluster-announce-tls-port",
+    "cluster-announce-client-port", "cluster-announce-client-tls-port", "replica-announce-port", "slave-announce-port",
 )  # fmt: skip
 _AUTH_SETTINGS = ("requirepass", "masterauth", "masteruser", "primaryauth", "primaryuser", "user", "aclfile")
 _TLS_SETTINGS = (
@@ -26,7 +30,8 @@ _TLS_SETTINGS = (
 )  # fmt: skip
 RESERVED_SETTINGS: Mapping[str, str] = {
     **dict.fromkeys(_MANAGED_SETTINGS, _MANAGED_REASON),
-    "port": f"{_MANAGED_REASON}; use --base-port",
+    **dict.fromkeys(_HOST_SETTINGS, f"{_MANAGED_REASON}; use --announce-host"),
+    **dict.fromkeys(_PORT_SETTINGS, f"{_MANAGED_REASON}; use --base-port"),
     "availability-zone": f"{_MANAGED_REASON}; use --zones",
     **dict.fromkeys(("replicaof", "slaveof"), "valkey-bootstrap configures replication"),
     **dict.fromkeys(_AUTH_SETTINGS, "use --password-file, --user or --acl-file"),

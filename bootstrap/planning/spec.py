@@ -446,14 +446,15 @@ def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
         if spec.runtime == "process":
             alternatives = {"--announce-host": "add --bind ADDRESS", "--expose": "use --bind ADDRESS"}
             hint = f"{alternatives.get(flag, f'omit {flag}')}, or use --runtime docker"
-            yield Problem("runtime", f"local processes do not support the `{option}` option", hint)
+            yield Problem(
+                "runtime", f"local processes do not support the `{option}` option", hint, conflicts_with=option
+            )
         for name in PROCESS_FIELDS:
             if getattr(spec, name) is not None:
-                yield Problem(
-                    name, f"cannot be combined with `{option}`, which needs containers", f"omit --{name} or {flag}"
-                )
+                message = f"cannot be combined with `{option}`, which needs containers"
+                yield Problem(name, message, f"omit --{name} or {flag}", conflicts_with=option)
     if spec.server is not None and spec.runtime == "docker":
-        yield Problem("server", "containers run an image, not a server binary", "use --image")
+        yield Problem("server", "containers run an image, not a server binary", "use --image, or --runtime process")
     if spec.bind is not None:
         yield from _bind_problems(spec.bind, spec.runtime)
 

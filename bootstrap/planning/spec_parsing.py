@@ -26,6 +26,8 @@ UNKNOWN_FIELD = "no such field"
 
 _PRIMARIES_FOR_FAILOVER = 3
 
+_SEED_DATA_GUESSES = ("seed", "load", "data")
+
 
 def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
     """Return the specification for values from flags, the environment or TOML. Numbers may be passed as strings."""
@@ -49,6 +51,18 @@ def override_spec(spec: ClusterSpec, arguments: Mapping[str, Any]) -> ClusterSpe
             raise TypeError(f"unexpected keyword argument {name!r}: {hint}")
     inherited: dict[str, Any] = {"mode": spec.mode, "replicas": spec.replicas}
     return replace(spec, **expand_primaries(inherited | dict(arguments)))
+
+
+def refuse_creation_arguments(arguments: Mapping[str, Any]) -> None:
+    """Raise `TypeError` for the secrets and seed data that `create` takes, but `plan` does not."""
+    for name in arguments:
+        if name in ("from_", "from_login", *_SEED_DATA_GUESSES):
+            hint = "omit it, since seed data does not change a plan"
+        elif name in ("login", "certificates") or _is_secret_field(name):
+            hint = 'a plan has no secrets; use user="default" for authentication, and tls=True for TLS'
+        else:
+            continue
+        raise TypeError(f"unexpected keyword argument {name!r}: {hint}")
 
 
 def expand_primaries(raw: Mapping[str, object]) -> dict[str, Any]:
@@ -144,7 +158,7 @@ def _unknown_field_hint(name: str) -> str:
             "secrets cannot be set in this file: pass them with flags, as in `valkey-bootstrap --generate-password`, or"
             " with the pytest fixture `valkey_cluster_login`"
         )
-    if name in ("seed", "load", "data"):
+    if name in _SEED_DATA_GUESSES:
         return "seed data is `from` in a file, and `from_` in Python"
     if name in _FIELD_SYNONYMS:
         return f"did you mean {_FIELD_SYNONYMS[name]}?"

@@ -38,7 +38,7 @@ from valkey_bootstrap.pytest_plugin.fixtures import (
     valkey_standalone_client,
 )
 from valkey_bootstrap.pytest_plugin.markers import marker_fields, warn_of_ignored_marker
-from valkey_bootstrap.pytest_plugin.options import pytest_addoption
+from valkey_bootstrap.pytest_plugin.options import get_spec_options, pytest_addoption
 from valkey_bootstrap.pytest_plugin.pool import POOL_KEY, PREFIX, Data, Pool, Run, delete_remaining_clusters, get_run
 from valkey_bootstrap.pytest_plugin.summary import flush_warnings, pytest_terminal_summary, pytest_testnodedown, warn
 
@@ -190,7 +190,7 @@ def _shorten_error(report: pytest.TestReport, item: pytest.Item, error: BaseExce
     if item.config.getoption("fulltrace", False):
         return
     if report.when == "setup" and uses_fixtures(item) and isinstance(error, BootstrapError):
-        report.longrepr = format_error(error)
+        report.longrepr = format_error(error, get_spec_options(item.config))
     elif hide_internal_frames(error) and error.__traceback__ is not None:
         excinfo = pytest.ExceptionInfo.from_exc_info((type(error), error, error.__traceback__))
         report.longrepr = item.repr_failure(excinfo)

@@ -12,12 +12,10 @@ from typing import TYPE_CHECKING, Any
 from valkey_bootstrap.config.config_file import ConfigFile, fields_of_other_runtime
 from valkey_bootstrap.config.project import find_project_file, refuse_insecure
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.pytest_plugin.options import SERVER_FIELDS
 
 if TYPE_CHECKING:
     import pytest
-
-SERVER_FIELDS = ("runtime", "image", "server")
-"""The fields that select the server."""
 
 
 @dataclass

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Unpack, cast, overload
 import pytest
 
 from valkey_bootstrap.pytest_plugin.markers import requested_fields, warn_of_ignored_parameter
-from valkey_bootstrap.pytest_plugin.options import get_option, get_timeout
+from valkey_bootstrap.pytest_plugin.options import get_option, get_spec_options, get_timeout
 from valkey_bootstrap.pytest_plugin.pool import Data, find_deployment, get_pool
 from valkey_bootstrap.pytest_plugin.summary import CONFIG_LABEL_KEY, warn
 
@@ -271,7 +271,9 @@ def _get_project(config: pytest.Config) -> ProjectConfig:
         getattr(config, "workeroutput", {})["valkey_config"] = label
 
     if _PROJECT_KEY not in config.stash:
-        config.stash[_PROJECT_KEY] = ProjectConfig(config, _spec_options(config), partial(warn, config), record_label)
+        config.stash[_PROJECT_KEY] = ProjectConfig(
+            config, get_spec_options(config), partial(warn, config), record_label
+        )
     return config.stash[_PROJECT_KEY]
 
 
@@ -288,18 +290,10 @@ def _is_spec_overridden(session: pytest.Session) -> bool:
     return False
 
 
-def _spec_options(config: pytest.Config) -> dict[str, str]:
-    """Return the fields that the plugin's options override."""
-    from valkey_bootstrap.pytest_plugin.config import SERVER_FIELDS
-
-    options = {name: get_option(config, name) for name in SERVER_FIELDS}
-    return {name: value for name, value in options.items() if value}
-
-
 def _build_spec(config: pytest.Config, spec: ClusterSpec | None, fields: Mapping[str, Any]) -> ClusterSpec:
     from valkey_bootstrap import ClusterSpec
     from valkey_bootstrap.planning.spec_parsing import override_spec
 
-    merged = override_spec(spec or ClusterSpec(), {**fields, **_spec_options(config)})
+    merged = override_spec(spec or ClusterSpec(), {**fields, **get_spec_options(config)})
     # A port in the specification is kept. Otherwise the cluster gets free ones.
     return replace(merged, name=ClusterSpec().name, base_port=merged.base_port or "auto")

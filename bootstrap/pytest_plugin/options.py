@@ -6,6 +6,9 @@ from typing import Any
 
 import pytest
 
+SERVER_FIELDS = ("runtime", "image", "server")
+"""The fields that select the server."""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the plugin's flags. Each of them can be set in the ini file as well."""
@@ -31,6 +34,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def get_option(config: pytest.Config, name: str) -> Any:
     value = config.getoption(f"valkey_{name}")
     return config.getini(f"valkey_{name}") if value is None else value
+
+
+def get_spec_options(config: pytest.Config) -> dict[str, str]:
+    """Return the fields that the plugin's options override."""
+    options = {name: get_option(config, name) for name in SERVER_FIELDS}
+    return {name: value for name, value in options.items() if value}
 
 
 def get_timeout(config: pytest.Config) -> float:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from datetime import UTC, datetime
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from valkey_bootstrap.errors import BootstrapError
+from valkey_bootstrap.errors import BootstrapError, SpecError
 from valkey_bootstrap.python_hints import flags_to_arguments
 
 if TYPE_CHECKING:
@@ -42,10 +42,14 @@ _ROUTINE_MESSAGES = (
 )  # fmt: skip
 
 
-def format_error(error: BootstrapError) -> str:
+def format_error(error: BootstrapError, options: Collection[str] = ()) -> str:
+    """Format a fixture's error. `options` are the fields that the plugin's options set."""
     nodes = "".join(f"\n\n{node}:\n{text}" for node, text in error.nodes.items())
+    flags = {"runtime", "image", "server"}
+    if isinstance(error, SpecError) and any(problem.conflicts_with for problem in error.problems):
+        flags = {"runtime", *options}  # the other fields are arguments of a marker or a fixture
     # Translate the CLI flags in hints to plugin options. In pytest, `--timeout` belongs to pytest-timeout.
-    hint = re.sub(r"--(runtime|image|server)\b", r"--valkey-\1", error.cli_hint)
+    hint = re.sub(rf"--({'|'.join(flags)})\b", r"--valkey-\1", error.cli_hint)
     hint = hint.replace("with --timeout", "with valkey_timeout in the ini file")
     text = f"{error.message} ({error.code}){nodes}"
     if hint:

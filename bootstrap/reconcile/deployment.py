@@ -170,13 +170,19 @@ class Deployment(LegacyCredentialFields):
 
     def command(self, verb: str) -> str:
         """Return a command line for this cluster, in backticks. It includes credential flags for external servers."""
-        auth_flags = () if self.runtime else self.access.credentials.flags
-        return f"`{shlex.join(['valkey-bootstrap', verb, self.name, *auth_flags])}`"
+        return f"`{shlex.join(['valkey-bootstrap', verb, self.name, *self._auth_flags])}`"
 
     def call(self, *command: str) -> str:
         """Return the command line that sends a server command to all nodes, in backticks."""
-        auth_flags = () if self.runtime else self.access.credentials.flags
-        return f"`{shlex.join(['valkey-bootstrap', 'call', '-c', self.name, *auth_flags, *command])}`"
+        return f"`{shlex.join(['valkey-bootstrap', 'call', '-c', self.name, *self._auth_flags, *command])}`"
+
+    def cli(self, command: str) -> str:
+        """Return the command line that runs a server command, in backticks. `command` is already quoted for a shell."""
+        return f"`{shlex.join(['valkey-bootstrap', 'cli', '-c', self.name, *self._auth_flags])} {command}`"
+
+    @property
+    def _auth_flags(self) -> tuple[str, ...]:
+        return () if self.runtime else self.access.credentials.flags
 
     @asynccontextmanager
     async def clients(self) -> AsyncIterator[Clients]:

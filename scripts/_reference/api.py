@@ -44,6 +44,7 @@ INTERNAL_MEMBERS = {
     "ClusterSpec": "discovery",
     "Credentials": "flags cli_variable password_in_shell cli_flags has_cert_reqs_none",
     "Plan": "underway layout working_directory",
+    "Problem": "conflicts_with",
     "Record": (
         "program program_of programs kept discovery upgrading with_files blank state underway empty working_directory "
         "paused"

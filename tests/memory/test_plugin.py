@@ -15,6 +15,7 @@ from filelock import FileLock, Timeout
 
 from tests.support.commands.in_memory import InMemoryCli
 from valkey_bootstrap import BootstrapError, ClusterSpec, Login, NodeFailed, RuntimeUnavailable, blocking
+from valkey_bootstrap.errors import SpecError
 from valkey_bootstrap.pytest_plugin import pytest_sessionfinish
 from valkey_bootstrap.pytest_plugin.pool import _RUN_KEY, POOL_KEY, Pool, Run
 from valkey_bootstrap.pytest_plugin.reports import format_error
@@ -184,6 +185,12 @@ def test_a_mock_that_outlives_the_last_test_causes_only_a_warning(pool, warned):
         pytest_sessionfinish(SimpleNamespace(config=pool.config))
     (warning,) = warned
     assert "`valkey-bootstrap delete --orphans`" in warning
+
+
+def test_a_conflict_names_only_the_flag_that_was_passed():
+    error = SpecError(ClusterSpec(image="redis:8", server="valkey-server").problems())
+    assert format_error(error, ["server"]).endswith("hint: omit --valkey-server or image=")
+    assert format_error(error, ["server", "image"]).endswith("hint: omit --valkey-server or --valkey-image")
 
 
 def test_hints_name_the_flags_of_the_plugin() -> None:

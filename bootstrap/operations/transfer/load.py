@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import anyio
 
+from valkey_bootstrap.data.file_types import LuaSourceError
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import D, OperationContext, begin_operation
@@ -117,7 +118,11 @@ async def load(
 ) -> Loaded:
     """Check all sources against every primary, and then load them."""
     async with begin_operation(deployment, await _load_intent(sources), reporter, dry_run=preview is not None) as ctx:
-        data = await _read_compatible_data(ctx.deployment, sources, reporter, options)
+        try:
+            data = await _read_compatible_data(ctx.deployment, sources, reporter, options)
+        except LuaSourceError as error:
+            error.cli_hint = f"use {deployment.cli(error.command)}"
+            raise
         if preview is not None:
             await check_commands(ctx, await ctx.clients.poll_with_retries(), data, options)
             preview.steps += loading_steps(data)

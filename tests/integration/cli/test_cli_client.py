@@ -12,6 +12,7 @@ from itertools import pairwise
 import pytest
 
 from tests.support.commands.rigs import every_mode, open_rig
+from tests.support.commands.shell import run_line
 from tests.support.engine.containers import run_in_terminal
 from tests.support.external_servers import ExternalServers
 from tests.support.raw_client import ask
@@ -297,3 +298,15 @@ def test_the_result_fits_a_narrow_terminal(containers):
     assert [line for line in usual.splitlines() if len(line) > 80] == []
     command = result.partition("\nnetwork")[2].partition("\nstatus")[0].replace(" -it ", " ")
     assert subprocess.check_output(f"{command} PING", shell=True, text=True) == "PONG\n"
+
+
+def test_the_hint_of_load_for_a_function_library_can_be_pasted(processes, tmp_path):
+    processes.ok("--nodes", 2, "--replicas", 0)
+    library = tmp_path / "my lib.lua"
+    library.write_text('#!lua name=shop\nredis.register_function("price", function() return "$1" end)\n')
+    stderr = processes.command.fails(2, "load", processes.name, library)
+    line = stderr.partition("hint: ")[2].split("`")[1]
+    assert f" -c {processes.name} " in line
+    assert run_line(line, env=processes.command.env(), cwd=tmp_path).stdout == "shop\n"
+    for key in ("a", "b"):  # one on each primary
+        assert processes.command.ok("cli", "FCALL", "price", 1, key) == "$1\n"
