@@ -93,9 +93,7 @@ class TimeoutDiagnoser:
     def _build_error(self, evidence: Evidence, findings: Sequence[Finding], seconds: float) -> NotConverged:
         causes: dict[str, str] = {}
         repairs = []
-        # These come first: until all of them are repaired, the others still look broken.
-        misconfigured = _containers_announcing_loopback(evidence)
-        for finding in sorted(findings, key=lambda finding: finding.node not in misconfigured):
+        for finding in findings:
             # If the nodes of a new cluster simply have not met yet, the timeout was too short. That is not a cause.
             if finding.level == "error" and not (finding.cause == "unknown" and is_unformed(evidence.views)):
                 causes.setdefault(finding.node or "cluster", finding.text)
@@ -182,16 +180,12 @@ def _container_address_hint(evidence: Evidence, plan: Plan) -> str:
     if evidence.cluster or not all(server.addresses for server in evidence.servers.values()) or not evidence.servers:
         return ""
     # Nodes meet at the addresses that they announce. Those may be useless, or the ones that just failed.
-    if _containers_announcing_loopback(evidence) or all(evidence.meet_address(name) == name for name in evidence.views):
+    is_loopback = any(Address(evidence.current_addresses(name)[0], 0).loopback for name in evidence.servers)
+    if is_loopback or all(evidence.meet_address(name) == name for name in evidence.views):
         return ""
     if meet_hosts <= {address for server in evidence.servers.values() for address in server.addresses}:
         return ""
     return f"pass the containers' own addresses: {evidence.repair_command('--replicas', str(plan.spec.replicas))}"
-
-
-def _containers_announcing_loopback(evidence: Evidence) -> set[str]:
-    containers = [name for name, server in evidence.servers.items() if server.container and server.addresses]
-    return {name for name in containers if Address(evidence.current_addresses(name)[0], 0).loopback}
 
 
 def not_converged_error(

@@ -106,7 +106,7 @@ class _ProbeAnalyzer:
             # report both.
             if probe.node in down | standalone or probe.node not in known:
                 continue
-            if {probe.node, probe.source} & detached:
+            if {probe.node, probe.source} & detached or self._is_outdated_handshake(probe):
                 continue
             # A firewall may block the bus port of an external server for this machine. That is only a fault if
             # connections between nodes are missing, too.
@@ -116,6 +116,14 @@ class _ProbeAnalyzer:
             finding = self._check_announced_ip(probe) or self._explain_outcome(probe)
             if finding:
                 yield finding
+
+    def _is_outdated_handshake(self, probe: PortProbe) -> bool:
+        """Return whether other nodes still try to meet a node at a loopback address, although it announces another."""
+        view = self.evidence.views.get(probe.node)
+        announces_other = self.evidence.setting(probe.node, ANNOUNCE_IP) not in ("", probe.address.host)
+        if not (isinstance(view, NodeView) and probe.source and probe.address.loopback and announces_other):
+            return False
+        return all(peer.handshake for peer in view.peers.values() if peer.id != view.id)
 
     def _explain_outcome(self, probe: PortProbe) -> Finding | None:
         if probe.outcome != "open":
