@@ -14,6 +14,7 @@ from valkey_bootstrap.doctor.rules.error_replies import explain_error_reply
 from valkey_bootstrap.doctor.rules.users import persist_users_actions
 from valkey_bootstrap.errors import log_hint
 from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 
 REQUIRED_ACL_RULES = "+info +ping +config|get +cluster +function|list +setrange"
@@ -99,6 +100,15 @@ def report_bad_certificate(evidence: Evidence, node: str, observed: str) -> Find
         restart = evidence.restart_action(node, "reinstalls its certificate")
         action = replace(restart, advice=f"{caveat}, {restart.advice}")
     return replace(finding, repair="", needs=(action,))
+
+
+def check_client_certificate(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
+    """Report a missing or rejected client certificate, unless a managed node may have changed its own settings."""
+    repair = client_certificate_hint(view.cause)
+    is_wrong_certificate = view.cause == "client-certificate-rejected" and not responding_servers(evidence.views)
+    if not repair or (evidence.cluster and not is_wrong_certificate):
+        return None
+    return Finding(name, "silent", view.reason, repair)
 
 
 def all_reject_credentials(servers: Views) -> bool:

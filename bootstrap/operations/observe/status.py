@@ -32,6 +32,7 @@ from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, summarize
+from valkey_bootstrap.reconcile.rules.failure_causes import REJECTED_CERTIFICATE_HINT
 from valkey_bootstrap.reconcile.rules.ping_interval import confirmed_leftovers
 from valkey_bootstrap.reconcile.rules.placeholder_primary import is_unformed
 from valkey_bootstrap.reconcile.rules.views import (
@@ -237,6 +238,8 @@ def not_healthy_error(deployment: Deployment, report: HealthReport, total: int) 
     unresponsive = report.of("silent")
     if unresponsive and all(issue.loading for issue in unresponsive):
         hint = f"wait until all data is loaded: {deployment.command('wait')}"
+    elif report.all_reject_certificate(total):
+        hint = REJECTED_CERTIFICATE_HINT
     elif any(issue.port_taken for issue in unresponsive):
         hint = f"free the port, then run {deployment.command('start')}; check for other problems with {doctor}"
     elif unresponsive and isinstance(deployment, ManagedDeployment):

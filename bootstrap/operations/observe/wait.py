@@ -18,7 +18,11 @@ from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import diagnosis_interval, poll_seconds
 from valkey_bootstrap.reconcile.probe import check_health
-from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause, client_certificate_hint
+from valkey_bootstrap.reconcile.rules.failure_causes import (
+    REJECTED_CERTIFICATE_HINT,
+    FailureCause,
+    client_certificate_hint,
+)
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector
 
@@ -124,6 +128,8 @@ def _timeout_error(last: _HealthPoll, findings: Sequence[Finding], *, timeout: f
     hint = client_certificate_hint(last.cause) or "allow more time with --timeout"
     if last.status is not None and len(last.status.stopped) == len(last.status.nodes):
         hint = f"start it: `valkey-bootstrap start {last.status.name}`; or {hint}"
+    elif last.status is not None and last.status.agreement.all_reject_certificate(len(last.status.nodes)):
+        hint = REJECTED_CERTIFICATE_HINT
     elif last.doctor:
         hint = f"see what is wrong: {last.doctor}; or {hint}"
     return NotConverged(message, nodes=nodes, hint=hint)

@@ -17,6 +17,7 @@ from typing import Literal, NamedTuple
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.layout import Layout, Shard
 from valkey_bootstrap.planning.slots import SLOTS, expand, format_ranges, is_partition, slots_text
+from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import (
     HIDDEN,
@@ -53,10 +54,19 @@ class HealthIssue:
     stopped: bool = field(default=False, compare=False, repr=False)  # see `PollFailure`, also for the next fields
     loading: bool = field(default=False, compare=False, repr=False)
     port_taken: bool = field(default=False, compare=False, repr=False)
+    cause: FailureCause = field(default="other", compare=False, repr=False)
 
     @classmethod
     def silent(cls, node: str, view: PollFailure) -> HealthIssue:
-        return cls(node, "silent", view.reason, stopped=view.stopped, loading=view.loading, port_taken=view.port_taken)
+        return cls(
+            node,
+            "silent",
+            view.reason,
+            stopped=view.stopped,
+            loading=view.loading,
+            port_taken=view.port_taken,
+            cause=view.cause,
+        )
 
     def __str__(self) -> str:
         return f"{self.node}: {self.text}" if self.node else self.text
@@ -77,6 +87,10 @@ class HealthReport:
     def told(self) -> tuple[HealthIssue, ...]:
         """The issues to display. "X reports Y as failing" is omitted if Y itself did not respond."""
         return tuple(issue for issue in self.doubts if issue.kind != "flag" or issue.about)
+
+    def all_reject_certificate(self, total: int) -> bool:
+        """Return whether all `total` nodes reject the client certificate. If only some do, the fault is theirs."""
+        return sum(issue.cause == "client-certificate-rejected" for issue in self.of("silent")) >= max(total, 1)
 
     def by_node(self) -> dict[str, str]:
         """Return node name -> its issues in one line. Cluster-wide issues are under the key "cluster"."""

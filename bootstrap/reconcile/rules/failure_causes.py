@@ -17,11 +17,15 @@ FailureCause = Literal[
     "no-cluster-mode",  # an announced address reaches a standalone server
 ]
 
+REJECTED_CERTIFICATE_HINT = (
+    "pass a valid client certificate from a CA that the server trusts, with --tls-cert and --tls-key"
+)
+
 
 def client_certificate_hint(*causes: FailureCause) -> str:
     """Return a hint if any of these causes is the client certificate, otherwise ""."""
     if "client-certificate-rejected" in causes:
-        return "pass a valid client certificate from a CA that the server trusts, with --tls-cert and --tls-key"
+        return REJECTED_CERTIFICATE_HINT
     if "client-certificate-missing" in causes:
         return "pass one with --tls-cert and --tls-key"
     return ""

@@ -79,6 +79,17 @@ def test_every_node_requires_a_client_certificate(rig, mode):
     assert "(client-auth-off)" in rig.ok("doctor")
 
 
+@pytest.mark.sampled("sentinel")
+@every_mode
+def test_a_certificate_from_another_ca_is_not_a_fault_of_the_nodes(processes, tmp_path):
+    processes.ok("create", *SMALL, *MUTUAL)
+    wrong = ["--tls-ca", processes.json("status")["tls"]["ca_file"], *certificate_flags(tmp_path)[2:]]
+    for args in (["doctor"], ["wait", "--timeout", 2], ["save", tmp_path / "backup"]):
+        done = processes.command(*args, *wrong)
+        assert "pass a valid client certificate" in done.stdout + done.stderr, args
+        assert "restart" not in done.stdout + done.stderr
+
+
 def test_optional_certificates_and_the_variables_of_run(processes):
     processes.ok("create", "--mode", "standalone", "--tls", "--set", "tls-auth-clients=optional")
     snippet = processes.ok("export", "--no-files")

@@ -20,12 +20,12 @@ from valkey_bootstrap.doctor.rules.server_health import AUTH_NOT_CONFIGURED
 from valkey_bootstrap.doctor.rules.unresponsive import (
     CREDENTIALS_ADVICE,
     all_reject_credentials,
+    check_client_certificate,
     explain_poll_failure,
     report_acl_denied,
 )
 from valkey_bootstrap.planning.slots import common
 from valkey_bootstrap.reconcile.rules.convergence import FORBIDDEN_STATE
-from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
 from valkey_bootstrap.reconcile.rules.topology import unclaimed_slots
 from valkey_bootstrap.reconcile.rules.views import HIDDEN, NodeView, PollFailure, responding_servers
 from valkey_bootstrap.text import listing, plural
@@ -166,11 +166,8 @@ def _report_no_cluster_mode(evidence: Evidence, name: str, view: NodeView) -> Fi
 
 def _explain_failure(evidence: Evidence, name: str, view: PollFailure) -> Finding | None:
     """Explain why a node did not respond. Return None if a failed probe explains it better."""
-    certificate_hint = client_certificate_hint(view.cause)
-    if certificate_hint and not evidence.cluster:
-        return Finding(name, "silent", view.reason, certificate_hint)
     if view.code in NOT_CONNECTED:
-        return _explain_unreachable(evidence, name, view)
+        return check_client_certificate(evidence, name, view) or _explain_unreachable(evidence, name, view)
     if view.code == "login":
         return _explain_auth_failure(evidence, name, view)
     return explain_poll_failure(evidence, name, view)

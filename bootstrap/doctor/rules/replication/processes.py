@@ -9,7 +9,7 @@ from valkey_bootstrap.doctor.evidence import Finding
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction, Promote, RepairAction, Turn
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, report_port_taken
-from valkey_bootstrap.doctor.rules.unresponsive import explain_poll_failure
+from valkey_bootstrap.doctor.rules.unresponsive import check_client_certificate, explain_poll_failure
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import PollFailure
 
@@ -18,7 +18,7 @@ def check_unresponsive_nodes(evidence: ReplicationEvidence, explained: Collectio
     """Explain each unresponsive node, except the `explained` ones and those that reject the credentials."""
     for name, view in evidence.views.items():
         if isinstance(view, PollFailure) and view.code != "login" and name not in {*explained, *evidence.not_running}:
-            yield _report_unresponsive(evidence, name, view)
+            yield check_client_certificate(evidence, name, view) or _report_unresponsive(evidence, name, view)
 
 
 def recovery_actions(evidence: ReplicationEvidence, name: str) -> tuple[RepairAction, ...]:
