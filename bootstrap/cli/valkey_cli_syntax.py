@@ -48,6 +48,7 @@ _VALUE_FLAGS: Mapping[str, str | None] = {
     "--cluster-weight": "--weight",
     "--cluster-threshold": "--threshold",
     "--cluster-primaries-id": "--replica-of",
+    "--cluster-primary-id": "--replica-of",
     "--cluster-master-id": "--replica-of",
     "--cacert": "--tls-ca",
     "--cert": "--tls-cert",

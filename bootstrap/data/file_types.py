@@ -60,8 +60,8 @@ class LuaSourceError(UsageError):
         self.command = f'{verb} "$(cat {shlex.quote(name) if is_plain_file else "FILE"})"'
         super().__init__(
             f"`{name}` cannot be loaded: it is a Lua script",
-            hint=f"send it to the running cluster: `valkey-bootstrap cli {self.command}`; or, as seed data, write"
-            rf' {verb} "..." on one line of a command file, with \n for line breaks',
+            hint=f"load it once the cluster runs: `valkey-bootstrap cli -c NAME {self.command}`; or, as seed data,"
+            rf' write {verb} "..." on one line of a command file, with \n for line breaks',
         )
 
 
@@ -122,6 +122,8 @@ def _detect_reader(name: str, prefix: bytes) -> type[Snapshot | Script]:
     text = prefix.removeprefix(BOM_UTF8)
     if re.match(rb"#!lua\b", text):
         raise LuaSourceError(name, is_library=b"name=" in text.partition(b"\n")[0])
+    if name.endswith(".lua") and re.match(rb"\s*(--|(local|return|if|for)\b|(redis|server)\.)", text):
+        raise LuaSourceError(name, is_library=False)
     for magic, kind, hint in _UNSUPPORTED_TYPES:
         if re.match(magic, text, re.DOTALL):
             raise source_error(name, f"cannot be loaded: it is {kind}", hint)

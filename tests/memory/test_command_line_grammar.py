@@ -233,7 +233,7 @@ def test_the_commands_in_the_hints_work(two: InMemoryCli) -> None:
     for _, hint in MISTAKES.values():
         for command in re.findall(r"`valkey-bootstrap ([^`]*)`", hint):
             line = command.replace("NAME", "shop").replace("--nodes N", "--nodes 4").replace(" -f", "")
-            if not line.startswith(("create", "rm", "delete", "remove-node", "add-node -c 10")):
+            if not line.startswith(("create", "kill --key", "rm", "delete", "remove-node", "add-node -c 10")):
                 assert two(*shlex.split(line)).returncode == 0, line
 
 

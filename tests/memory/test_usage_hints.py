@@ -68,3 +68,16 @@ def test_no_field_of_an_explicit_config_can_be_ignored(command, tmp_path, flags)
     path = tmp_path / "valkey.toml"
     path.write_text('image = "valkey"')
     assert f"omit {flags[0]}, or remove `image` from `{path}`" in command.fails(2, "--config", path, *flags)
+
+
+def test_set_names_the_flag_of_a_reserved_setting(command):
+    command.ok("--nodes", 1)
+    assert "when you create a cluster, use --announce-host" in command.fails(2, "set", "cluster-announce-ip=laptop")
+
+
+@pytest.mark.parametrize("code", ["#!lua\nreturn 1", "local name=1\nreturn name"])
+def test_a_lua_script_is_not_a_function_library(command, tmp_path, code):
+    command.ok("--nodes", 1)
+    path = tmp_path / "one.lua"
+    path.write_text(code)
+    assert f'cli -c valkey SCRIPT LOAD "$(cat {path})"`' in command.fails(2, "load", path)

@@ -289,7 +289,9 @@ def _refuse_reserved_keys(cluster: str, request: _ConfigRequest) -> None:
             raise UsageError("users cannot be changed as a setting", code="bad-setting", hint=hint)
         reason = _why_unchangeable(key, request)
         if reason:
-            raise UsageError(f"{key} cannot be changed: {reason.partition(';')[0]}", code="bad-setting")
+            reason, _, advice = reason.partition("; ")
+            hint = f"when you create a cluster, {advice}" if advice else ""
+            raise UsageError(f"{key} cannot be changed: {reason}", code="bad-setting", hint=hint)
 
 
 def _why_unchangeable(key: str, request: _ConfigRequest) -> str | None:

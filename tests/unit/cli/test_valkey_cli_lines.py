@@ -34,7 +34,7 @@ HERE = {
     # Without addresses, for a cluster that this tool created.
     "add-node --cluster-slave --cluster-master-id 1f0c": "add-node --replica-of 1f0c",
     "add-node -c shop --cluster-slave --dry-run": "add-node -c shop --dry-run",
-    "add-node shop --cluster-master-id=1f0c": "add-node -c shop --replica-of 1f0c",
+    "add-node shop --cluster-primary-id=1f0c": "add-node -c shop --replica-of 1f0c",
     "reshard --cluster-from all --cluster-to 2e0d --cluster-slots 9": "reshard --to 2e0d --count 9",
     "reshard shop --cluster-from 1f0c,3d --cluster-to 2e0d": "reshard -c shop --from 1f0c --from 3d --to 2e0d",
     "rebalance --name=shop --cluster-simulate": "rebalance --name shop --dry-run",
