@@ -166,6 +166,10 @@ MISTAKES = {
     "call shop DBSIZE": (
         'the cluster "shop" must be passed with a flag: -c shop (usage)', "use `valkey-bootstrap call -c shop DBSIZE`",
     ),
+    "call --primaries shop DBSIZE": (
+        'the cluster "shop" must be passed with a flag: -c shop (usage)',
+        "use `valkey-bootstrap call -c shop --primaries DBSIZE`",
+    ),
     "call shop --primaries DBSIZE": (
         'the cluster "shop" must be passed with a flag: -c shop (usage)',
         "use `valkey-bootstrap call -c shop --primaries DBSIZE`",

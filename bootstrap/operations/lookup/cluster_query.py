@@ -182,9 +182,9 @@ def _choose_unnamed(
     if not candidates:
         raise no_cluster_error(query, known)
     names = {cluster.name for cluster in known}
-    # After a flag, the name may be its value, as in `kill --key shop`.
-    positionals = [arg for previous, arg in pairwise(query.argv) if not previous.startswith("-")]
-    misplaced_name = next((arg for arg in positionals if arg in names), "")
+    # A key or a user may be named like a cluster.
+    args = [arg for previous, arg in pairwise(query.argv) if previous not in ("--key", "--user")]
+    misplaced_name = next((arg for arg in args if arg in names), "")
     if misplaced_name:
         raise misplaced_cluster_error(query.argv, misplaced_name)
     orphans = {cluster.name for cluster in known if cluster.orphan}.intersection(candidates)
