@@ -120,7 +120,7 @@ def mask_command_line(args: Sequence[str]) -> list[str]:
         masked[start:] = mask_command(args[start:])
         if masked != list(args):
             break
-    return [REDACTED if _is_secret_flag(previous) else _mask_setting(arg) for previous, arg in pairwise(["", *masked])]
+    return [REDACTED if is_secret_flag(previous) else _mask_setting(arg) for previous, arg in pairwise(["", *masked])]
 
 
 def _mask_setting(arg: str) -> str:
@@ -131,7 +131,7 @@ def _mask_setting(arg: str) -> str:
     return re.sub(rf"(?is)(\s\S*?{_SENSITIVE_SUFFIX}[=\s]).+", rf"\1{REDACTED}", mask_url_credentials(arg))
 
 
-def _is_secret_flag(arg: str) -> bool:
+def is_secret_flag(arg: str) -> bool:
     return arg == "-a" or (arg.startswith("--") and is_secret_name(arg) and arg != "--generate-password")
 
 

@@ -11,6 +11,7 @@ from itertools import takewhile
 from valkey_bootstrap.cli.options import CLUSTER_FLAGS
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, is_address
+from valkey_bootstrap.redaction import is_secret_flag
 
 _COMMANDS: Mapping[str, str] = {
     # `valkey-cli --cluster` subcommand -> this tool's command.
@@ -118,7 +119,9 @@ def _parse_arguments(command: str, args: Sequence[str], own_value_flags: Collect
     while remaining:
         arg = remaining.popleft()
         flag, equals_sign, value = arg.partition("=")
-        if flag in _VALUE_FLAGS or flag in own_value_flags:
+        # A secret is masked only while it follows its flag.
+        takes_secret = is_secret_flag(flag) and not flag.endswith("askpass")
+        if flag in _VALUE_FLAGS or flag in own_value_flags or takes_secret:
             if not equals_sign:
                 value = remaining.popleft() if remaining else "VALUE"
             if command == "load" and flag == "--cluster-from":

@@ -76,3 +76,10 @@ def test_lines_for_this_program(typed: str) -> None:
 )
 def test_an_image_is_not_an_address(line):
     assert valkey_cli_syntax_error(line.split(), COMMANDS, flags_with_values) is None
+
+
+@pytest.mark.parametrize("flags", ["--password hunter2", "--password=hunter2", "--askpass -a hunter2"])
+def test_a_password_is_not_repeated(flags):
+    error = valkey_cli_syntax_error(["check", "A:1", *flags.split()], COMMANDS, flags_with_values)
+    assert "doctor A:1 --" in error.hint
+    assert "hunter2" not in error.hint
