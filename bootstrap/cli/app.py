@@ -142,7 +142,7 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
-            raise suggestions.unknown_command_error(args, COMMANDS)
+            raise suggestions.unknown_command_error(args, COMMANDS, flags_with_values)
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:

@@ -165,8 +165,13 @@ def misplaced_command_error(argv: Sequence[str], commands: Collection[str]) -> U
     return UsageError(f"`{command}` must come before its flags", hint=f"use {suggestion}")
 
 
-def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> UsageError:
-    """Return the error for a first argument that is not a command."""
+def unknown_command_error(
+    argv: Sequence[str], commands: Collection[str], value_flags: Callable[[str], Collection[str]]
+) -> UsageError:
+    """Return the error for a first argument that is not a command.
+
+    `value_flags` returns the flags of a command that take a value.
+    """
     name, *rest = argv
     matches = get_close_matches(name, commands, n=1, cutoff=_MIN_SIMILARITY)
     if name == "help":
@@ -179,7 +184,8 @@ def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> Usa
     elif name in _SYNONYMS:
         hint = _synonym_hint(name, rest)
     elif name in _UNDO_WORDS:
-        hint = f"use {format_command_hint('heal', *_heal_arguments(name, rest))}, which undoes all injected faults"
+        arguments = _heal_arguments(name, rest, value_flags("freeze"))
+        hint = f"use {format_command_hint('heal', *arguments)}, which undoes all injected faults"
     elif name.upper() in _SERVER_COMMANDS:
         hint = _server_command_hint(name.upper(), rest)
     elif matches and name != f"un{matches[0]}":  # `undelete` asks for the opposite
@@ -189,7 +195,7 @@ def unknown_command_error(argv: Sequence[str], commands: Collection[str]) -> Usa
     return UsageError(f"unknown command {name!r}", hint=hint)
 
 
-def _heal_arguments(word: str, args: Sequence[str]) -> list[str]:
+def _heal_arguments(word: str, args: Sequence[str], value_flags: Collection[str]) -> list[str]:
     """Return the arguments that select the same cluster as those of a fault. `heal` takes no node and no key."""
     selection = []
     for flag in _SELECTION_FLAGS:
@@ -199,8 +205,8 @@ def _heal_arguments(word: str, args: Sequence[str]) -> list[str]:
     takes_key = word.startswith(("release", "unhold"))
     if takes_key or not set(selection).isdisjoint(CLUSTER_FLAGS):
         return selection
-    value_flags = (*_SELECTION_FLAGS, "--key", "--zone", "--timeout", "-o", "--output")
-    targets = [arg for previous, arg in pairwise(["", *args]) if previous not in value_flags and arg[:1] != "-"]
+    other_flags = set(value_flags) - {"--node"}
+    targets = [arg for previous, arg in pairwise(["", *args]) if previous not in other_flags and arg[:1] != "-"]
     # An index or a node ID does not name its cluster.
     if not targets or re.fullmatch(r"\d+|[0-9a-f]{8,}", targets[0]):
         return selection

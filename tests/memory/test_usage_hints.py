@@ -5,6 +5,7 @@ import shlex
 import pytest
 
 import valkey_bootstrap
+from valkey_bootstrap.cli.app import COMMANDS, flags_with_values
 from valkey_bootstrap.cli.suggestions import unknown_command_error
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.errors import SpecError
@@ -19,13 +20,15 @@ HEAL_LINES = {
     "unpause 127.0.0.1:7001": "heal 127.0.0.1:7001",
     "uncut 3 --name=shop --runtime docker": "heal --name shop --runtime docker",
     "unfreeze --key order1": "heal",
+    "unfreeze --color never --progress plain": "heal",
+    "unfreeze --color never --node shop1": "heal shop",
     "release-slot order1": "heal",
 }
 
 
 @pytest.mark.parametrize(("typed", "right"), HEAL_LINES.items())
 def test_words_for_undoing_a_fault_lead_to_heal(typed, right):
-    error = unknown_command_error(shlex.split(typed), ["freeze", "kill", "heal"])
+    error = unknown_command_error(shlex.split(typed), COMMANDS, flags_with_values)
     assert f"`valkey-bootstrap {right}`" in error.cli_hint
 
 
