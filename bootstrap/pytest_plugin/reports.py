@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap.errors import BootstrapError, SpecError
+from valkey_bootstrap.pytest_plugin.options import SERVER_FIELDS
 from valkey_bootstrap.python_hints import flags_to_arguments
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ _ROUTINE_MESSAGES = (
 def format_error(error: BootstrapError, options: Collection[str] = ()) -> str:
     """Format a fixture's error. `options` are the fields that the plugin's options set."""
     nodes = "".join(f"\n\n{node}:\n{text}" for node, text in error.nodes.items())
-    flags = {"runtime", "image", "server"}
+    flags = set(SERVER_FIELDS)
     if isinstance(error, SpecError) and any(problem.conflicts_with for problem in error.problems):
         flags = {"runtime", *options}  # the other fields are arguments of a marker or a fixture
     # Translate the CLI flags in hints to plugin options. In pytest, `--timeout` belongs to pytest-timeout.
