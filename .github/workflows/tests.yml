@@ -13,7 +13,7 @@ jobs:
   tests:
     name: ${{ matrix.part }}
     runs-on: ubuntu-latest
-    timeout-minutes: ${{ matrix.part == 'all' && 180 || 30 }}
+    timeout-minutes: ${{ matrix.part == 'all' && 300 || 30 }}
     strategy:
       fail-fast: false
       matrix:

@@ -95,7 +95,7 @@ def test_the_default_run_sets_up_its_servers_and_says_what_it_does(run_script, t
         "Checking format, style, types and imports ...",
         "The checks passed",
         "Running the tests, the slowest first ...",
-        "Run the remaining tests of CI with `scripts/test rest` (about 25 minutes)",
+        "Run the remaining tests of CI with `scripts/test rest` (about 35 minutes)",
     ]
 
 
