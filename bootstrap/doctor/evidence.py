@@ -256,6 +256,17 @@ class Evidence:
         return ()
 
     @property
+    def has_separate_containers(self) -> bool:
+        """Whether each external server has its own container address, and none announces a loopback address.
+
+        Such servers can meet at their `meet_address`, but never at ports that are published on a loopback address.
+        """
+        distinct = {server.addresses for server in self.servers.values() if server.addresses}
+        if self.cluster or not distinct or len(distinct) < len(self.nodes):
+            return False
+        return not any(Address(host, 0).loopback for name in self.servers for host in self.current_addresses(name))
+
+    @property
     def detached_containers(self) -> set[str]:
         """The containers of a managed deployment that are running without a network."""
         return {name for name, server in self.servers.items() if self.cluster and server.detached}

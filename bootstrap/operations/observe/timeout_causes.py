@@ -27,7 +27,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import diagnosis_interval
 from valkey_bootstrap.reconcile.rules.convergence import check_converged, summarize
 from valkey_bootstrap.reconcile.rules.placeholder_primary import is_unformed
-from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
+from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, cluster_views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import ProbeOrigin
 from valkey_bootstrap.text import listing
@@ -63,9 +63,8 @@ class TimeoutDiagnoser:
 
     async def detect_permanent_failure(self, stalls: StallDetector) -> NotConverged:
         """Wait until a permanent failure is confirmed, and return its error."""
-        evidence, findings = await _confirm_permanent_failures(
-            self.clients, self._initial_evidence(), self.origins, stalls
-        )
+        initial, origins = await self._evidence_for_monitoring()
+        evidence, findings = await _confirm_permanent_failures(self.clients, initial, origins, stalls)
         # Deferred until now, since most formations do not need a container engine.
         initial, origins = await self._inspect_containers()
         if initial.servers:
@@ -83,6 +82,14 @@ class TimeoutDiagnoser:
         nodes = {node.name: node.addresses for node in self.plan.nodes}
         cluster = self.plan.name if self.managed else ""
         return Evidence(nodes=nodes, announced=self.plan.announced, cluster=cluster, credentials=self.credentials)
+
+    async def _evidence_for_monitoring(self) -> tuple[Evidence, Sequence[ProbeOrigin]]:
+        """Return the initial evidence and the probe origins. The engine is only asked if the ports look published."""
+        if not self.managed and _may_be_published_ports(self.plan, await self.clients.poll()):
+            evidence, origins = await self._inspect_containers()
+            if evidence.has_separate_containers:
+                return evidence, origins
+        return self._initial_evidence(), self.origins
 
     async def _inspect_containers(self) -> tuple[Evidence, Sequence[ProbeOrigin]]:
         """Return the initial evidence and the probe origins. External servers may run in local containers."""
@@ -172,6 +179,13 @@ async def _confirm_permanent_failures(
             interval *= 2
         # A check takes a second if an address does not respond.
         await anyio.sleep(max(0, started + interval - anyio.current_time()))
+
+
+def _may_be_published_ports(plan: Plan, views: Views) -> bool:
+    """Return whether `CLUSTER MEET` uses a loopback address, although all servers announce other addresses."""
+    announced = [view.myself.address for view in cluster_views(views).values()]
+    has_loopback = any(node.addresses.meet.loopback for node in plan.nodes)
+    return has_loopback and all(address.host and not address.loopback for address in announced)
 
 
 def _container_address_hint(evidence: Evidence, plan: Plan) -> str:

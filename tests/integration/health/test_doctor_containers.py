@@ -355,7 +355,8 @@ def test_the_hints_of_form_repair_containers_that_announce_loopback(theirs):
         until(partial(responds, "127.0.0.1", port))
     command = theirs.containers.command
     for expected in ("call", "call", "form"):
-        stderr = command.fails(6, "form", *(f"127.0.0.1:{port}" for port in ports), "--timeout", 10)
+        stderr = command.fails(6, "form", *(f"127.0.0.1:{port}" for port in ports))
+        assert "cannot become ready" in stderr
         hint = stderr.partition("hint: ")[2]
         command.ok(expected, *re.search(rf"`[^`]*? {expected} ([^`]*)`", hint)[1].split())
 
