@@ -43,6 +43,7 @@ from valkey_bootstrap.operations.lookup.enclosing_run import (
 from valkey_bootstrap.planning.field_values import is_cluster_name
 from valkey_bootstrap.planning.spec import RuntimeKind
 from valkey_bootstrap.reconcile.connections.urls import is_url, url_to_address, with_url_credentials
+from valkey_bootstrap.reconcile.rules.failure_causes import REJECTED_CERTIFICATE_HINT
 from valkey_bootstrap.redaction import mask_url_credentials
 from valkey_bootstrap.text import listing
 
@@ -139,6 +140,12 @@ class CliContext:
     def show_status(self, status: Status, document: object = None) -> None:
         text = render.format_status(status, self.stdout, self.output.verbose)
         self.show(document or status.as_dict(), text, quiet=[hosts_line(status.nodes)])
+        self.show_certificate_hint(status)
+
+    def show_certificate_hint(self, status: Status) -> None:
+        """Print a hint below a result whose nodes all failed because they reject the client certificate."""
+        if self.output.format != "json" and status.agreement.all_reject_certificate(len(status.nodes)):
+            self.output.print_message(f"\nhint: {REJECTED_CERTIFICATE_HINT}")
 
     def reporter(self, deployment: Deployment) -> Reporter:
         """Return the progress reporter for an operation that is called directly."""

@@ -22,6 +22,7 @@ from valkey_bootstrap.redaction import mask_command
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.operations.lookup.call import Answer, NodeSelector
+    from valkey_bootstrap.operations.observe.status import Status
 
 
 @click.command(
@@ -68,10 +69,11 @@ def call(
     else:
         targets = nodes or "owner"
 
-    async def work(cluster: Cluster) -> tuple[str, list[Answer]]:
+    async def work(cluster: Cluster) -> tuple[str, list[Answer], Status | None]:
         if command[:1] == (cluster.name,):
             raise misplaced_cluster_error(raw_args(), cluster.name)
         replies = await cluster.call(*command, which=targets, timeout=timeout)
+        status = None
         if all(reply.error for reply in replies):
             status = await cluster.status()
             if len(status.stopped) == len(cluster.nodes) and ctx.output.format != "json":
@@ -88,13 +90,15 @@ def call(
             show_warning(
                 ctx.output, f"the configuration files are regenerated on every start; to persist a setting: {set_hint}"
             )
-        return cluster.name, replies
+        return cluster.name, replies, status
 
-    name, replies = ctx.run_on_cluster(work)
+    name, replies, status_after_failure = ctx.run_on_cluster(work)
     document = {"format_version": FORMAT_VERSION, "name": name, "command": mask_command(command)}
     ctx.show_verbatim(
         document | {"nodes": [reply.as_dict() for reply in replies]}, _format_replies(replies, ctx.stdout)
     )
+    if status_after_failure is not None:
+        ctx.show_certificate_hint(status_after_failure)
     if any(reply.error for reply in replies):
         raise Exit(NodeFailed.exit_code)
 

@@ -84,9 +84,10 @@ def test_every_node_requires_a_client_certificate(rig, mode):
 def test_a_certificate_from_another_ca_is_not_a_fault_of_the_nodes(processes, tmp_path):
     processes.ok("create", *SMALL, *MUTUAL)
     wrong = ["--tls-ca", processes.json("status")["tls"]["ca_file"], *certificate_flags(tmp_path)[2:]]
-    for args in (["doctor"], ["wait", "--timeout", 2], ["save", tmp_path / "backup"]):
-        done = processes.command(*args, *wrong)
-        assert "pass a valid client certificate" in done.stdout + done.stderr, args
+    commands = {"doctor": [], "status": [], "call": ["PING"], "wait": ["--timeout", 2], "save": [tmp_path / "backup"]}
+    for command, args in commands.items():
+        done = processes.command(command, *wrong, *args)
+        assert "pass a valid client certificate" in done.stdout + done.stderr, command
         assert "restart" not in done.stdout + done.stderr
 
 
