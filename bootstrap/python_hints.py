@@ -7,6 +7,7 @@ import re
 _PHRASES = {
     # Flags that only translate together with their neighbors. They are replaced first, in this order.
     "--password-file or VALKEY_BOOTSTRAP_PASSWORD": "--password-file",
+    "use --password-file, --user or --acl-file": "pass password= or login=Login(...) when you create the cluster",
     "--user and --password-file": "login=Credentials(password, user)",
     "--from-password-file and --from-user": "from_login= (in `load`: login=)",
     "--tls-ca FILE --tls-cert FILE --tls-key FILE": "certificates=Certificates(ca, certificate, key)",

@@ -64,7 +64,8 @@ def test_a_traceback_ends_with_the_latest_hint_and_json_keeps_the_flag():
 
 
 def test_every_phrase_is_part_of_a_hint():
-    source = "".join(path.read_text() for path in (PROJECT / "bootstrap/operations").rglob("*.py"))
+    paths = [path for path in (PROJECT / "bootstrap").rglob("*.py") if path.name != "python_hints.py"]
+    source = "".join(path.read_text() for path in paths)
     source = source.replace("{PASSWORD_VARIABLE}", "VALKEY_BOOTSTRAP_PASSWORD")
     assert [phrase for phrase in _PHRASES if phrase not in source] == []
 
