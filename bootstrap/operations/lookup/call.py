@@ -73,6 +73,13 @@ async def call(
         if which == "owner":
             which = await _owner_of_first_key(command, clients, views, nodes) or "all"
         targets = [node.name for node in await _select_nodes(deployment, which, roles, views)]
+        if which in ("primaries", "replicas") and not targets and not responding_servers(views):
+            # The roles are unknown, and an empty result would look like a success.
+            return [
+                Answer(name, roles[name], None, view.reason)
+                for name, view in views.items()
+                if isinstance(view, PollFailure) and name not in deployment.sentinels
+            ]
         timeouts = {name: None if isinstance(view, PollFailure) else timeout for name, view in views.items()}
         replies, errors = await run_per_node(
             dict.fromkeys(targets), lambda name: clients.read(name, command, within=timeouts[name])
