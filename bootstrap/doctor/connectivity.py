@@ -59,11 +59,13 @@ def _reported_targets(nodes: Mapping[str, NodeAddresses], views: Views) -> Itera
     """Yield the addresses at which the nodes know each other (CLUSTER NODES)."""
     responding = responding_servers(views)
     names = {view.id: name for name, view in responding.items()}
+    names_by_address = {addresses.meet: name for name, addresses in nodes.items() if name == str(addresses.control)}
     # Identical CLUSTER NODES lines share one object across all views, so each is processed only once.
     peers = {id(peer): peer for view in responding.values() for peer in view.peers.values()}
     for peer in peers.values():
-        # A node's id is unknown until the handshake completes. Until then its address serves as its name.
-        name = str(peer.address) if peer.handshake else names.get(peer.id, "")
+        # A node's id is unknown until the handshake completes. Until then its address serves as its name, in the
+        # user's spelling if there is one: `localhost:7001`.
+        name = names_by_address.get(peer.address, str(peer.address)) if peer.handshake else names.get(peer.id, "")
         if not name or not peer.address.host:
             continue
         if name in nodes and _is_client_address(peer.address, nodes[name]):

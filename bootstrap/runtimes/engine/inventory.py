@@ -283,8 +283,10 @@ def find_servers_at(
     with engine_errors("list containers"):
         containers = api.containers()
         for name, address in targets.items():
+            # The engine lists IP addresses, so `localhost` would not match a port that is published on 127.0.0.1.
+            resolved = Address(hosts[address.host].address, address.port) if address.host in hosts else address
             for entry in containers:
-                if not is_reachable_at(entry, address, on_engine_host=address.host in engine_hosts):
+                if not is_reachable_at(entry, resolved, on_engine_host=address.host in engine_hosts):
                     continue
                 server = _inspect_server(api, entry["Id"])
                 if server:
