@@ -241,7 +241,7 @@ class Evidence:
         """Return the `CLUSTER MEET` address of an external server. Its name is the address that the user passed."""
         view = cluster_views(self.views).get(node)
         # Containers cannot reach each other through the ports published on this machine.
-        hosts = self.current_addresses(node)
+        hosts = self.servers[node].addresses if self.announces_own_loopback(node) else self.current_addresses(node)
         if view is None or not hosts:
             return node
         return str(Address(hosts[0], view.myself.address.port))
@@ -257,14 +257,13 @@ class Evidence:
 
     @property
     def has_separate_containers(self) -> bool:
-        """Whether each external server has its own container address, and none announces a loopback address.
-
-        Such servers can meet at their `meet_address`, but never at ports that are published on a loopback address.
-        """
+        """Whether external servers each have their own container address, so that loopback cannot connect them."""
         distinct = {server.addresses for server in self.servers.values() if server.addresses}
-        if self.cluster or not distinct or len(distinct) < len(self.nodes):
-            return False
-        return not any(Address(host, 0).loopback for name in self.servers for host in self.current_addresses(name))
+        return not self.cluster and len(distinct) > 1 and len(distinct) == len(self.nodes)
+
+    def announces_own_loopback(self, node: str) -> bool:
+        """Return whether a server in a separate container announces a loopback address."""
+        return Address(self.setting(node, "cluster-announce-ip"), 0).loopback and self.has_separate_containers
 
     @property
     def detached_containers(self) -> set[str]:

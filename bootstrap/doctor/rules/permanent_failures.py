@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.rules.cluster.membership import FORM_AT_OWN_ADDRESSES
 from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME
 from valkey_bootstrap.reconcile.rules.replication_views import server_views
 from valkey_bootstrap.reconcile.rules.views import PollFailure, cluster_views, responding_servers
@@ -35,8 +34,7 @@ def find_permanent_failures(
     def is_permanent(finding: Finding) -> bool:
         if finding.setting == ANNOUNCE_HOSTNAME:
             return finding.cause == "no-hostname"
-        persists = finding.cause in PERMANENT_CAUSES or FORM_AT_OWN_ADDRESSES in finding.needs
-        return persists and finding.level == "error" and finding.node in disconnected
+        return finding.cause in PERMANENT_CAUSES and finding.level == "error" and finding.node in disconnected
 
     permanent = list(filter(is_permanent, findings))
     if not permanent:

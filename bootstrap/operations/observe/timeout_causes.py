@@ -15,6 +15,7 @@ import anyio
 from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.gather import SETTLE_SECONDS, gather_evidence
+from valkey_bootstrap.doctor.rules.cluster.reachability import check_loopback_in_containers
 from valkey_bootstrap.doctor.rules.permanent_failures import find_permanent_failures
 from valkey_bootstrap.errors import NotConverged
 from valkey_bootstrap.events import Reporter
@@ -63,8 +64,12 @@ class TimeoutDiagnoser:
 
     async def detect_permanent_failure(self, stalls: StallDetector) -> NotConverged:
         """Wait until a permanent failure is confirmed, and return its error."""
-        initial, origins = await self._evidence_for_monitoring()
-        evidence, findings = await _confirm_permanent_failures(self.clients, initial, origins, stalls)
+        error = await self._check_published_ports()
+        if error is not None:
+            return error
+        evidence, findings = await _confirm_permanent_failures(
+            self.clients, self._initial_evidence(), self.origins, stalls
+        )
         # Deferred until now, since most formations do not need a container engine.
         initial, origins = await self._inspect_containers()
         if initial.servers:
@@ -83,13 +88,25 @@ class TimeoutDiagnoser:
         cluster = self.plan.name if self.managed else ""
         return Evidence(nodes=nodes, announced=self.plan.announced, cluster=cluster, credentials=self.credentials)
 
-    async def _evidence_for_monitoring(self) -> tuple[Evidence, Sequence[ProbeOrigin]]:
-        """Return the initial evidence and the probe origins. The engine is only asked if the ports look published."""
-        if not self.managed and _may_be_published_ports(self.plan, await self.clients.poll()):
-            evidence, origins = await self._inspect_containers()
-            if evidence.has_separate_containers:
-                return evidence, origins
-        return self._initial_evidence(), self.origins
+    async def _check_published_ports(self) -> NotConverged | None:
+        """Return an error if separate containers were told to meet at ports that are published on loopback.
+
+        Repeated checks cannot confirm this, because the handshakes expire between them.
+        """
+        if self.managed or not all(node.addresses.meet.loopback for node in self.plan.nodes):
+            return None
+        views = await self.clients.poll()
+        if len(views) == 1 or _have_met(views):
+            return None
+        initial, origins = await self._inspect_containers()
+        if not initial.has_separate_containers:
+            return None
+        initial = replace(initial, previous_views=views)
+        evidence = await gather_evidence(self.clients, initial, origins, Reporter(self.plan.name, nested=True))
+        findings = list(check_loopback_in_containers(evidence))
+        if not findings:
+            findings = [Finding("", "handshake", "containers cannot reach each other at a loopback address")]
+        return self._build_error(evidence, findings, 0)
 
     async def _inspect_containers(self) -> tuple[Evidence, Sequence[ProbeOrigin]]:
         """Return the initial evidence and the probe origins. External servers may run in local containers."""
@@ -181,11 +198,8 @@ async def _confirm_permanent_failures(
         await anyio.sleep(max(0, started + interval - anyio.current_time()))
 
 
-def _may_be_published_ports(plan: Plan, views: Views) -> bool:
-    """Return whether `CLUSTER MEET` uses a loopback address, although all servers announce other addresses."""
-    announced = [view.myself.address for view in cluster_views(views).values()]
-    has_loopback = any(node.addresses.meet.loopback for node in plan.nodes)
-    return has_loopback and all(address.host and not address.loopback for address in announced)
+def _have_met(views: Views) -> bool:
+    return any(view.has_met_peers for view in cluster_views(views).values())
 
 
 def _container_address_hint(evidence: Evidence, plan: Plan) -> str:
@@ -199,7 +213,13 @@ def _container_address_hint(evidence: Evidence, plan: Plan) -> str:
         return ""
     if meet_hosts <= {address for server in evidence.servers.values() for address in server.addresses}:
         return ""
-    return f"pass the containers' own addresses: {evidence.repair_command('--replicas', str(plan.spec.replicas))}"
+    command = evidence.repair_command("--replicas", str(plan.spec.replicas))
+    if any(shard.replicas for shard in plan.layout.shards) and not _have_met(evidence.views):
+        # The user may have chosen the shards, and their primaries may already have slots. The shards of an
+        # existing cluster may differ from the plan, so they are not dictated.
+        shards = [",".join(map(evidence.meet_address, shard.nodes)) for shard in plan.layout.shards]
+        command = evidence.form_command(*(f"--shard={servers}" for servers in shards))
+    return f"pass the containers' own addresses: {command}"
 
 
 def not_converged_error(

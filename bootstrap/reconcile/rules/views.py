@@ -134,6 +134,11 @@ class NodeView:
         return len(self.peers) == 1
 
     @property
+    def has_met_peers(self) -> bool:
+        """Whether the node has completed a handshake with another node."""
+        return any(not peer.handshake for peer in self.peers.values() if peer.id != self.id)
+
+    @property
     def blank(self) -> bool:
         """Whether the node is `alone`, and a primary without slots."""
         return self.alone and not self.slots and self.role == "primary"

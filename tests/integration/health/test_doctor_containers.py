@@ -345,20 +345,46 @@ def test_external_containers_are_formed_at_their_own_addresses_and_entered(
     assert origins == {"this machine", *(f"inside {each.name}" for each in theirs.created)}
 
 
+def advised_command(stderr):
+    """Return the arguments of the first command in the hint."""
+    return re.search(r"`[^`]*? ((?:call|form) [^`]*)`", stderr.partition("hint: ")[2])[1].split()
+
+
+def start_announcing_loopback(theirs, *, inside=None, publish_bus=False):
+    """Start a container that announces 127.0.0.1, and return its published port."""
+    port = free_block(1)
+    inside = inside or port
+    ports = {f"{inside}/tcp": ("127.0.0.1", port)}
+    if publish_bus:
+        ports[f"{inside + 10000}/tcp"] = ("127.0.0.1", port + 10000)
+    theirs.run("--port", str(inside), "--cluster-announce-ip", "127.0.0.1", ports=ports)
+    until(partial(responds, "127.0.0.1", port))
+    return port
+
+
 @pytest.mark.slow
-def test_the_hints_of_form_repair_containers_that_announce_loopback(theirs):
-    ports = [free_block(1) for _ in range(2)]
-    for port in ports:
-        theirs.run(
-            "--port", str(port), "--cluster-announce-ip", "127.0.0.1", ports={f"{port}/tcp": ("127.0.0.1", port)}
-        )
-        until(partial(responds, "127.0.0.1", port))
+@pytest.mark.parametrize(("host", "publish_bus"), [("127.0.0.1", False), ("localhost", True)])
+def test_the_hints_of_form_repair_containers_that_announce_loopback(theirs, host, publish_bus):
+    ports = [start_announcing_loopback(theirs, publish_bus=publish_bus) for _ in range(2)]
     command = theirs.containers.command
     for expected in ("call", "call", "form"):
-        stderr = command.fails(6, "form", *(f"127.0.0.1:{port}" for port in ports))
+        stderr = command.fails(6, "form", "--shard", ",".join(f"{host}:{port}" for port in ports))
         assert "cannot become ready" in stderr
-        hint = stderr.partition("hint: ")[2]
-        command.ok(expected, *re.search(rf"`[^`]*? {expected} ([^`]*)`", hint)[1].split())
+        advised = advised_command(stderr)
+        assert advised[0] == expected
+        command.ok(*advised)
+    own = [f"{theirs.address(each)}:{port}" for each, port in zip(theirs.created, ports, strict=True)]
+    assert advised == ["form", f"--shard={','.join(own)}"]
+
+
+@pytest.mark.slow
+def test_the_published_port_is_no_repair_for_an_announced_loopback_address(theirs):
+    ports = [start_announcing_loopback(theirs, inside=free_block(1)) for _ in range(2)]
+    command = theirs.containers.command
+    form = advised_command(command.fails(4, "form", *(f"127.0.0.1:{port}" for port in ports)))
+    assert "cluster-announce-ip" in advised_command(command.fails(6, *form))
+    findings = json.loads(command("doctor", "--json", *form[1:3]).stdout)["findings"]
+    assert {finding["cause"] for finding in findings if finding["level"] == "error"} == {"announced-loopback"}
 
 
 @pytest.mark.thorough

@@ -781,15 +781,14 @@ def test_new_containers_meet_at_their_own_addresses() -> None:
 
 
 @pytest.mark.parametrize(
-    ("container_ips", "passed_host", "is_permanent"),
+    ("container_ips", "are_separate"),
     [
-        pytest.param(("172.18.0.2", "172.18.0.3"), "127.0.0.1", True, id="published ports"),
-        pytest.param(("172.18.0.2", "172.18.0.3"), "192.0.2.1", False, id="left over from an earlier attempt"),
-        pytest.param(("172.18.0.2", "172.18.0.2"), "127.0.0.1", False, id="one container"),
-        pytest.param(("", ""), "127.0.0.1", False, id="host network"),
+        pytest.param(("172.18.0.2", "172.18.0.3"), True, id="published ports"),
+        pytest.param(("172.18.0.2", "172.18.0.2"), False, id="one container"),
+        pytest.param(("", ""), False, id="host network"),
     ],
 )
-def test_separate_containers_never_meet_at_a_loopback_address(container_ips, passed_host, is_permanent):
+def test_separate_containers_never_meet_at_a_loopback_address(container_ips, are_separate):
     first, second = healthy()["valkey0"], healthy()["valkey1"]
     loopback = Address("127.0.0.1", second.myself.address.port)
     pending = replace(second.myself, id="f" * 40, address=loopback, flags=frozenset({"handshake"}), slots=())
@@ -797,14 +796,17 @@ def test_separate_containers_never_meet_at_a_loopback_address(container_ips, pas
         "valkey0": replace(first, peers={first.id: first.myself, pending.id: pending}),
         "valkey1": replace(second, peers={second.id: second.myself}),
     }
-    nodes = {name: external_addresses(Address(passed_host, ADDRESSES[name].meet.port), passed_host) for name in views}
+    nodes = {name: external_addresses(Address("127.0.0.1", ADDRESSES[name].meet.port), "127.0.0.1") for name in views}
     servers = {
         name: Server("running", container=name, addresses=(ip,) if ip else ())
         for name, ip in zip(views, container_ips, strict=True)
     }
     evidence = Evidence(views, previous_views=views, nodes=nodes, servers=servers)
     assert ("valkey0", "handshake") in causes(evidence)
-    assert bool(find_permanent_failures(evidence, diagnose(evidence))) == is_permanent
+    assert any("points to its own container" in finding.text for finding in diagnose(evidence)) == are_separate
+    # Without root, there are no probes from inside the containers.
+    details = {"valkey1": NodeDetails(settings={"cluster-announce-ip": "127.0.0.1"})}
+    assert (("valkey1", "announced-loopback") in causes(replace(evidence, details=details))) == are_separate
 
 
 def name_unknown(hostname: str) -> Evidence:

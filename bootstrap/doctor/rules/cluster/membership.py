@@ -20,8 +20,6 @@ from valkey_bootstrap.text import listing, plural, short_id
 DEFAULT_BLACKLIST_TTL = 60
 """The default of `cluster-blacklist-ttl`: for how many seconds servers ignore a node after ``CLUSTER FORGET``."""
 
-FORM_AT_OWN_ADDRESSES = CompleteFormation("pass the containers' own addresses")
-
 
 def check_duplicate_ids(evidence: Evidence) -> Iterator[Finding]:
     """Find distinct nodes that share an id, and nodes that the user passed twice under different addresses."""
@@ -156,7 +154,6 @@ def check_handshakes(evidence: Evidence, faulty: Collection[str]) -> Iterator[Fi
     previous = responding_servers(evidence.previous_views)
     # These nodes already have findings. Do not report them again for every node that tries to reach them.
     faulty_addresses = {addresses.meet for name, addresses in evidence.nodes.items() if name in faulty}
-    loopback_ports = {addresses.meet.port for addresses in evidence.nodes.values() if addresses.meet.loopback}
     for name, view in responding_servers(evidence.views).items():
         if name not in previous or name in faulty:
             continue
@@ -169,9 +166,10 @@ def check_handshakes(evidence: Evidence, faulty: Collection[str]) -> Iterator[Fi
                 if probe.address.host == address.host and probe.outcome != "open"
             )
             message = f"cannot complete the handshake with {address}"
-            if address.loopback and address.port in loopback_ports and evidence.has_separate_containers:
+            if address.loopback and evidence.has_separate_containers:
                 message += ", which points to its own container"
-                yield Finding(name, "handshake", message, evidence=tuple(lines), needs=(FORM_AT_OWN_ADDRESSES,))
+                action = CompleteFormation("pass the containers' own addresses")
+                yield Finding(name, "handshake", message, evidence=tuple(lines), needs=(action,))
                 continue
             repair = f"check that it can reach {address} and that node's bus port, and that it is reachable from there"
             yield Finding(name, "handshake", message, repair, evidence=tuple(lines))

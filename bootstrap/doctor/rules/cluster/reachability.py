@@ -38,9 +38,26 @@ def check_connectivity(evidence: Evidence, report: HealthReport) -> tuple[Findin
     unreachable |= {issue.about for issue in report.of("flag")}
     primary_ids = {nodes[issue.node].primary for issue in report.of("replication")}
     unreplicated = {name for name, view in nodes.items() if view.id in primary_ids}
-    return tuple(
-        _ProbeAnalyzer(evidence, {name: nodes[name].id for name in nodes}, unreachable, unreplicated).findings()
-    )
+    analyzer = _ProbeAnalyzer(evidence, {name: nodes[name].id for name in nodes}, unreachable, unreplicated)
+    findings = tuple(analyzer.findings())
+    if unreachable or unreplicated:
+        findings += tuple(check_loopback_in_containers(evidence))
+    return findings
+
+
+def check_loopback_in_containers(evidence: Evidence) -> Iterator[Finding]:
+    """Find separate containers that announce a loopback address. Only probes from inside them would show it."""
+    for name in filter(evidence.announces_own_loopback, evidence.servers):
+        command = evidence.config_command(
+            f"CONFIG SET {ANNOUNCE_IP} {evidence.servers[name].addresses[0]}", nodes=[name]
+        )
+        finding = _loopback_finding(name, evidence.setting(name, ANNOUNCE_IP))
+        yield replace(finding, repair=f"announce its own address: {command}")
+
+
+def _loopback_finding(node: str, host: str, *observed: str) -> Finding:
+    message = f"announces {host}, which points every other node back to itself"
+    return Finding(node, "announced-loopback", message, setting=ANNOUNCE_IP, evidence=observed)
 
 
 def attribute_link_issues(issues: Iterable[HealthIssue]) -> Iterator[tuple[HealthIssue, str]]:
@@ -57,6 +74,8 @@ def check_self_meet(evidence: Evidence) -> Iterator[Finding]:
     """Find nodes that use 127.0.0.1 as their own address, because they were told to meet themselves there."""
     nodes = responding_servers(evidence.views)
     for name, known_address in find_loopback_announcers(nodes).items():
+        if evidence.announces_own_loopback(name):
+            continue  # the setting is the cause, and it overrides any MEET
         node = nodes[name]
         others = [other for other, view in nodes.items() if other != name and node.id in view.peers]
         if not others or evidence.announced.get(name, known_address) != known_address:
@@ -123,18 +142,18 @@ class _ProbeAnalyzer:
         announces_other = self.evidence.setting(probe.node, ANNOUNCE_IP) not in ("", probe.address.host)
         if not (isinstance(view, NodeView) and probe.source and probe.address.loopback and announces_other):
             return False
-        return all(peer.handshake for peer in view.peers.values() if peer.id != view.id)
+        return not view.has_met_peers
 
     def _explain_outcome(self, probe: PortProbe) -> Finding | None:
         if probe.outcome != "open":
             return self._explain_failure(probe)
         # A bus port does not identify its node.
         if probe.port == "bus" and probe.node in self.unreachable:
-            return self._check_announced_port(probe)
+            return None if self.evidence.announces_own_loopback(probe.node) else self._check_announced_port(probe)
         return self._check_reply(probe)
 
     def _explain_failure(self, probe: PortProbe) -> Finding:
-        if probe.address.loopback and probe.source:
+        if probe.address.loopback and (probe.source or self.evidence.announces_own_loopback(probe.node)):
             return self._report_loopback(probe)
         if probe.outcome == "unresolvable":
             return self._report_unresolvable(probe)
@@ -275,9 +294,7 @@ class _ProbeAnalyzer:
         )
 
     def _report_loopback(self, probe: PortProbe) -> Finding:
-        message = f"announces {probe.address.host}, which points every other node back to itself"
-        finding = Finding(probe.node, "announced-loopback", message, setting=ANNOUNCE_IP, evidence=(str(probe),))
-        return self._with_announce_repair(probe, finding)
+        return self._with_announce_repair(probe, _loopback_finding(probe.node, probe.address.host, str(probe)))
 
     def _report_unresolvable(self, probe: PortProbe) -> Finding:
         message = f"announces {probe.address.host}, which does not resolve everywhere"
