@@ -48,11 +48,13 @@ def check_connectivity(evidence: Evidence, report: HealthReport) -> tuple[Findin
 def check_loopback_in_containers(evidence: Evidence) -> Iterator[Finding]:
     """Find separate containers that announce a loopback address. Only probes from inside them would show it."""
     for name in filter(evidence.announces_own_loopback, evidence.servers):
-        command = evidence.config_command(
-            f"CONFIG SET {ANNOUNCE_IP} {evidence.servers[name].addresses[0]}", nodes=[name]
-        )
         finding = _loopback_finding(name, evidence.setting(name, ANNOUNCE_IP))
-        yield replace(finding, repair=f"announce its own address: {command}")
+        yield replace(finding, repair=_own_address_repair(evidence, name, evidence.servers[name].addresses[0]))
+
+
+def _own_address_repair(evidence: Evidence, node: str, host: str) -> str:
+    command = evidence.config_command(f"CONFIG SET {ANNOUNCE_IP} {host}", nodes=[node])
+    return f"announce its own address: {command}"
 
 
 def _loopback_finding(node: str, host: str, *observed: str) -> Finding:
@@ -203,10 +205,8 @@ class _ProbeAnalyzer:
 
     def _report_wrong_announced_ip(self, probe: PortProbe, host: str) -> Finding:
         message = f"announces {probe.address.host} to the other nodes, but is running at {host}"
-        command = self.evidence.config_command(f"CONFIG SET cluster-announce-ip {host}", nodes=[probe.node])
-        return Finding(
-            probe.node, "announced-address-differs", message, f"announce its own address: {command}", ANNOUNCE_IP
-        )
+        repair = _own_address_repair(self.evidence, probe.node, host)
+        return Finding(probe.node, "announced-address-differs", message, repair, ANNOUNCE_IP)
 
     def _with_announce_repair(self, probe: PortProbe, finding: Finding, *, alternative: str = "") -> Finding:
         """Add the repair to a finding about a wrong address or hostname. `alternative` is another way to fix it."""
@@ -222,7 +222,7 @@ class _ProbeAnalyzer:
             call = change(f"CONFIG SET {ANNOUNCE_HOSTNAME}", raw_arg="<NAME>")
             repair = f"announce a <NAME> that resolves to it everywhere: {call}"
         elif own_address:
-            repair = f"announce its own address: {change(f'CONFIG SET {ANNOUNCE_IP} {own_address}')}"
+            repair = _own_address_repair(evidence, probe.node, own_address)
         else:
             call = change(f"CONFIG SET {ANNOUNCE_IP}", raw_arg="<ADDRESS>")
             repair = f"announce an <ADDRESS> that all nodes can reach: {call}"
