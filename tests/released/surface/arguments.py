@@ -1,4 +1,7 @@
-"""The types of arguments that the API accepts since f445f234: a cluster's name, node objects, numbers and bytes."""
+"""The types of arguments that the API accepts since f445f234: a cluster's name, node objects, numbers and bytes.
+
+Keys have had the types of redis-py since 5a25d940.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ def describe() -> Iterator[Item]:
             results = {
                 "name": {"cluster": cluster.name, "create": blocking.create("shop", **where).name},
                 "command": _pass_values(cluster),
+                "key": _pass_keys(cluster),
                 "Node": _pass_nodes(cluster, cluster.nodes),
                 "NodeStatus": _pass_nodes(cluster, sorted(cluster.status().nodes, key=lambda node: node.name)),
                 "primaries": {"scale": _is_same_change(cluster.scale, {"primaries": 3}, {"nodes": 6})},
@@ -28,6 +32,13 @@ def describe() -> Iterator[Item]:
 
 def _pass_values(cluster: Any) -> dict[str, object]:
     return {type(value).__name__: cluster.call("ECHO", value, which=0)[0].reply for value in (60, 0.5, b"text")}
+
+
+def _pass_keys(cluster: Any) -> dict[str, object]:
+    keys = ("b", b"a", bytearray(b"b"), memoryview(b"a"), 1, 0.5)
+    owners = {type(key).__name__: cluster.node_for_key(key).name for key in keys}
+    with cluster.killed(key=1, promote=True) as fault:
+        return owners | {"killed": fault.nodes, "successor": cluster.node_for_key(1).name}
 
 
 def _pass_nodes(cluster: Any, nodes: Any) -> dict[str, object]:

@@ -10,10 +10,13 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from importlib import import_module
 from pathlib import Path
 
+import redis
+
 from .session import Session
-from .words import Item, literal
+from .words import PACKAGE, Item, literal
 
 # No other test uses the ports from 19950 to 19959, 19970, and from 19980 to 19999.
 PORT = 19950
@@ -56,6 +59,7 @@ def describe_containers() -> Iterator[Item]:
         try:
             session.note_json(f"create {name} --nodes 2 --replicas 1 --base-port {CONTAINER_PORT}")
             session.note_json(f"status {name}")
+            _note_client(session, "surface-containers")
             for fault in ("cut", "partition"):
                 session.note_json(f"{fault} {name} --no-wait 1")
                 session.note_json(f"heal {name}")
@@ -67,6 +71,14 @@ def describe_containers() -> Iterator[Item]:
         finally:
             session.run(f"delete {name}")
         yield from session.results
+
+
+def _note_client(session: Session, name: str) -> None:
+    """Note the connect timeout of a blocking cluster client for containers."""
+    cluster = import_module(PACKAGE).blocking.attach(name, runtime="docker", state_root=session.folder / "state")
+    with cluster.client() as client:
+        timeout = client.get_connection_kwargs().get("socket_connect_timeout")
+        session.note_values("client()", is_RedisCluster=type(client) is redis.RedisCluster, connect_timeout=timeout)
 
 
 def default_plan(session: Session, flags: str = "") -> Iterator[Item]:
@@ -205,6 +217,7 @@ def _stop_and_start(session: Session) -> None:
     session.note_json(f"wait {NAME} --timeout 1", case="stopped node")
     session.note_json(f"stop {NAME}")
     session.note_json(f"status {NAME}", case="stopped")
+    session.note_json(f"call {NAME} --primaries PING", case="no primary responds")
     session.note_json(f"start {NAME}")
     session.note_json(f"announce {NAME} {' '.join(str(port) for port in range(PORT, PORT + 6))}")
 

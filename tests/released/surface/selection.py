@@ -1,4 +1,4 @@
-"""Which cluster a command without a name acts on, inside a project whose table has a `name`.
+"""Which cluster a command without a name acts on, inside a project whose table has a `name`, and under `run`.
 
 Versions before 52357af could choose the cluster of another project, so they have no pin of this part.
 """
@@ -6,6 +6,8 @@ Versions before 52357af could choose the cluster of another project, so they hav
 from __future__ import annotations
 
 import json
+import shlex
+import sys
 import tempfile
 from collections.abc import Iterator
 from importlib import import_module
@@ -15,6 +17,17 @@ from .session import Session
 from .words import PACKAGE, Item
 
 CREATE = "create --nodes 1 --base-port auto"
+
+SCRIPT = f"""
+import json, subprocess, sys
+from {PACKAGE} import blocking
+
+def select(line, field):
+    done = subprocess.run([sys.executable, "-m", "{PACKAGE}", *line.split()], capture_output=True, text=True)
+    return json.loads(done.stdout or "{{}}").get(field)
+
+print(blocking.attach().name, select("call --json PING", "name"), select("delete --json --dry-run", "would_delete"))
+"""
 
 
 def describe() -> Iterator[Item]:
@@ -32,6 +45,8 @@ def describe() -> Iterator[Item]:
         try:
             blog.run(CREATE).check_returncode()
             _select(shop, "only another project's", "status", "status --quiet", "wait", "doctor", "logs")
+            _select_under_run(outside, "beside an older cluster")
+            _select_under_run(outside, "with its own state directory", "--state-root other")
             outside.run(f"{CREATE} shop").check_returncode()
             _select(shop, "the table's name", "status", "reset", "status -c blog")
             _select(with_variable, "environment variable")
@@ -46,6 +61,7 @@ def describe() -> Iterator[Item]:
                 outside.run(f"delete {name}")
         yield from shop.results
         yield from with_variable.results
+        yield from outside.results
 
 
 def _select(session: Session, case: str, *lines: str) -> None:
@@ -55,3 +71,9 @@ def _select(session: Session, case: str, *lines: str) -> None:
         session.note_values(f"{case}, {line}", exit=done.returncode, cluster=json.loads(done.stdout or "{}").get(field))
     for line in lines:
         session.note_values(f"{case}, {line}", exit=session.run(line).returncode)
+
+
+def _select_under_run(session: Session, case: str, flags: str = "") -> None:
+    """Note the cluster that `attach()`, `call` and `delete` choose in a script. This is pinned since 5a25d940."""
+    script = shlex.join([sys.executable, "-c", SCRIPT])
+    session.note_output(f"run --name job --nodes 1 --base-port auto {flags} -- {script}", case=case)
