@@ -222,28 +222,13 @@ class Handle:
             return {}
         return {"address_remap": lambda address: pairs.get(address, address)}
 
-    def _client_arguments(self, audience: Audience, options: Mapping[str, Any], *, is_async: bool) -> dict[str, Any]:
+    def _client_arguments(self, audience: Audience, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of `client`, including the caller's `options`."""
-        from valkey_bootstrap.reconcile.connections.application_clients import REDIS_PY_MAJOR, connect_timeout_kwargs
-        from valkey_bootstrap.reconcile.rules.connect_timeout import connect_timeout
-
-        deployment = self._deployment
         arguments = self._client_kwargs(audience, self.nodes[0])
-        if deployment.sentinels:
+        if self._deployment.sentinels:
             # Unlike `redis.Sentinel`, this client can map the addresses that Sentinels return.
             arguments |= self._remap_kwargs(audience)
-        arguments |= options
-        if isinstance(deployment, ManagedDeployment) and deployment.discovery.cluster_mode:
-            timeout = connect_timeout(
-                deployment.record.announcement,
-                node_timeout=deployment.configured["cluster-node-timeout"],
-                client_options=arguments,
-                redis_py_major=REDIS_PY_MAJOR,
-                is_async=is_async,
-            )
-            if timeout is not None:
-                arguments |= connect_timeout_kwargs(timeout)
-        return arguments
+        return {**arguments, **options}
 
     def snippet(self, client: Client, audience: Audience = "host") -> str:
         """Return example code that connects to this cluster with a client library; see `valkey_bootstrap.snippet`."""
@@ -393,16 +378,13 @@ class Cluster(Handle):
         In ``standalone`` and ``sentinel`` mode, the client is a `redis.asyncio.Redis` that discovers the current
         primary whenever it connects. See `ReplicationGroup` for its type.
 
-        A cluster client that connects to containers' own addresses may get a `socket_connect_timeout`, so that it gives
-        up on a killed one sooner. It gets none if `options` include a timeout or a retry option.
-
         Raises:
             PortTaken: `attach` found another process at the address of a node, and it is still there.
         """
         from valkey_bootstrap.reconcile.connections.application_clients import cluster_client, primary_client
 
         self._check_port_conflicts(options)
-        arguments = self._client_arguments(audience, options, is_async=True)
+        arguments = self._client_arguments(audience, options)
         mode_info = self._deployment.discovery
         if mode_info.cluster_mode:
             return cluster_client(self.endpoints(audience), **arguments)

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import inspect
 import os  # noqa: F401 - see below
-from collections.abc import Awaitable, Callable, Iterator, Sequence  # noqa: F401 - see below
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence  # noqa: F401 - see below
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ContextDecorator, contextmanager
 from functools import partial, update_wrapper
 from types import TracebackType
@@ -41,6 +41,7 @@ from valkey_bootstrap.planning.spec import (
     RuntimeKind,  # noqa: F401
 )
 from valkey_bootstrap.reconcile.connections.credentials import Credentials  # noqa: F401
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 
 if TYPE_CHECKING:
     from redis import Redis
@@ -187,6 +188,9 @@ class Cluster(Handle):
 
         In ``standalone`` and ``sentinel`` mode, the client is a `redis.Redis` that discovers the current primary
         whenever it connects.
+
+        A cluster client that connects to containers' own addresses gets a `socket_connect_timeout`, so that it gives
+        up on a killed one sooner. It gets none if `options` include a timeout or a retry option.
         """
         from valkey_bootstrap.reconcile.connections.application_clients import (
             blocking_cluster_client,
@@ -194,11 +198,20 @@ class Cluster(Handle):
         )
 
         self._async_cluster._check_port_conflicts(options)  # noqa: SLF001 - the wrapped handle
-        arguments = self._client_arguments(audience, options, is_async=False)
+        arguments = self._client_arguments(audience, options)
         mode_info = self._deployment.discovery
         if mode_info.cluster_mode:
-            return blocking_cluster_client(self.endpoints(audience), **arguments)
+            return blocking_cluster_client(self.endpoints(audience), arguments, self._connect_timeout(arguments))
         return cast("RedisCluster", blocking_primary_client(self.name, mode_info, self.endpoints(audience), arguments))
+
+    def _connect_timeout(self, client_options: Collection[str]) -> float | None:
+        from valkey_bootstrap.reconcile.rules.connect_timeout import connect_timeout
+
+        deployment = self._deployment
+        if not isinstance(deployment, ManagedDeployment):
+            return None
+        node_timeout = deployment.configured["cluster-node-timeout"]
+        return connect_timeout(deployment.record.announcement, node_timeout=node_timeout, client_options=client_options)
 
     def async_client(self, audience: Audience = "host", **options: Any) -> AsyncRedisCluster:
         """Return an asynchronous client, for code that runs in an event loop; see `valkey_bootstrap.Cluster.client`."""

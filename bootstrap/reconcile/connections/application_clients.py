@@ -24,9 +24,10 @@ from redis.retry import Retry
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.reconcile.connections.credentials import DISCOVERY_KWARGS
+from valkey_bootstrap.reconcile.connections.timeout_errors import convert_connect_timeouts
 from valkey_bootstrap.reconcile.rules.connect_timeout import RETRIES
 
-REDIS_PY_MAJOR = int(redis.VERSION[0])
+_REDIS_PY_MAJOR = int(redis.VERSION[0])
 
 _HostAndPort = tuple[str, int]
 
@@ -93,13 +94,13 @@ def _address_of(node: Any) -> _HostAndPort:
     return kwargs["host"], kwargs["port"]
 
 
-def connect_timeout_kwargs(seconds: float) -> dict[str, Any]:
+def _connect_timeout_kwargs(seconds: float) -> dict[str, Any]:
     """Return a cluster client's arguments for the result of `connect_timeout`, with the retries that it assumes."""
     kwargs: dict[str, Any] = {"socket_connect_timeout": seconds}
-    if REDIS_PY_MAJOR == 5:
+    if _REDIS_PY_MAJOR == 5:
         kwargs["cluster_error_retry_attempts"] = RETRIES
         kwargs["retry"] = _TimeoutAsConnectionError(NoBackoff(), 0)
-    elif REDIS_PY_MAJOR < 8:
+    elif _REDIS_PY_MAJOR < 8:
         # Only transactions use the backoff. With their default one, these retries would take a minute.
         kwargs["retry"] = Retry(FullJitterBackoff(cap=1, base=0.01), RETRIES)
     return kwargs
@@ -130,9 +131,17 @@ def _async_defaults(client_class: type[Any]) -> dict[str, Any]:
     return {"driver_info": None} if "driver_info" in inspect.signature(client_class.__init__).parameters else {}
 
 
-def blocking_cluster_client(addresses: Iterable[Address], **options: Any) -> redis.cluster.RedisCluster:
+def blocking_cluster_client(
+    addresses: Iterable[Address], options: Mapping[str, Any], connect_timeout: float | None
+) -> redis.cluster.RedisCluster:
+    """Return a `redis.RedisCluster`. `connect_timeout` is ours, and None if the client keeps that of its `options`."""
     nodes = [redis.cluster.ClusterNode(seed.host, seed.port) for seed in addresses]  # type: ignore[no-untyped-call]
-    client = redis.cluster.RedisCluster(**_with_driver_info({"startup_nodes": nodes} | options))
+    arguments: dict[str, Any] = {"startup_nodes": nodes, **options}
+    if connect_timeout is not None:
+        arguments |= _connect_timeout_kwargs(connect_timeout)
+    client = redis.cluster.RedisCluster(**_with_driver_info(arguments))
+    if connect_timeout is not None:
+        convert_connect_timeouts(client)
     _allow_refresh_under_frozen_clock(client)
     return client
 

@@ -1,8 +1,11 @@
-"""Chooses the connect timeout of the redis-py cluster clients that applications get.
+"""Chooses the connect timeout of the blocking redis-py cluster clients that applications get.
 
 A killed container's address disappears, so nothing refuses a connection, and each attempt lasts until the timeout. A
 short timeout finds the new primary sooner. But these attempts are also all that makes a client's retries last until an
 election is over, which takes up to one and a half node timeouts, plus a second.
+
+Async clients get none. Their timeout would include the TLS handshake and every wait for the event loop, so it would
+fail on a busy machine although no node is down.
 """
 
 from __future__ import annotations
@@ -22,12 +25,7 @@ RETRIES = 10
 
 
 def connect_timeout(
-    announcement: Announcement | None,
-    *,
-    node_timeout: str,
-    client_options: Collection[str],
-    redis_py_major: int,
-    is_async: bool,
+    announcement: Announcement | None, *, node_timeout: str, client_options: Collection[str]
 ) -> float | None:
     """Return the value for `socket_connect_timeout`, or None to keep the client as it is.
 
@@ -45,9 +43,6 @@ def connect_timeout(
     # 3. The duration of an election is unknown.
     if not node_timeout.isdecimal():
         return None
-    # 4. With older async clients, a timeout fails TLS handshakes under load.
-    if is_async and redis_py_major < 8:
-        return None
-    # 5. The retries together last for two node timeouts.
+    # 4. The retries together last for two node timeouts.
     node_seconds = int(node_timeout) / 1000
     return min(max(2 * node_seconds / RETRIES, MIN_SECONDS), MAX_SECONDS)

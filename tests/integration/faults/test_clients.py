@@ -1,5 +1,10 @@
 """Clients give up on a killed container early, but their retries outlast the election."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import anyio
 import pytest
 import redis
 
@@ -10,7 +15,7 @@ from valkey_bootstrap.runtimes.engine.connection import engine_endpoint
 
 pytestmark = pytest.mark.servers
 
-IS_REDIS_PY_8 = redis.VERSION[0] >= 8
+KEY = "order:1"
 
 
 def connect_timeout_of(cluster, **options):
@@ -34,12 +39,68 @@ def test_a_read_outlasts_the_election(containers, node_timeout):
 def test_the_connect_timeout_follows_the_settings(containers):
     cluster = blocking.create(**containers.spec(nodes=1, replicas=0))
     assert connect_timeout_of(cluster) == 1
-    assert cluster.async_client().get_connection_kwargs()["socket_connect_timeout"] == (1 if IS_REDIS_PY_8 else None)
+    async_timeout = redis.asyncio.RedisCluster("127.0.0.1").get_connection_kwargs()["socket_connect_timeout"]
+    assert cluster.async_client().get_connection_kwargs()["socket_connect_timeout"] == async_timeout
     assert connect_timeout_of(cluster, socket_timeout=9) is None
     assert cluster.connection_kwargs().keys() == {"host", "port"}
 
     cluster.configure({"cluster-node-timeout": 15000})
     assert connect_timeout_of(cluster) == 3
+
+
+def subscriber_of(client):
+    subscriber = client.pubsub()
+    subscriber.subscribe(KEY)
+    assert subscriber.get_message(timeout=30)["type"] == "subscribe"
+    return subscriber
+
+
+@pytest.mark.slow
+def test_a_dead_shard_raises_a_connection_error_that_is_a_timeout_too(containers):
+    cluster = blocking.create(**containers.spec(nodes=2, replicas=0))
+    with cluster.client() as client, subscriber_of(client) as subscriber:
+        calls = {
+            "command": lambda: client.get(KEY),
+            "pipeline": lambda: client.pipeline().get(KEY).execute(),
+            "subscriber": lambda: subscriber.get_message(timeout=30),
+        }
+        if redis.VERSION >= (6, 2):
+            calls["transaction"] = lambda: client.pipeline(transaction=True).get(KEY).execute()
+            calls["watch"] = lambda: client.transaction(lambda pipeline: pipeline.get(KEY), KEY)
+        cluster.kill(key=KEY, wait=False)
+        with ThreadPoolExecutor(len(calls)) as threads:
+            futures = {name: threads.submit(call) for name, call in calls.items()}
+    for name, future in futures.items():
+        assert isinstance(future.exception(), redis.ConnectionError), name
+        # redis-py 5 gets the timeout as a plain connection error.
+        assert isinstance(future.exception(), redis.TimeoutError) == (redis.VERSION >= (6,)), name
+
+
+def test_only_clients_with_our_timeout_are_changed(containers):
+    cluster = blocking.create(**containers.spec(nodes=1, replicas=0))
+    with cluster.client() as client, cluster.client(socket_connect_timeout=1) as untouched:
+        assert type(client) is type(untouched) is redis.RedisCluster
+        assert "execute_command" in vars(client).keys() - vars(untouched).keys()
+    with mock.patch("redis.cluster.RedisCluster") as replacement:
+        assert cluster.client() is replacement.return_value
+
+
+def test_an_async_client_connects_beside_a_busy_event_loop(containers):
+    cluster = blocking.create(**containers.spec(nodes=1, replicas=0, tls=True))
+
+    async def block_the_loop():
+        # Together these pauses exceed a second within one TLS handshake, but never redis-py's own five seconds.
+        for _ in range(10):
+            time.sleep(0.3)  # noqa: ASYNC251 - stands for a slow machine
+            await anyio.lowlevel.checkpoint()
+
+    async def write():
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(block_the_loop)
+            async with cluster.async_client() as client:
+                return await client.set(KEY, "paid")
+
+    assert anyio.run(write)
 
 
 # With local processes, the recipe is among the documented tests of test_examples.py.

@@ -10,7 +10,7 @@ from valkey_bootstrap.reconcile.rules.connect_timeout import MAX_SECONDS, RETRIE
 
 
 def timeout_of(strategy="fixed-address", **arguments):
-    defaults = {"node_timeout": "5000", "client_options": ["host", "ssl"], "redis_py_major": 8, "is_async": False}
+    defaults = {"node_timeout": "5000", "client_options": ["host", "ssl"]}
     return connect_timeout(Announcement(strategy, "") if strategy else None, **defaults | arguments)
 
 
@@ -20,9 +20,6 @@ def timeout_of(strategy="fixed-address", **arguments):
 )
 def test_it_grows_with_the_node_timeout(node_timeout, seconds):
     assert timeout_of(node_timeout=node_timeout) == seconds
-    assert timeout_of(node_timeout=node_timeout, is_async=True) == seconds
-    assert timeout_of(node_timeout=node_timeout, redis_py_major=7) == seconds
-    assert timeout_of(node_timeout=node_timeout, redis_py_major=7, is_async=True) is None
 
 
 @pytest.mark.parametrize("strategy", [None, "gateway", "host-name", "client-address"])
