@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.commands.rigs import every_mode
+from tests.support.raw_client import ask
 from valkey_bootstrap import Conflict, blocking
 
 
@@ -34,3 +35,17 @@ def test_only_the_keys_of_a_lost_shard_have_no_primary(processes):
     assert cluster.node_for_key("a").index == 1
     with pytest.raises(Conflict, match="no responding node owns slot 3300"):
         cluster.node_for_key("b")
+
+
+@pytest.mark.root
+def test_a_partitioned_primary_does_not_count(containers):
+    """Clients still reach that primary, and it still claims its slots."""
+    cluster = blocking.create(**containers.spec(nodes=2, replicas=1))
+    cluster.partition(0, wait=False)
+    with pytest.raises(Conflict, match="no primary responds"):
+        cluster.node_for_key("key")
+
+    port = cluster.node(1).address.port
+    assert ask(port, "CLUSTER", "FAILOVER", "TAKEOVER") == "OK"
+    assert cluster.node_for_key("key").name == containers.node(1)
+    assert ask(cluster.node(0).address.port, "ROLE")[0] == "master"
