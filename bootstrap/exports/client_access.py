@@ -27,6 +27,9 @@ MAX_SEED_NODES = 3
 TOPOLOGY_REFRESH_SECONDS = 5
 """How often cluster clients reload the slots. A frozen primary causes no error that would make them do so."""
 
+CONNECT_TIMEOUT_SECONDS = 1
+"""How long clients try to connect. A killed container, like a dead machine, does not refuse a connection."""
+
 
 class ClientFile(NamedTuple):
     """A file that a snippet reads: its path, or "" if the snippet takes the path from the environment variable."""

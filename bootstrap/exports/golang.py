@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from valkey_bootstrap.exports.client_access import ClientAccess, ClientFile, tls_files
 from valkey_bootstrap.exports.text import (
+    CONNECT_TIMEOUT_COMMENT,
     PASSWORD_VARIABLE,
     indented,
     required_files_comment,
@@ -11,6 +14,25 @@ from valkey_bootstrap.exports.text import (
 )
 
 _PANIC_ON_ERROR = ("if err != nil {", "\tpanic(err)", "}")
+
+_DIAL_TIMEOUT = "500 * time.Millisecond"
+"""Half that of other libraries: go-redis 9.22 dials a dead node ten times before a command tries another one.
+
+Older versions of go-redis 9 lack `DialerRetries`, and would not compile with it.
+"""
+
+_RELOAD_SLOTS = (
+    "ctx, cancel := context.WithCancel(context.Background())",
+    "defer cancel()",
+    "// Reload the slots every second, because a failed connection does not make go-redis do so.",
+    "go func() {",
+    "\tfor ctx.Err() == nil {",
+    "\t\ttime.Sleep(time.Second)",
+    "\t\tclient.ReloadState(ctx)",
+    "\t}",
+    "}()",
+)
+"""`ClusterStateReloadInterval` does the same, but needs go-redis 9.18."""
 
 _VERIFY_ONLY_CA = (
     "// The certificate has no hostnames, so skip the default verification and check only the CA.",
@@ -41,7 +63,7 @@ def render_go_redis(access: ClientAccess) -> list[str]:
         *indented(_options(access), "\t"),
         "})",
         "defer client.Close()",
-        "ctx := context.Background()",
+        *(_RELOAD_SLOTS if access.discovery.cluster_mode else ["ctx := context.Background()"]),
         'if err := client.Set(ctx, "key", "value", 0).Err(); err != nil {',
         "\tpanic(err)",
         "}",
@@ -93,12 +115,22 @@ def _options(access: ClientAccess) -> list[str]:
         fields["Password"] = "password"  # noqa: S105 -- a variable's name
     if credentials.tls:
         fields["TLSConfig"] = "encryption"
-    # Align the values as gofmt does.
-    width = max(map(len, fields)) + len(":")
-    options = [f"{name + ':':<{width}} {value}," for name, value in fields.items()]
+    options = _aligned(fields)
+    if _follows_failover(access):
+        options += [f"// {CONNECT_TIMEOUT_COMMENT}", f"DialTimeout: {_DIAL_TIMEOUT},"]
     if access.remap:
         options += _dialer(access)
     return options
+
+
+def _aligned(elements: Mapping[str, str]) -> list[str]:
+    """Return the lines of a struct or map literal, with the values aligned as gofmt does."""
+    width = max(map(len, elements)) + len(":")
+    return [f"{key + ':':<{width}} {value}," for key, value in elements.items()]
+
+
+def _follows_failover(access: ClientAccess) -> bool:
+    return access.discovery.mode != "standalone"
 
 
 def _imports(access: ClientAccess) -> list[str]:
@@ -113,6 +145,7 @@ def _imports(access: ClientAccess) -> list[str]:
         "net": bool(access.remap),
         "os": bool(credentials.user) or reads_ca or (access.mutual_tls and not credentials.certificate),
         "strings": bool(credentials.user and credentials.password_file),
+        "time": _follows_failover(access) or bool(access.remap),
     }
     return [name for name, is_used in used.items() if is_used]
 
@@ -165,21 +198,23 @@ def _path_expr(file: ClientFile) -> str:
 def _address_map(access: ClientAccess) -> list[str]:
     if not access.remap:
         return []
-    entries = (
-        f"{string_literal(str(announced))}: {string_literal(str(reachable))},"
-        for announced, reachable in access.remap.items()
-    )
-    return ["addresses := map[string]string{", *indented(entries, "\t"), "}"]
+    entries = {
+        string_literal(str(announced)): string_literal(str(reachable)) for announced, reachable in access.remap.items()
+    }
+    return ["addresses := map[string]string{", *indented(_aligned(entries), "\t"), "}"]
 
 
 def _dialer(access: ClientAccess) -> list[str]:
-    """Return the option that remaps addresses. It replaces the go-redis dialer, so it must also handle TLS."""
-    dialer = "&tls.Dialer{Config: encryption}" if access.credentials.tls else "&net.Dialer{}"
+    """Return the option that remaps addresses. It replaces the go-redis dialer, with its timeout and TLS."""
+    dialer = f"&net.Dialer{{Timeout: {_DIAL_TIMEOUT}}}"
+    if access.credentials.tls:
+        dialer = f"&tls.Dialer{{NetDialer: {dialer}, Config: encryption}}"
     return [
         "Dialer: func(ctx context.Context, network, addr string) (net.Conn, error) {",
         "\tif mapped, ok := addresses[addr]; ok {",
         "\t\taddr = mapped",
         "\t}",
-        f"\treturn ({dialer}).DialContext(ctx, network, addr)",
+        f"\tdialer := {dialer}",
+        "\treturn dialer.DialContext(ctx, network, addr)",
         "},",
     ]

@@ -4,8 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from valkey_bootstrap.exports.client_access import TOPOLOGY_REFRESH_SECONDS, ClientAccess, ClientFile, tls_files
+from valkey_bootstrap.exports.client_access import (
+    CONNECT_TIMEOUT_SECONDS,
+    TOPOLOGY_REFRESH_SECONDS,
+    ClientAccess,
+    ClientFile,
+    tls_files,
+)
 from valkey_bootstrap.exports.text import (
+    CONNECT_TIMEOUT_COMMENT,
     PASSWORD_VARIABLE,
     indented,
     required_files_comment,
@@ -42,6 +49,8 @@ def render_jedis(access: ClientAccess) -> list[str]:
 
 def _jedis_config(variable: str, auth_options: Sequence[str], access: ClientAccess) -> list[str]:
     options = list(auth_options)
+    if access.discovery.mode != "standalone":
+        options += [f"// {CONNECT_TIMEOUT_COMMENT}", f".connectionTimeoutMillis({CONNECT_TIMEOUT_SECONDS * 1000})"]
     if access.credentials.tls:
         options.append(".sslOptions(encryption)")
     if access.remap:
@@ -56,7 +65,12 @@ def _jedis_client(access: ClientAccess) -> list[str]:
     opening = f"try (var client = {_JEDIS_CLIENTS[mode_info.mode]}.builder()"
     closing = ".clientConfig(config).build()) {"
     if mode_info.cluster_mode:
-        return [f"var nodes = Set.of({', '.join(nodes)});", f"{opening}.nodes(nodes){closing}"]
+        return [
+            f"var nodes = Set.of({', '.join(nodes)});",
+            f"{opening}.nodes(nodes)",
+            "        // With the default of five attempts, the last pause can take most of ten seconds.",
+            f"        .maxAttempts(10){closing}",
+        ]
     if mode_info.mode == "standalone":
         return [f"var primary = {nodes[0]};", f"{opening}.hostAndPort(primary){closing}"]
     auth_options = [f".password({_password_expr(access)})"] if mode_info.sentinel_auth else []
@@ -169,16 +183,13 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
         yield f"var client = {client}.create(resources, {target});"
     else:
         yield f"var client = {client}.create({target});"
-    option_calls = ""
-    if access.discovery.cluster_mode:
-        yield "var refresh = ClusterTopologyRefreshOptions.builder()"
-        yield f"    .enablePeriodicRefresh(Duration.ofSeconds({TOPOLOGY_REFRESH_SECONDS})).build();"
-        option_calls += ".topologyRefreshOptions(refresh)"
+    option_calls = _lettuce_failover_options(access)
     if tls_files(access):
         yield from _lettuce_tls(access)
-        option_calls += ".sslOptions(encryption)"
+        option_calls.append(".sslOptions(encryption)")
     if option_calls:
-        yield f"client.setOptions({options}.builder(){option_calls}.build());"
+        yield f"client.setOptions({options}.builder()"
+        yield from indented([*option_calls, ".build());"])
     yield "try (var connection = client.connect()) {"
     yield '    connection.sync().set("key", "value");'
     yield '    System.out.println(connection.sync().get("key"));'
@@ -186,6 +197,26 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
     yield "client.shutdown();"
     if access.remap:
         yield "resources.shutdown();"
+
+
+def _lettuce_failover_options(access: ClientAccess) -> list[str]:
+    """Return the builder calls that let the client follow a failover."""
+    if access.discovery.mode == "standalone":
+        return []
+    calls = [
+        f"// {CONNECT_TIMEOUT_COMMENT}",
+        f".socketOptions(SocketOptions.builder().connectTimeout(Duration.ofSeconds({CONNECT_TIMEOUT_SECONDS})).build())",
+    ]
+    if access.discovery.cluster_mode:
+        # The timeout of `RedisURI` would also limit the first handshake, which a busy JVM then misses.
+        calls += [
+            "// Fail a command for a dead node after two seconds, instead of a minute.",
+            ".timeoutOptions(TimeoutOptions.enabled(Duration.ofSeconds(2)))",
+            "// Reload the slots regularly, to find the new primary after a failover.",
+            ".topologyRefreshOptions(ClusterTopologyRefreshOptions.builder()",
+            f"    .enablePeriodicRefresh(Duration.ofSeconds({TOPOLOGY_REFRESH_SECONDS})).build())",
+        ]
+    return calls
 
 
 def _lettuce_tls(access: ClientAccess) -> list[str]:
@@ -215,8 +246,12 @@ def _lettuce_primary(access: ClientAccess) -> Iterator[str]:
 
 def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
     cluster_mode = access.discovery.cluster_mode
+    follows_failover = access.discovery.mode != "standalone"
+    if follows_failover:
+        yield "io.lettuce.core.SocketOptions"
+        yield "java.time.Duration"
     if not cluster_mode:
-        if tls_files(access):
+        if follows_failover or tls_files(access):
             yield "io.lettuce.core.ClientOptions"
         yield "io.lettuce.core.RedisClient"
     yield "io.lettuce.core.RedisURI"
@@ -226,6 +261,7 @@ def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
     if not access.credentials.check_hostname:
         yield "io.lettuce.core.SslVerifyMode"
     if cluster_mode:
+        yield "io.lettuce.core.TimeoutOptions"
         yield "io.lettuce.core.cluster.ClusterClientOptions"
         yield "io.lettuce.core.cluster.ClusterTopologyRefreshOptions"
         yield "io.lettuce.core.cluster.RedisClusterClient"
@@ -237,7 +273,6 @@ def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
     if _reads_password_file(access):
         yield from _FILE_IMPORTS
     if cluster_mode:
-        yield "java.time.Duration"
         yield "java.util.List"
     if access.remap:
         yield "java.util.Map"

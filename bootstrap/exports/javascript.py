@@ -4,14 +4,24 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from valkey_bootstrap.exports.client_access import TOPOLOGY_REFRESH_SECONDS, ClientAccess, ClientFile, tls_files
+from valkey_bootstrap.exports.client_access import (
+    CONNECT_TIMEOUT_SECONDS,
+    TOPOLOGY_REFRESH_SECONDS,
+    ClientAccess,
+    ClientFile,
+    tls_files,
+)
 from valkey_bootstrap.exports.text import (
+    CONNECT_TIMEOUT_COMMENT,
     PASSWORD_VARIABLE,
     indented,
     required_files_comment,
     string_literal,
 )
 from valkey_bootstrap.planning.addressing import Address
+
+_CONNECT_TIMEOUT = f"connectTimeout: {CONNECT_TIMEOUT_SECONDS * 1000}"
+_IOREDIS_CONNECT_TIMEOUT = (f"// {CONNECT_TIMEOUT_COMMENT}", f"{_CONNECT_TIMEOUT},")
 
 _IOREDIS_RECONNECT = (
     'client.on("error", (error) => {',
@@ -48,10 +58,10 @@ def _node_redis_cluster(access: ClientAccess) -> _ClientSetup:
     nodes = [f"{{ socket: {_host_and_port(address)} }}," for address in access.addresses]
     options = [
         *_array("rootNodes", nodes),
-        # By default, the client tries a dead primary for five seconds before it looks for the successor.
+        "// Reload the slots as soon as a node is lost, instead of after five seconds.",
         "topologyRefreshOnReconnectionAttemptStrategy: 100,",
         # Root node options apply only to slot discovery. These apply to all connections.
-        *_object("defaults", [*_auth_options(access), *_node_redis_socket(access)]),
+        *_object("defaults", _node_redis_failover_options(access)),
         *_object("nodeAddressMap", _address_map(access)),
     ]
     return _ClientSetup("createCluster", _client_declaration("createCluster", options))
@@ -63,27 +73,33 @@ def _node_redis_standalone(access: ClientAccess) -> _ClientSetup:
 
 
 def _node_redis_sentinel(access: ClientAccess) -> _ClientSetup:
-    # The timeout skips a frozen Sentinel. It also applies to idle connections, which the pings keep open.
-    sentinel_options = [*_node_redis_socket(access, "socketTimeout: 2000"), "pingInterval: 500,"]
+    sentinel_options = [
+        "// Skip a dead or frozen Sentinel. The pings keep idle connections from timing out.",
+        *_node_redis_socket(access, _CONNECT_TIMEOUT, "socketTimeout: 2000"),
+        "pingInterval: 500,",
+    ]
     if access.discovery.sentinel_auth:
         sentinel_options.append(f"password: {_password_expr(access)},")
     options = [
         f"name: {string_literal(access.discovery.primary_name)},",
         *_array("sentinelRootNodes", [f"{_host_and_port(address)}," for address in access.addresses]),
         *_object("sentinelClientOptions", sentinel_options),
-        *_object("nodeClientOptions", [*_auth_options(access), *_node_redis_socket(access)]),
+        *_object("nodeClientOptions", _node_redis_failover_options(access)),
         *_object("nodeAddressMap", _address_map(access)),
     ]
     return _ClientSetup("createSentinel", _client_declaration("createSentinel", options))
 
 
+def _node_redis_failover_options(access: ClientAccess) -> list[str]:
+    """Return the options for connections to servers that can fail over."""
+    return [*_auth_options(access), f"// {CONNECT_TIMEOUT_COMMENT}", *_node_redis_socket(access, _CONNECT_TIMEOUT)]
+
+
 def _node_redis_socket(access: ClientAccess, *properties: str) -> list[str]:
-    """Return the `socket` option with these properties and those of TLS, or nothing if it would be empty."""
+    """Return the `socket` option with these properties and those of TLS."""
     members = list(properties)
     if access.credentials.tls:
         members += ["tls: true", *_tls_members(access)]
-    if not members:
-        return []
     return _connection_object("socket", members, access)
 
 
@@ -102,8 +118,9 @@ def render_ioredis(module: str, access: ClientAccess) -> list[str]:
 
 def _ioredis_cluster(access: ClientAccess) -> _ClientSetup:
     lines = [f"const nodes = [{', '.join(map(_host_and_port, access.addresses))}];"]
-    connection = [*_auth_options(access), *_ioredis_tls(access)]
+    connection = [*_IOREDIS_CONNECT_TIMEOUT, *_auth_options(access), *_ioredis_tls(access)]
     options = [
+        "// Reload the slots regularly, because a frozen primary causes no error.",
         f"slotsRefreshInterval: {TOPOLOGY_REFRESH_SECONDS * 1000},",
         *_object("redisOptions", connection),
         *_object("natMap", _address_map(access)),
@@ -123,9 +140,10 @@ def _ioredis_sentinel(access: ClientAccess) -> _ClientSetup:
     options = [
         f"name: {string_literal(access.discovery.primary_name)},",
         *_array("sentinels", [f"{_host_and_port(address)}," for address in access.addresses]),
-        # Without a timeout, one frozen Sentinel would keep the client from querying the others.
+        *_IOREDIS_CONNECT_TIMEOUT,
+        "// If a Sentinel is frozen, move on to the next one.",
         "sentinelCommandTimeout: 1000,",
-        # Subscribes to `+switch-master`. Otherwise the client stays connected to a frozen primary.
+        "// Subscribe to failovers. Otherwise the client stays connected to a frozen primary.",
         "failoverDetector: true,",
         *_auth_options(access),
     ]

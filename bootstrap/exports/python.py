@@ -6,8 +6,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.exports.client_access import ClientAccess, ClientFile, Remap, tls_files
+from valkey_bootstrap.exports.client_access import CONNECT_TIMEOUT_SECONDS, ClientAccess, ClientFile, Remap, tls_files
 from valkey_bootstrap.exports.text import (
+    CONNECT_TIMEOUT_COMMENT,
     PASSWORD_VARIABLE,
     indented,
     required_files_comment,
@@ -31,6 +32,7 @@ _FILE_ARGUMENTS = {"ca": "ssl_ca_certs", "cert": "ssl_certfile", "key": "ssl_key
 _GLIDE_FILE_ARGUMENTS = {"ca": "root_pem_cacerts", "cert": "client_cert_pem", "key": "client_key_pem"}
 
 _WRITE_AND_READ = ('client.set("key", "value")', 'print(client.get("key"))')
+_CONNECT_TIMEOUT = f"socket_connect_timeout={CONNECT_TIMEOUT_SECONDS},"
 
 
 def render_redis_py(library: ClientLibrary, access: ClientAccess) -> list[str]:
@@ -50,7 +52,12 @@ def render_redis_py(library: ClientLibrary, access: ClientAccess) -> list[str]:
 def _cluster_client(library: ClientLibrary, access: ClientAccess) -> list[str]:
     name = f"{library.client}Cluster"
     nodes = ", ".join(f"ClusterNode({string_literal(address.host)}, {address.port})" for address in access.addresses)
-    arguments = [f"startup_nodes=[{nodes}],", *_server_arguments(library, access)]
+    arguments = [
+        f"startup_nodes=[{nodes}],",
+        f"# {CONNECT_TIMEOUT_COMMENT}",
+        _CONNECT_TIMEOUT,
+        *_server_arguments(library, access),
+    ]
     if access.remap:
         arguments.append("address_remap=lambda where: ADDRESSES.get(where, where),")
     return [
@@ -91,8 +98,12 @@ _MAPPED_SENTINEL = (
 
 def _sentinel_client(library: ClientLibrary, access: ClientAccess) -> list[str]:
     sentinels = ", ".join(f"({string_literal(address.host)}, {address.port})" for address in access.addresses)
-    # With the defaults, one frozen Sentinel would keep the client from querying the others.
-    sentinel_args = ["socket_timeout=1,", "retry=None,"]
+    sentinel_args = [
+        "# If a Sentinel is dead or frozen, move on to the next one.",
+        _CONNECT_TIMEOUT,
+        "socket_timeout=1,",
+        "retry=None,",
+    ]
     if access.discovery.sentinel_auth:
         sentinel_args.append(f"password={_password_expr(access)},")
     sentinel_args += _tls_arguments(library, access)
@@ -101,6 +112,8 @@ def _sentinel_client(library: ClientLibrary, access: ClientAccess) -> list[str]:
         "sentinel_kwargs=dict(",
         *indented(sentinel_args),
         "),",
+        f"# {CONNECT_TIMEOUT_COMMENT}",
+        _CONNECT_TIMEOUT,
         *_server_arguments(library, access),
     ]
     lines = [f"from {library.module}.sentinel import Sentinel", "", *_relaxed_verification(library, access)]

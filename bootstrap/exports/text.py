@@ -10,6 +10,8 @@ from valkey_bootstrap.exports.client_access import ClientAccess
 
 PASSWORD_VARIABLE = "VALKEY_PASSWORD"  # noqa: S105 -- a variable's name
 
+CONNECT_TIMEOUT_COMMENT = "Give up on a dead node quickly, to find the new primary after a failover."
+
 
 def string_literal(text: str) -> str:
     """Return a literal in double quotes. JSON's escapes are valid in Python, JavaScript, Go and Java as well."""

@@ -1,8 +1,6 @@
 """The clients and snippets that this tool provides keep working when a primary or a Sentinel is lost."""
 
-import subprocess
-import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 import redis
@@ -10,60 +8,49 @@ from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
 import valkey_bootstrap
-from tests.support.clients.libraries import CLIENTS, run_client, snippet_command
+from tests.support.clients.libraries import SNIPPETS, run_client, snippet_command
+from tests.support.clients.reading_loop import reading
 from tests.support.raw_client import ask
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 
-PYTHON_READ = '    print(client.get("key"))'
-PYTHON_LOOP = """
-    import contextlib, time
-    while True:
-        with contextlib.suppress(Exception):
-            print(client.get("key"), flush=True)
-        time.sleep(0.1)
-"""
-JAVASCRIPT_READ = 'console.log(await client.get("key"));'
-JAVASCRIPT_LOOP = 'await new Promise(() => setInterval(() => client.get("key").then(console.log, () => {}), 100));'
 LIBRARIES = ("redis-py", "ioredis", "node-redis")
 
-
-@contextmanager
-def reading(cluster, library, output):
-    """Run a snippet that keeps printing its key to a file."""
-    text = cluster.snippet(library).replace(PYTHON_READ, PYTHON_LOOP).replace(JAVASCRIPT_READ, JAVASCRIPT_LOOP)
-    argv = snippet_command(library, text, sys.executable)
-    with output.open("w") as file, subprocess.Popen(argv, cwd=CLIENTS, stdout=file) as process:
-        try:
-            until(lambda: "value" in output.read_text())
-            yield
-        finally:
-            process.kill()
+BEFORE_THE_KERNEL_GIVES_UP = 30
+"""A deadline in seconds. Without a connect timeout, a connection to a killed container fails after about 35."""
 
 
-@pytest.mark.sampled("cluster-killed", "sentinel-frozen")
-@pytest.mark.parametrize(
-    ("mode", "block", "libraries"),
-    [
-        ("cluster", "killed", LIBRARIES),
-        ("cluster", "frozen", ("redis-py", "ioredis")),
-        ("sentinel", "killed", LIBRARIES),
-        ("sentinel", "frozen", LIBRARIES),
-    ],
-)
-def test_connected_clients_find_the_successor(processes, block, libraries, tmp_path):
-    if block == "frozen" and redis.Connection().socket_timeout is None:
+def assert_snippets_find_the_successor(cluster, block, libraries, directory):
+    with ExitStack() as stack:
+        for library in libraries:
+            stack.enter_context(reading(library, cluster.snippet(library), directory / library))
+        with block(key="key", promote=True) as fault:
+            [successor] = fault.successors.values()
+            ask(cluster.node(successor).address.port, "SET", "key", "changed")
+            until(
+                lambda: [library for library in libraries if "changed" not in (directory / library).read_text()],
+                accept=lambda waiting: not waiting,
+                seconds=BEFORE_THE_KERNEL_GIVES_UP,
+            )
+
+
+@pytest.mark.slow
+@pytest.mark.sampled("docker")
+@pytest.mark.parametrize("mode", ["cluster", "sentinel"])
+def test_every_snippet_finds_the_successor_of_a_killed_primary(rig, mode, tmp_path):
+    cluster = blocking.create(**rig.spec())
+    libraries = [library for library in SNIPPETS if (library, mode) != ("glide", "sentinel")]
+    assert_snippets_find_the_successor(cluster, cluster.killed, libraries, tmp_path)
+
+
+@pytest.mark.sampled("sentinel")
+@pytest.mark.parametrize(("mode", "libraries"), [("cluster", ("redis-py", "ioredis")), ("sentinel", LIBRARIES)])
+def test_some_snippets_find_the_successor_of_a_frozen_primary(processes, libraries, tmp_path):
+    if redis.Connection().socket_timeout is None:
         # Older versions of redis-py have no read timeout by default.
         libraries = [library for library in libraries if library != "redis-py"]
     cluster = blocking.create(**processes.spec())
-    with ExitStack() as stack:
-        for library in libraries:
-            stack.enter_context(reading(cluster, library, tmp_path / library))
-        with getattr(cluster, block)(key="key", promote=True) as fault:
-            [successor] = fault.successors.values()
-            ask(cluster.node(successor).address.port, "SET", "key", "changed")
-            for library in libraries:
-                until((tmp_path / library).read_text, accept=lambda output: "changed" in output)
+    assert_snippets_find_the_successor(cluster, cluster.frozen, libraries, tmp_path)
 
 
 @pytest.mark.parametrize("options", [{}, {"retry": Retry(ConstantBackoff(0.2), 10)}], ids=["default", "documented"])
@@ -117,7 +104,7 @@ def test_connection_kwargs_avoid_a_lost_first_node(processes, client_class):
 def test_a_failover_during_a_reconnect_does_not_close_the_client(processes, library, tmp_path):
     group = blocking.create(**processes.spec(mode="sentinel", replicas=1))
     output = tmp_path / "output"
-    with reading(group, library, output):
+    with reading(library, group.snippet(library), output):
         group.freeze("valkey-sentinel0")  # The client is still waiting for it when `+switch-master` arrives.
         group.kill(promote=True)
         ask(group.node(1).address.port, "SET", "key", "changed")

@@ -160,12 +160,44 @@ def test_go_imports_what_it_uses(kind: str) -> None:
     text = snippet("go-redis", ACCESSES[kind])
     imported = re.findall(r'^\t"(?:[\w.]+/)*(\w+?)(?:-redis/v9)?"$', text, re.MULTILINE)
     body = text[text.index("func main") :]
-    used = set(re.findall(r"(?<![\w.\"])(context|tls|x509|fmt|net|os|strings|redis)\.[A-Z]", body))
+    used = set(re.findall(r"(?<![\w.\"])(context|tls|x509|fmt|net|os|strings|time|redis)\.[A-Z]", body))
     assert {"redis" if name in ("v9", "go") else name for name in imported} == used
-    lines = re.findall(r"^\t\t(\w+:)( +)\S.*,$", body, re.MULTILINE)
-    assert len({len(name) + len(gap) for name, gap in lines}) == 1  # as gofmt has it
-    if ACCESSES[kind].remap and ACCESSES[kind].credentials.tls:
-        assert "(&tls.Dialer{Config: encryption}).DialContext" in body
+    for block in body.split("\t\t//"):  # gofmt aligns the values between two comments
+        lines = re.findall(r"^\t\t(\w+:)( +)\S.*,$", block, re.MULTILINE)
+        assert len({len(name) + len(gap) for name, gap in lines}) == 1
+    if ACCESSES[kind].remap:
+        assert '"[fd00::2]:6379":  "[::1]:7002",' in body
+        # Older versions of go-redis do not apply `DialTimeout` to this dialer.
+        assert "&net.Dialer{Timeout: " in body
+        assert ("Config: encryption}" in body) == ACCESSES[kind].credentials.tls
+
+
+CONNECT_TIMEOUTS: dict[Client, str] = {
+    "redis-py": "socket_connect_timeout=1,", "valkey-py": "socket_connect_timeout=1,",
+    "node-redis": "connectTimeout: 1000", "ioredis": "connectTimeout: 1000", "iovalkey": "connectTimeout: 1000",
+    "go-redis": "DialTimeout: 500 * time.Millisecond,", "jedis": ".connectionTimeoutMillis(1000)",
+    "lettuce": ".connectTimeout(Duration.ofSeconds(1))",
+}  # fmt: skip
+"""GLIDE's default is short enough."""
+
+
+@pytest.mark.parametrize("client", CONNECT_TIMEOUTS)
+def test_a_client_that_follows_failovers_has_a_connect_timeout_with_a_comment(client: Client) -> None:
+    for kind in ("plain", "sentinel-plain"):
+        text = snippet(client, ACCESSES[kind])
+        assert re.search(f"Give up on a dead node.*\n.*{re.escape(CONNECT_TIMEOUTS[client])}", text)
+    assert "imeout" not in snippet(client, ACCESSES["standalone-plain"])
+
+
+def test_go_reloads_the_slots_without_options_that_older_versions_lack() -> None:
+    text = snippet("go-redis", ACCESSES["plain"])
+    assert "client.ReloadState(ctx)" in text
+    assert not re.search("ClusterStateReloadInterval|DialerRetries", text)
+
+
+def test_java_does_not_pause_for_long_after_a_failover() -> None:
+    assert ".maxAttempts(10)" in snippet("jedis", ACCESSES["plain"])
+    assert "TimeoutOptions.enabled(Duration.ofSeconds(2))" in snippet("lettuce", ACCESSES["plain"])
 
 
 @pytest.mark.parametrize("client", ["jedis", "lettuce"])
@@ -174,7 +206,7 @@ def test_java_has_no_syntax_error_and_imports_what_it_uses(client: Client, kind:
     text = snippet(client, ACCESSES[kind])
     imported = re.findall(r"^import [\w.]+\.(\w+);$", text, re.MULTILINE)
     body = text[text.index("public class") :]
-    used = set(re.findall(r"(?<![\w.\"])([A-Z]\w+)(?=[.( ])", re.sub(r'"[^"]*"', '""', body)))
+    used = set(re.findall(r"(?<![\w.\"])([A-Z]\w+)(?=[.( ])", re.sub(r'"[^"]*"|//.*', '""', body)))
     assert set(imported) == used - {"String", "Example", "Exception", "System"}
     assert len(imported) == len(set(imported))
     assert not Parser(Language(tree_sitter_java.language())).parse(text.encode()).root_node.has_error
