@@ -110,7 +110,7 @@ def test_an_async_client_connects_beside_a_busy_event_loop(containers):
 @pytest.mark.usefixtures("engine")
 @pytest.mark.parametrize("announce", ["fixed-address", "client-address"])
 def test_the_recipe_for_an_application_with_containers(reader, announce):
-    (reader.directory / "test_it.py").write_text(documented_files("guides/faults.md")["test_own_client.py"])
+    (reader.directory / "test_it.py").write_text(documented_files("reference/clients.md")["test_own_client.py"])
     (reader.directory / "pyproject.toml").write_text(f'[tool.valkey-bootstrap]\nannounce = "{announce}"\n')
     flags = ("--valkey-image", image_of("valkey-9.1"), "-o", "asyncio_default_fixture_loop_scope=function")
     done = run_suite(reader, reader.directory, *flags, more={"DOCKER_HOST": engine_endpoint()})

@@ -115,6 +115,7 @@ PAGES_WITH_TESTS = (
     "integrations/fastapi.md",
     "integrations/pytest.md",
     "integrations/unittest.md",
+    "reference/clients.md",
 )
 """The recipes for Celery and Django are not listed, because each needs its own `run` command."""
 
