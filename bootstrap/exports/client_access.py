@@ -127,6 +127,11 @@ class ClientAccess(LegacyCredentialFields):
         return tuple(files)
 
 
+def follows_failovers(access: ClientAccess) -> bool:
+    """Return whether a snippet can discover a new primary. In ``standalone`` mode, it knows only one address."""
+    return access.discovery.mode != "standalone"
+
+
 def tls_files(access: ClientAccess) -> dict[str, ClientFile]:
     """Return the PEM files that a snippet reads, as ``ca``, ``cert`` and ``key``."""
     credentials = access.credentials

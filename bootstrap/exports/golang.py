@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from valkey_bootstrap.exports.client_access import ClientAccess, ClientFile, tls_files
+from valkey_bootstrap.exports.client_access import ClientAccess, ClientFile, follows_failovers, tls_files
 from valkey_bootstrap.exports.text import (
     CONNECT_TIMEOUT_COMMENT,
     PASSWORD_VARIABLE,
@@ -116,7 +116,7 @@ def _options(access: ClientAccess) -> list[str]:
     if credentials.tls:
         fields["TLSConfig"] = "encryption"
     options = _aligned(fields)
-    if _follows_failover(access):
+    if follows_failovers(access):
         options += [f"// {CONNECT_TIMEOUT_COMMENT}", f"DialTimeout: {_DIAL_TIMEOUT},"]
     if access.remap:
         options += _dialer(access)
@@ -127,10 +127,6 @@ def _aligned(elements: Mapping[str, str]) -> list[str]:
     """Return the lines of a struct or map literal, with the values aligned as gofmt does."""
     width = max(map(len, elements)) + len(":")
     return [f"{key + ':':<{width}} {value}," for key, value in elements.items()]
-
-
-def _follows_failover(access: ClientAccess) -> bool:
-    return access.discovery.mode != "standalone"
 
 
 def _imports(access: ClientAccess) -> list[str]:
@@ -145,7 +141,7 @@ def _imports(access: ClientAccess) -> list[str]:
         "net": bool(access.remap),
         "os": bool(credentials.user) or reads_ca or (access.mutual_tls and not credentials.certificate),
         "strings": bool(credentials.user and credentials.password_file),
-        "time": _follows_failover(access) or bool(access.remap),
+        "time": follows_failovers(access) or bool(access.remap),
     }
     return [name for name, is_used in used.items() if is_used]
 

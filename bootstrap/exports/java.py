@@ -9,6 +9,7 @@ from valkey_bootstrap.exports.client_access import (
     TOPOLOGY_REFRESH_SECONDS,
     ClientAccess,
     ClientFile,
+    follows_failovers,
     tls_files,
 )
 from valkey_bootstrap.exports.text import (
@@ -49,13 +50,16 @@ def render_jedis(access: ClientAccess) -> list[str]:
 
 def _jedis_config(variable: str, auth_options: Sequence[str], access: ClientAccess) -> list[str]:
     options = list(auth_options)
-    if access.discovery.mode != "standalone":
+    if follows_failovers(access):
         options += [f"// {CONNECT_TIMEOUT_COMMENT}", f".connectionTimeoutMillis({CONNECT_TIMEOUT_SECONDS * 1000})"]
     if access.credentials.tls:
         options.append(".sslOptions(encryption)")
     if access.remap:
         options.append(".hostAndPortMapper(where -> addresses.getOrDefault(where, where))")
-    return [f"var {variable} = DefaultJedisClientConfig.builder()", *indented([*options, ".build();"])]
+    builder = f"var {variable} = DefaultJedisClientConfig.builder()"
+    if not options:
+        return [f"{builder}.build();"]
+    return [builder, *indented([*options, ".build();"])]
 
 
 def _jedis_client(access: ClientAccess) -> list[str]:
@@ -67,9 +71,8 @@ def _jedis_client(access: ClientAccess) -> list[str]:
     if mode_info.cluster_mode:
         return [
             f"var nodes = Set.of({', '.join(nodes)});",
-            f"{opening}.nodes(nodes)",
-            "        // With the default of five attempts, the last pause can take most of ten seconds.",
-            f"        .maxAttempts(10){closing}",
+            "// Jedis divides its retry time among the attempts, so more of them find a new primary sooner.",
+            f"{opening}.nodes(nodes).maxAttempts(10){closing}",
         ]
     if mode_info.mode == "standalone":
         return [f"var primary = {nodes[0]};", f"{opening}.hostAndPort(primary){closing}"]
@@ -201,7 +204,7 @@ def _lettuce_body(access: ClientAccess) -> Iterator[str]:
 
 def _lettuce_failover_options(access: ClientAccess) -> list[str]:
     """Return the builder calls that let the client follow a failover."""
-    if access.discovery.mode == "standalone":
+    if not follows_failovers(access):
         return []
     calls = [
         f"// {CONNECT_TIMEOUT_COMMENT}",
@@ -210,7 +213,7 @@ def _lettuce_failover_options(access: ClientAccess) -> list[str]:
     if access.discovery.cluster_mode:
         # The timeout of `RedisURI` would also limit the first handshake, which a busy JVM then misses.
         calls += [
-            "// Fail a command for a dead node after two seconds, instead of a minute.",
+            "// Limit each command to two seconds. Otherwise one for a dead node waits for a minute.",
             ".timeoutOptions(TimeoutOptions.enabled(Duration.ofSeconds(2)))",
             "// Reload the slots regularly, to find the new primary after a failover.",
             ".topologyRefreshOptions(ClusterTopologyRefreshOptions.builder()",
@@ -246,12 +249,11 @@ def _lettuce_primary(access: ClientAccess) -> Iterator[str]:
 
 def _lettuce_imports(access: ClientAccess) -> Iterator[str]:
     cluster_mode = access.discovery.cluster_mode
-    follows_failover = access.discovery.mode != "standalone"
-    if follows_failover:
+    if follows_failovers(access):
         yield "io.lettuce.core.SocketOptions"
         yield "java.time.Duration"
     if not cluster_mode:
-        if follows_failover or tls_files(access):
+        if follows_failovers(access) or tls_files(access):
             yield "io.lettuce.core.ClientOptions"
         yield "io.lettuce.core.RedisClient"
     yield "io.lettuce.core.RedisURI"

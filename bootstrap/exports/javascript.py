@@ -26,7 +26,7 @@ _IOREDIS_CONNECT_TIMEOUT = (f"// {CONNECT_TIMEOUT_COMMENT}", f"{_CONNECT_TIMEOUT
 _IOREDIS_RECONNECT = (
     'client.on("error", (error) => {',
     "  console.error(error.message);",
-    "  // The client gives up if it detects a failover while it is already reconnecting.",
+    "  // Connect again: the client gives up if it detects a failover while it is reconnecting.",
     '  if (error.message === "Connection is closed.") setImmediate(() => client.connect().catch(() => {}));',
     "});",
 )

@@ -99,7 +99,7 @@ _MAPPED_SENTINEL = (
 def _sentinel_client(library: ClientLibrary, access: ClientAccess) -> list[str]:
     sentinels = ", ".join(f"({string_literal(address.host)}, {address.port})" for address in access.addresses)
     sentinel_args = [
-        "# If a Sentinel is dead or frozen, move on to the next one.",
+        "# If a Sentinel is dead or frozen, move on to the next one without retries.",
         _CONNECT_TIMEOUT,
         "socket_timeout=1,",
         "retry=None,",

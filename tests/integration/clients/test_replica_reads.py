@@ -27,11 +27,14 @@ CLIENT_OPTION = re.compile(r"^ +(startup_nodes=|\[NodeAddress|slotsRefreshInterv
 
 def snippet_with_documented_option(cluster, library):
     section = (PROJECT / "docs/guides/connect.md").read_text().partition("## Read from replicas")[2]
-    option = re.search(rf"^\| {ROWS[library]}[^|]*\| `(.+?)`", section, re.MULTILINE)[1]
+    cell = re.search(rf"^\| {ROWS[library]}[^|]*\|([^|]+)", section, re.MULTILINE)[1]
+    option, *modules = re.findall("`(.+?)`", cell)
     text, count = CLIENT_OPTION.subn(rf"\g<0> {option},", cluster.snippet(library))
     assert count == 1
-    module = re.search(r"=(\w+)\.", option)
-    return f"import {module[1]}\n{text}" if module else text
+    for module in modules:
+        class_name = re.search(r"=(\w+)", option)[1]
+        text = f"from {module} import {class_name}\n{text}"
+    return text
 
 
 @pytest.mark.slow
