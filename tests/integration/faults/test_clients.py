@@ -2,6 +2,7 @@
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from unittest import mock
 
 import anyio
@@ -48,32 +49,33 @@ def test_the_connect_timeout_follows_the_settings(containers):
     assert connect_timeout_of(cluster) == 3
 
 
-def subscriber_of(client):
-    subscriber = client.pubsub()
-    subscriber.subscribe(KEY)
-    assert subscriber.get_message(timeout=30)["type"] == "subscribe"
-    return subscriber
-
-
 @pytest.mark.slow
 def test_a_dead_shard_raises_a_connection_error_that_is_a_timeout_too(containers):
     cluster = blocking.create(**containers.spec(nodes=2, replicas=0))
-    with cluster.client() as client, subscriber_of(client) as subscriber:
-        calls = {
-            "command": lambda: client.get(KEY),
-            "pipeline": lambda: client.pipeline().get(KEY).execute(),
-            "subscriber": lambda: subscriber.get_message(timeout=30),
-        }
-        if redis.VERSION >= (6, 2):
-            calls["transaction"] = lambda: client.pipeline(transaction=True).get(KEY).execute()
-            calls["watch"] = lambda: client.transaction(lambda pipeline: pipeline.get(KEY), KEY)
+    calls = {
+        "command": lambda client: client.get(KEY),
+        "pipeline": lambda client: client.pipeline().get(KEY).execute(),
+    }
+    if redis.VERSION >= (6, 2):
+        calls["transaction"] = lambda client: client.pipeline(transaction=True).get(KEY).execute()
+        calls["watch"] = lambda client: client.transaction(lambda pipeline: pipeline.get(KEY), KEY)
+    with ExitStack() as stack, ThreadPoolExecutor(len(calls)) as threads:
+        # Each thread has its own client: before redis-py 8.2, a topology refresh closes the others' connections.
+        clients = {name: stack.enter_context(cluster.client()) for name in calls}
+        subscriber = stack.enter_context(clients["command"].pubsub())
+        subscriber.subscribe(KEY)
+        assert subscriber.get_message(timeout=30)["type"] == "subscribe"
+
         cluster.kill(key=KEY, wait=False)
-        with ThreadPoolExecutor(len(calls)) as threads:
-            futures = {name: threads.submit(call) for name, call in calls.items()}
-    for name, future in futures.items():
-        assert isinstance(future.exception(), redis.ConnectionError), name
+        futures = {name: threads.submit(call, clients[name]) for name, call in calls.items()}
+        errors = {name: future.exception() for name, future in futures.items()}
+        # It does not retry, so it comes last, when the container's address is certainly gone.
+        errors["subscriber"] = threads.submit(subscriber.get_message, timeout=30).exception()
+
+    for name, error in errors.items():
+        assert isinstance(error, redis.ConnectionError), name
         # redis-py 5 gets the timeout as a plain connection error.
-        assert isinstance(future.exception(), redis.TimeoutError) == (redis.VERSION >= (6,)), name
+        assert isinstance(error, redis.TimeoutError) == (redis.VERSION >= (6,)), name
 
 
 def test_only_clients_with_our_timeout_are_changed(containers):
