@@ -1,6 +1,10 @@
 """`reset` brings back the data that a cluster was created from, and deletes nothing if it cannot."""
 
+from unittest.mock import Mock
+
 import pytest
+
+from valkey_bootstrap import blocking
 
 
 @pytest.fixture
@@ -87,3 +91,16 @@ def test_commands_that_no_server_can_check_lose_no_key(command, seed):
     error = command.fails(5, "reset", "shop")
     assert "`valkey-bootstrap reset shop --empty`" in error
     assert keys(command) == {"seed"}
+
+
+def test_only_a_repair_surveys_the_machine(command, seed, monkeypatch):
+    command.ok("create", "shop", "--nodes", 2, "--replicas", 1, "--from", seed)
+    survey = Mock(wraps=command.runtime.survey)
+    monkeypatch.setattr(command.runtime, "survey", survey)
+    command.ok("reset", "shop")
+    assert (keys(command), survey.called) == ({"seed"}, False)
+    blocking.attach("shop").reset()
+    assert (keys(command), survey.called) == (set(), False)
+    command.ok("stop", "--node", 1)
+    blocking.attach("shop").reset()
+    assert command.json("status")["healthy"]

@@ -198,7 +198,7 @@ class _ClusterCreator:
             return None
         from valkey_bootstrap.operations.lifecycle.seed_data import read_seed_data
 
-        data = await read_seed_data(sources, plan, self.runtime, self.reporter, self.options.timeout)
+        data = await read_seed_data(sources, plan.spec, plan.server, self.runtime, self.reporter, self.options.timeout)
         if data.scripts and not inputs.fresh:
             reset_command = loading_command("reset", plan.name, await sources.full_names())
             if self.spec.allow_eviction:

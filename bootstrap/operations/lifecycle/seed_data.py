@@ -10,8 +10,10 @@ from valkey_bootstrap.operations.nodes.binary_compat import with_rdb_version
 from valkey_bootstrap.operations.transfer.source_summary import SourceData
 from valkey_bootstrap.operations.transfer.sources import Sources
 from valkey_bootstrap.operations.transfer.target_checks import LoadTarget, refuse_incompatible_data
-from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.planning.server_config import server_modules
 from valkey_bootstrap.planning.server_versions import is_untested
+from valkey_bootstrap.planning.site import ServerInfo
+from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 _PIPE = re.compile(r"-$|/proc/\d+/fd/|/dev/fd/")
@@ -30,15 +32,12 @@ def recorded_sources(record: Record) -> tuple[str, ...]:
 
 
 async def read_seed_data(
-    sources: Sources, plan: Plan, runtime: Runtime, reporter: Reporter, timeout: float
+    sources: Sources, spec: ClusterSpec, server: ServerInfo, runtime: Runtime, reporter: Reporter, timeout: float
 ) -> SourceData:
-    """Read the sources. Raises `UsageError` unless the planned servers, which need not be running, can load them."""
+    """Read the sources. Raises `UsageError` unless these servers, which need not be running, can load them."""
     data = await sources.read(reporter, timeout)
-    server = plan.server
     if data.snapshots and is_untested(server):
         server = await with_rdb_version(server, runtime)
-    has_modules = server.brings_modules or any(node.modules for node in plan.nodes)
-    refuse_incompatible_data(
-        data, LoadTarget(server, plan.spec.settings, has_modules, plan.spec.discovery.cluster_mode)
-    )
+    has_modules = server.brings_modules or bool(server_modules(spec, server))
+    refuse_incompatible_data(data, LoadTarget(server, spec.settings, has_modules, spec.discovery.cluster_mode))
     return data
