@@ -53,7 +53,7 @@ from valkey_bootstrap.reconcile.connections.urls import (
     with_url_credentials,
 )
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, require_managed, resolve_node
-from valkey_bootstrap.runtimes import list_clusters
+from valkey_bootstrap.runtimes import connect_now, list_clusters
 from valkey_bootstrap.runtimes.base import with_listed_nodes
 
 if TYPE_CHECKING:
@@ -1376,6 +1376,7 @@ async def attach(
     # The handle can delete data, so an address must not match a stopped cluster, which may be the wrong one.
     located = await find_cluster_or_seeds(query, runtime, state_root=state_root, stopped=False)
     deployment = await open_cluster_or_seeds(located, make_access(login, urls=where))
+    await connect_now(deployment.runtime)
     handle = make_handle(deployment)
     handle._has_taken_ports = bool(await find_taken_host_ports(deployment))  # noqa: SLF001 - initialisation
     return handle

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.operations.state.preview import Preview
     from valkey_bootstrap.reconcile.deployment import Deployment
-    from valkey_bootstrap.runtimes import ListedCluster
+    from valkey_bootstrap.runtimes import Inventory, ListedCluster
 
 T = TypeVar("T")
 
@@ -181,6 +181,8 @@ class ClusterCliContext(CliContext):
         if not self._only_managed:
             self._credentials = with_url_credentials(self._credentials, self.urls)
         self._runtime, self._state_root = pop_location(flags, self.query)
+        meta = click.get_current_context().meta
+        self._inventory: Inventory | None = meta.pop(_inventory_key(self._runtime, self._state_root), None)
         self._external_seeds: tuple[str, ...] = ()
         self._warn_on_other_cluster = not (clusters or default)
 
@@ -267,8 +269,12 @@ class ClusterCliContext(CliContext):
         return target
 
     async def _look_up(self, query: ClusterQuery) -> ListedCluster | tuple[str, ...]:
-        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds
+        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, find_in_inventory
 
+        inventory = self._inventory
+        self._inventory = None
+        if inventory is not None and query.run is None:
+            return await find_in_inventory(query, inventory)
         return await find_cluster_or_seeds(query, self._runtime, state_root=self._state_root)
 
     def _warn_if_not_run_cluster(self, deployment: Deployment) -> None:
@@ -386,7 +392,14 @@ def is_existing_cluster(name: str, flags: Mapping[str, Any], *, optional_engine:
     if run_info is not None and run_info.name == name:
         return True
     list_all = partial(list_clusters, flags["runtime"], state_root=flags["state_root"], optional_engine=optional_engine)
-    return any(listed.record.name == name for listed in anyio.run(list_all).clusters)
+    inventory = anyio.run(list_all)
+    click.get_current_context().meta[_inventory_key(flags["runtime"], flags["state_root"])] = inventory
+    return any(listed.record.name == name for listed in inventory.clusters)
+
+
+def _inventory_key(runtime: str, state_root: str | None) -> str:
+    """Return the key in click's `meta` under which `is_existing_cluster` leaves its list for the first lookup."""
+    return f"{__name__}.inventory {runtime} {state_root}"
 
 
 def pop_optional_nodes(flags: dict[str, Any]) -> tuple[str, ...]:

@@ -322,9 +322,6 @@ def _cluster_name(suffix: str) -> str:
 
 
 def find_deployment(name: str, runtime: RuntimeKind, state_root: StateRoot) -> Deployment:
-    from valkey_bootstrap import api, blocking
-    from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
-    from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, open_cluster_or_seeds
+    from valkey_bootstrap import blocking
 
-    located = blocking.run(lambda: find_cluster_or_seeds(ClusterQuery((name,)), runtime, state_root=state_root))
-    return blocking.run(lambda: open_cluster_or_seeds(located, api.make_access()))
+    return blocking.attach(name, runtime=runtime, state_root=state_root)._deployment  # noqa: SLF001 - this package's handle

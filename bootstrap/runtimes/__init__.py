@@ -41,6 +41,20 @@ def runtime_for(
     return ProcessRuntime(spec.state_root, server=spec.server, owner=owner, probe=probe)
 
 
+async def connect_now(runtime: Runtime | None) -> None:
+    """Import the Docker SDK and connect, if this runtime has deferred that.
+
+    A handle is used later, perhaps while a test has mocked `requests` or changed ``DOCKER_HOST``.
+    """
+    if runtime is None or runtime.kind != "docker":
+        return
+    from valkey_bootstrap.runtimes.engine.deferred import DeferredEngine
+
+    if isinstance(runtime, DeferredEngine):
+        engine = await runtime.load()
+        await engine.describe()
+
+
 @dataclass(frozen=True, slots=True)
 class RuntimeChoice:
     """The chosen runtime and the reason for it. The reason is "" if the specification names the runtime."""
@@ -90,9 +104,9 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         return RuntimeChoice(processes, f"servers run as local processes because `{option}` is set")
     needs_containers = container_only_field(spec) or not platforms.has_local_processes()
     try:
-        from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
+        from valkey_bootstrap.runtimes.engine.deferred import DeferredEngine
 
-        engine = EngineRuntime(spec.state_root, image=spec.image, pull=spec.pull, owner=owner, probe=probe)
+        engine = await DeferredEngine(spec, owner, probe=probe).load()
         return RuntimeChoice(engine, f"servers run in containers: found {await engine.describe()}")
     except RuntimeUnavailable as error:
         if needs_containers or not await in_thread(can_be_skipped, error):

@@ -7,11 +7,26 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from valkey_bootstrap.planning.spec import StateRoot
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import Secrets
-from valkey_bootstrap.runtimes.file_locks import create_state_root, state_error, state_errors
+from valkey_bootstrap.runtimes.file_locks import create_state_root, resolve_state_root, state_error, state_errors
 
 SECRETS_DIR = "secrets"
+
+
+def container_secrets_dir(root: Path, engine_id: str, cluster: str) -> Path:
+    """Return where the secrets of containers are stored. Another engine may have a cluster of the same name."""
+    return root / f".{engine_id}-{cluster}.{SECRETS_DIR}"
+
+
+def has_container_secrets(state_root: StateRoot, pattern: str) -> bool:
+    """Return whether secrets may be stored for containers in any engine. `pattern` is a cluster's name, or a glob."""
+    root = resolve_state_root(state_root)
+    try:
+        return any(root.glob(container_secrets_dir(root, "*", pattern).name))
+    except OSError:
+        return False  # as in `read_secret_files`
 
 
 def write_secret_files(directory: Path, files: Mapping[str, bytes]) -> None:

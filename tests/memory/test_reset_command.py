@@ -99,8 +99,8 @@ def test_only_a_repair_surveys_the_machine(command, seed, monkeypatch):
     monkeypatch.setattr(command.runtime, "survey", survey)
     command.ok("reset", "shop")
     assert (keys(command), survey.called) == ({"seed"}, False)
-    blocking.attach("shop").reset()
+    blocking.attach("shop", runtime="process").reset()
     assert (keys(command), survey.called) == (set(), False)
     command.ok("stop", "--node", 1)
-    blocking.attach("shop").reset()
-    assert command.json("status")["healthy"]
+    blocking.attach("shop", runtime="process").reset()
+    command.ok("status", "--exit-code")

@@ -11,6 +11,7 @@ import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler
 from importlib.util import find_spec
+from pathlib import Path
 from socketserver import ThreadingUnixStreamServer
 from tempfile import TemporaryDirectory
 from urllib.parse import parse_qs, urlsplit
@@ -70,7 +71,8 @@ def loaded_by(*arguments):
     program = "import sys; from valkey_bootstrap.cli import main; assert not main(); print(*sys.modules)"
     variables = {name: value for name, value in os.environ.items() if not name.startswith("VALKEY_BOOTSTRAP")}
     line = [sys.executable, "-c", program, *arguments]
-    return set(subprocess.run(line, env=variables, capture_output=True, text=True, check=True).stdout.split())
+    output = subprocess.run(line, env=variables, capture_output=True, text=True, check=True).stdout
+    return set(output.splitlines()[-1].split())
 
 
 def test_the_modules_that_must_not_be_loaded_exist():
@@ -89,6 +91,18 @@ def test_status_of_local_processes_loads_nothing_heavy(path, tmp_path):
             assert loaded_by(*status, "shop") & NOT_NEEDED == set()
 
 
+@pytest.mark.servers
+def test_without_a_socket_nothing_loads_the_sdk(path, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", f"{Path(find_server('valkey-9.1')).parent}{os.pathsep}{os.environ['PATH']}")
+    where = ("--state-root", str(tmp_path))
+    try:
+        assert "docker" not in loaded_by("create", "shop", "--nodes", "1", "--base-port", "auto", *where)
+        address = str(blocking.attach("shop", state_root=tmp_path).nodes[0].address)
+        assert "docker" not in loaded_by("doctor", address, "--state-root", str(tmp_path / "other"))
+    finally:
+        assert "docker" not in loaded_by("delete", "shop", *where)
+
+
 @pytest.mark.parametrize(
     ("answers", "listed"),
     [
@@ -101,7 +115,7 @@ def test_status_of_local_processes_loads_nothing_heavy(path, tmp_path):
         ({name: answer for name, answer in EMPTY.items() if name != "/networks"}, ("by the SDK",)),
     ],
 )
-async def test_the_sdk_is_used_unless_the_engine_surely_has_nothing(path, monkeypatch, answers, listed):
+async def test_the_sdk_is_used_if_a_reply_is_unexpected(path, monkeypatch, answers, listed):
     async def inventory(_runtime, _name):
         return ("by the SDK",)
 

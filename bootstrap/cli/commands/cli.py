@@ -71,7 +71,9 @@ def cli(
         raw = not sys.stdout.isatty()
     addresses = ctx.query.addresses
     address = addresses[0] if len(addresses) == 1 else None
-    session_options = SessionOptions(timeout, node, db or 0, address, at_terminal=sys.stdout.isatty())
+    session_options = SessionOptions(
+        timeout, node, db or 0, address, at_terminal=sys.stdout.isatty(), single_command=bool(command)
+    )
     if not run_session(deployment, session_options, ReplyPrinter(ctx.output, raw=raw), command):
         raise Exit(NodeFailed.exit_code)
 

@@ -37,6 +37,7 @@ class SessionOptions:
         node: the node that receives every command first. By default, the session chooses.
         address: the ``host:port`` by which the user named the cluster. Commands without a key go there.
         at_terminal: whether a user reads the replies, rather than a script.
+        single_command: whether the session runs only the command in its arguments.
     """
 
     timeout: float
@@ -44,6 +45,7 @@ class SessionOptions:
     database: int = 0
     address: str | None = None
     at_terminal: bool = False
+    single_command: bool = False
 
 
 class SessionOutput(Protocol):
@@ -68,7 +70,7 @@ async def open_session(
     async with aclosing(Connections(deployment, options.timeout)) as connections:
         if options.database:
             connections.setup["SELECT"] = [b"SELECT", b"%d" % options.database]
-        yield Session(connections, output, pinned=pinned, named=named, at_terminal=options.at_terminal)
+        yield Session(connections, output, pinned=pinned, named=named, options=options)
 
 
 async def _find_named_node(deployment: Deployment, address: str) -> Address:
@@ -89,12 +91,12 @@ class Session:
         *,
         pinned: Address | None,
         named: Address | None,
-        at_terminal: bool,
+        options: SessionOptions,
     ) -> None:
         self._connections = connections
         self._pinned = pinned
         self._named = named
-        self._at_terminal = at_terminal
+        self._options = options
         self._output = output
         self._history = WriteHistory()
         self._default: Address | None = None  # the node for commands without a key
@@ -227,7 +229,7 @@ class Session:
 
     def _note_scope_of_config_set(self, node: Address, command: Sequence[bytes]) -> None:
         deployment = self._connections.deployment
-        if not self._at_terminal or self._pinned or len(deployment.addresses) == 1:
+        if not self._options.at_terminal or self._pinned or len(deployment.addresses) == 1:
             return
         if routing.match_command(command, {"CONFIG SET"}):
             for_all = deployment.call("CONFIG", "SET", "KEY", "VALUE")
@@ -243,15 +245,20 @@ class Session:
             return self._pinned
         sentinels = connections.deployment.sentinels.values()
         if sentinels and self._named not in sentinels and routing.match_command(command, {"SENTINEL"}):
-            await connections.refresh()
+            await self._refresh_nodes()
             return (await find_sentinel(connections.deployment)).addresses.control
         if self._named:
             return self._named
         if self._default is None or not connections.is_open(self._default):
             # A failover closes the connections of the old primary.
-            await connections.refresh()
+            await self._refresh_nodes()
             self._default = (await find_seed_node(connections.deployment)).addresses.control
         return self._default
+
+    async def _refresh_nodes(self) -> None:
+        """Read the record again, unless it was just read: a prompt may stay open while other commands change it."""
+        if not self._options.single_command:
+            await self._connections.refresh()
 
     async def _follow_redirections(self, node: Address, command: Sequence[bytes]) -> tuple[Address, Reply]:
         """Return the node that has run a command, and its reply."""

@@ -62,12 +62,13 @@ async def find_cluster_or_seeds(
         if by_address:
             return query.clusters
         raise
-    return await _find_in_inventory(query, inventory, stopped=stopped)
+    return await find_in_inventory(query, inventory, stopped=stopped)
 
 
-async def _find_in_inventory(
-    query: ClusterQuery, inventory: Inventory, *, stopped: bool
+async def find_in_inventory(
+    query: ClusterQuery, inventory: Inventory, *, stopped: bool = True
 ) -> ListedCluster | tuple[str, ...]:
+    """Implement `find_cluster_or_seeds` with a list of all clusters."""
     known = [
         known_cluster(listed.record, in_project=await _belongs_to(query.project, listed.record))
         for listed in inventory.clusters

@@ -9,6 +9,7 @@ from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.failure_domains import FailureDomain
+from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.runtimes.base import ProbeOrigin
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
@@ -66,11 +67,10 @@ async def _query_runtime(deployment: Deployment, evidence: Evidence) -> tuple[Ev
 async def with_engine_facts(evidence: Evidence) -> tuple[Evidence, Sequence[ProbeOrigin]]:
     """Add what the local container engine knows about external servers, in case they run in its containers."""
     try:
-        from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
+        from valkey_bootstrap.runtimes.engine.deferred import DeferredEngine
 
-        containers = await EngineRuntime(optional=True).containers_at(
-            {name: addresses.control for name, addresses in evidence.nodes.items()}
-        )
+        engine = await DeferredEngine(ClusterSpec(), optional=True).load()
+        containers = await engine.containers_at({name: addresses.control for name, addresses in evidence.nodes.items()})
         reason = "they are not running in containers on this machine"
     except RuntimeUnavailable as error:
         containers = {}

@@ -3,7 +3,8 @@
 `runtime` is the entry point: it implements the interface in `runtimes.base`, and calls the other modules. `deferred` is
 a lazy proxy for it, used until the Docker SDK is needed.
 
-- `inventory` queries the engine for clusters, their containers, and the facts for a new plan. `logs` reads logs.
+- `inventory` queries the engine for clusters, their containers, and the facts for a new plan. `listings` interprets its
+  lists without the SDK. `logs` reads logs.
 - `preparation` creates a cluster's network and stores its record. `containers` starts and controls nodes. `removal`
   removes all of these.
 - `images` pulls images, and detects which server they contain.

@@ -92,6 +92,19 @@ def socket_path() -> str:
     return ""
 
 
+def require_socket() -> None:
+    """Raise `RuntimeUnavailable` if the engine's Unix socket does not exist. A request reveals any other problem."""
+    path = socket_path()
+    if not path:
+        return
+    try:
+        Path(path).stat()
+    except FileNotFoundError as error:
+        raise no_engine_error() from error
+    except OSError:
+        return
+
+
 def no_engine_error() -> RuntimeUnavailable:
     advice = "start Docker"
     if os.environ.get("DOCKER_HOST"):

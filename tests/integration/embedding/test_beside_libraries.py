@@ -2,6 +2,7 @@
 
 import os
 import re
+import subprocess
 import sys
 import textwrap
 
@@ -125,3 +126,29 @@ def environment_for(library):
     if not (PROGRAMS / "niquests/installed").exists():
         skip_or_fail("clients", "no niquests: run scripts/test containers")
     return {"PYTHONPATH": f"{PROGRAMS / 'niquests'}{os.pathsep}{PROJECT}"}
+
+
+ATTACHED_PROGRAM = """
+import os, sys
+from unittest.mock import patch
+from valkey_bootstrap import blocking
+from valkey_bootstrap.cli import main
+
+name, state_root = sys.argv[1:]
+for command in (["status", name], ["cli", "-c", name, "SET", "key", "1"], ["list"]):
+    sys.argv[1:] = [*command[:1], "--state-root", state_root, *command[1:]]
+    assert not main()
+assert "docker" not in sys.modules
+
+cluster = blocking.attach(name, state_root=state_root)
+with patch("requests.Session"), patch("docker.APIClient"), patch.dict(os.environ, DOCKER_HOST="unix:///none"):
+    cluster.reset()
+assert not cluster.client().exists("key")
+"""
+
+
+def test_commands_that_read_need_no_sdk_but_a_handle_connects_before_any_mock(containers):
+    containers.ok("--nodes", 1)
+    line = [sys.executable, "-c", ATTACHED_PROGRAM, containers.name, str(containers.command.root)]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stderr
