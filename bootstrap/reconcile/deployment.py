@@ -293,6 +293,12 @@ async def find_record(name: str, runtime: Runtime) -> Record | None:
     return next(iter(await runtime.inventory(name)), None)
 
 
+async def find_frozen_nodes(name: str, runtime: Runtime) -> frozenset[str]:
+    """Return the nodes that are frozen now, which may differ from a record that was read earlier."""
+    record = await find_record(name, runtime)
+    return record.paused if record else frozenset()
+
+
 async def require_record(name: str, runtime: Runtime) -> Record:
     """Return the record of a previously found cluster. Raises `NodeFailed` if it has since been deleted."""
     record = await find_record(name, runtime)

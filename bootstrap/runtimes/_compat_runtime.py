@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, cast
 
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
@@ -48,6 +49,16 @@ _LATER_NAMES = frozenset(name for name in vars(_LaterMethods) if not name.starts
 class _LegacyRuntime:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
+
+    async def inventory(self, name: str | None = None) -> Sequence[Record]:
+        """Add `Record.paused`, which runtimes before 52357af did not know."""
+        return [await self._with_paused(record) for record in await self._runtime.inventory(name)]
+
+    async def _with_paused(self, record: Record) -> Record:
+        if record.paused or not record.running:
+            return record
+        servers = await self._runtime.inspect(record.name)
+        return replace(record, paused=frozenset(node for node, server in servers.items() if server.state == "paused"))
 
     def __getattr__(self, name: str) -> Any:
         if name in _LATER_NAMES and not _implements(self._runtime, name):

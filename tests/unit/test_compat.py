@@ -135,6 +135,20 @@ async def test_a_runtime_of_a099fa3_creates_and_restarts_a_cluster(base, wrapped
     assert servers.running("valkey4")
 
 
+async def test_a_frozen_server_is_resumed_although_an_old_runtime_does_not_list_it_as_paused():
+    fake = FakeRuntime()
+    runtime = old_runtime(fake)
+
+    async def inventory(name=None):
+        return [replace(record, paused=frozenset()) for record in await fake.inventory(name)]
+
+    runtime.inventory = inventory
+    await create(ClusterSpec(), Access(fake.servers.connector), runtime=runtime)
+    await runtime.control("valkey", "valkey4", "pause")
+    await create(ClusterSpec(), Access(fake.servers.connector), runtime=runtime)
+    assert not fake.servers["valkey4"].paused
+
+
 async def test_a_runtime_of_a099fa3_reports_a_dead_server_and_rolls_back():
     fake = FakeRuntime()
     fake.deaths["valkey2"] = "# Fatal: No space left on device\n"

@@ -2,29 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.deployment import ManagedDeployment
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment, require_record
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, Views, responding_servers
-from valkey_bootstrap.runtimes.server_state import Server
 
 
-async def recover_servers(ctx: ManagedContext, servers: Mapping[str, Server], *, disposable: bool) -> Views | None:
+async def recover_servers(ctx: ManagedContext, *, disposable: bool) -> Views | None:
     """Make all servers respond. Return the views of the last poll, or None if servers were started since."""
     cluster = ctx.deployment
-    running = {name for name, server in servers.items() if server.state == "running"}
+    record = await require_record(cluster.name, cluster.runtime)
     # This rejects a wrong password, which would make healthy servers appear to hang.
     await ctx.load_secrets()
     # `start` would wait for a blocked server at each of its polls.
-    views = await _unblock(ctx.all_clients.only(running), cluster)
+    views = await _unblock(ctx.all_clients.only(record.running - record.paused), cluster)
     started = await start_if_stopped(ctx, disposable=disposable)
-    frozen = [name for name, server in servers.items() if server.state == "paused"]
-    if started or frozen:
+    if started or record.paused:
         # A server that was frozen may be blocked, too. One that rejects the password is restarted only if others
         # respond.
         views = await _unblock(ctx.all_clients, cluster)

@@ -12,7 +12,7 @@ from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.deployment import ManagedDeployment
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment, find_frozen_nodes
 from valkey_bootstrap.reconcile.rules.commands import Command, config_set
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 from valkey_bootstrap.reconcile.tuning import read_settings
@@ -129,8 +129,8 @@ class Freeze(FaultKind):
 
     async def find_recovered(self, fault: InjectedFault, running: Collection[str]) -> Collection[str]:
         del fault
-        servers = await self.cluster.runtime.inspect(self.cluster.name)
-        return [name for name, server in servers.items() if name in running and server.state == "running"]
+        frozen = await find_frozen_nodes(self.cluster.name, self.cluster.runtime)
+        return [name for name in running if name not in frozen]
 
     async def undo(self, fault: InjectedFault) -> None:
         cluster = self.cluster

@@ -42,6 +42,7 @@ from valkey_bootstrap.operations.security.protection import server_files
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.server_config import NODES_FILE, aof_enabled
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.deployment import find_frozen_nodes
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
 from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
 from valkey_bootstrap.reconcile.rules.next_steps import required_takeovers, unresponsive_replicas
@@ -108,10 +109,9 @@ async def _check_primary_ports(plan: Plan, runtime: Runtime, record: Record, sta
 
 
 async def _resume_paused(runtime: Runtime, cluster: str, names: Collection[str]) -> None:
-    servers = await runtime.inspect(cluster)
-    for name, server in servers.items():
-        if server.state == "paused" and name in names:
-            await runtime.control(cluster, name, "resume")
+    frozen = await find_frozen_nodes(cluster, runtime)
+    for name in sorted(frozen.intersection(names)):
+        await runtime.control(cluster, name, "resume")
 
 
 class _StartOrder(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from valkey_bootstrap.planning.server_config import CONFIG_FILE, replicaof_lines
-from valkey_bootstrap.reconcile.deployment import ManagedDeployment
+from valkey_bootstrap.reconcile.deployment import ManagedDeployment, find_frozen_nodes
 
 
 async def unfreeze_servers(cluster: ManagedDeployment, frozen: Iterable[str], primary: str) -> list[str]:
@@ -28,5 +28,4 @@ async def unfreeze_servers(cluster: ManagedDeployment, frozen: Iterable[str], pr
 async def frozen_nodes(cluster: ManagedDeployment) -> set[str]:
     if not cluster.record.running:
         return set()
-    servers = await cluster.runtime.inspect(cluster.name)
-    return {name for name, server in servers.items() if server.state == "paused"}
+    return set(await find_frozen_nodes(cluster.name, cluster.runtime))
