@@ -224,7 +224,7 @@ class Pool:
     def _delete_orphans(self, spec: ClusterSpec) -> None:
         """Delete the clusters of earlier runs that were killed."""
         from valkey_bootstrap import BootstrapError, Conflict, blocking
-        from valkey_bootstrap.runtimes.daemons import is_stale
+        from valkey_bootstrap.runtimes.owners import is_stale
 
         for record in self._list_unswept_clusters(spec):
             # Another machine may share this state directory, but its local processes can only be stopped there.

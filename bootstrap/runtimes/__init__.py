@@ -25,7 +25,7 @@ def runtime_for(
     """Return the runtime of the given kind.
 
     Args:
-        owner: the PID of the process that owns new clusters (see `daemons.owner_info`), or None for no owner.
+        owner: the PID of the process that owns new clusters (see `owners.owner_info`), or None for no owner.
         probe: whether a survey may run the server to detect its version and features. Otherwise they are assumed.
         optional: whether the caller can work without the engine, and so does not wait for one that is waking up.
     """

@@ -39,7 +39,7 @@ from valkey_bootstrap.planning.server_config import (
 )
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import Pull, explicit_ports
-from valkey_bootstrap.runtimes import daemons
+from valkey_bootstrap.runtimes import daemons, owners
 from valkey_bootstrap.runtimes.base import (
     LOG_LINES,
     NO_FILES,
@@ -453,7 +453,7 @@ class ProcessRuntime:
             empty=frozenset(
                 node.name for node in record.nodes if not (directory / node.name / identity_file(node)).exists()
             ),
-            orphan=daemons.has_owner_exited(record.owner),
+            orphan=owners.has_owner_exited(record.owner),
         )
         binaries = {name: _recorded_binary(node_dir) for node_dir, name in node_dirs.items()}
         return with_binaries(record, {name: binary for name, binary in binaries.items() if binary})
@@ -465,7 +465,7 @@ class ProcessRuntime:
         temp_dir = self._create_temp_dir(plan.name)
         try:
             created_at = clock.now().isoformat()
-            owner = daemons.owner_info(self._owner) if self._owner else {}
+            owner = owners.owner_info(self._owner) if self._owner else {}
             record = dump_record(plan, created_at=created_at, owner=owner)
             daemons.write_private(temp_dir / RECORD_FILE, record.encode())
             temp_dir.rename(cluster_dir)

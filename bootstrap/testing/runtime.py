@@ -26,7 +26,7 @@ from valkey_bootstrap.planning.server_config import (
 )
 from valkey_bootstrap.planning.server_versions import rdb_version_of
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
-from valkey_bootstrap.runtimes import daemons
+from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.base import (
     NO_FILES,
     STOP_SECONDS,
@@ -177,7 +177,7 @@ class FakeRuntime:
             user_chose_ports = isinstance(plan.spec.base_port, int)
             reserved = {} if user_chose_ports else self._reserved_ports()
             self._check_ports_free(plan.nodes, reserved)
-            owner = daemons.owner_info(self._owner) if self._owner else {}
+            owner = owners.owner_info(self._owner) if self._owner else {}
             self._created_count += 1
             created_at = f"2000-01-01T00:00:00.{self._created_count:06}+00:00"
             record = dump_record(plan, created_at=created_at, owner=owner)
@@ -416,7 +416,7 @@ class FakeRuntime:
             running=running,
             paused=paused,
             empty=empty,
-            orphan=daemons.has_owner_exited(record.owner),
+            orphan=owners.has_owner_exited(record.owner),
             programs=server_infos,
         )
 

@@ -12,7 +12,7 @@ from tests.support.commands.in_memory import KillableRuntime
 from valkey_bootstrap import RuntimeUnavailable, UsageError, blocking, clock, runtimes
 from valkey_bootstrap.cli.app import COMMANDS
 from valkey_bootstrap.operations.lookup.enclosing_run import RUN_ENV_VAR, current_run_cluster
-from valkey_bootstrap.runtimes import daemons
+from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 from valkey_bootstrap.runtimes.records import dump_record
 
@@ -212,7 +212,7 @@ def create_owned(command, name, owner):
 
 def test_a_temporary_cluster_counts_only_if_the_script_owns_it(command, play, monkeypatch):
     play(f"delete dev; {RUN_ELSEWHERE}")
-    create_owned(command, "job", daemons.owner_info())
+    create_owned(command, "job", owners.owner_info())
     assert (selected(command, "stop"), dry_run(command, "delete")) == ("tests", ASKS)
     run_as_parent = current_run_cluster()._replace(run_pid=os.getppid())
     monkeypatch.setenv(RUN_ENV_VAR, run_as_parent.as_env()[RUN_ENV_VAR])
@@ -234,7 +234,7 @@ def test_list_and_the_error_count_the_orphans(command, play):
     play("create a")
     assert "orphan" not in command("list").stderr + command.fails(2, "status")
     for name in ("b", "c"):
-        create_owned(command, name, {**daemons.owner_info(), "started": "earlier"})
+        create_owned(command, name, {**owners.owner_info(), "started": "earlier"})
     for stderr in (command("list").stderr, command.fails(2, "status")):
         assert "2 clusters are orphans" in stderr
         assert "`valkey-bootstrap delete --orphans`" in stderr

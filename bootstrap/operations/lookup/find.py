@@ -95,7 +95,7 @@ async def find_in_inventory(
 
 async def _find_under_run(query: ClusterQuery, run: RunScope, inventory: Inventory) -> ListedCluster | tuple[str, ...]:
     """Return the cluster that the scope guesses, or else the cluster of `run`."""
-    from valkey_bootstrap.runtimes.daemons import is_owner_descendant_of
+    from valkey_bootstrap.runtimes.owners import is_owner_descendant_of
 
     def is_owned_by_script(record: Record) -> bool:
         return is_owner_descendant_of(record.owner, run.cluster.run_pid)

@@ -19,7 +19,7 @@ from typing import Any
 from valkey_bootstrap.planning.members import fewest_replicas
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.slots import common, gaps
-from valkey_bootstrap.runtimes import daemons
+from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.records import dump_record, load_record, node_document
 
@@ -95,7 +95,7 @@ def read_record(
         record = _record_with_added_nodes(network.get(RECORD, ""), members, runtime)
     else:
         record = _record_from_members(members, runtime)
-    return replace(record, orphan=daemons.has_owner_exited(record.owner))
+    return replace(record, orphan=owners.has_owner_exited(record.owner))
 
 
 def _record_with_added_nodes(text: str, members: Sequence[Labels], runtime: str) -> Record:

@@ -19,7 +19,7 @@ from docker import APIClient
 from docker.errors import NotFound
 
 from valkey_bootstrap.errors import BootstrapError, Conflict
-from valkey_bootstrap.runtimes import daemons
+from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
 
 LOCK_ID_LABEL = "valkey-bootstrap.claim"
@@ -35,7 +35,7 @@ def acquire(api: APIClient, name: str) -> str:
         Conflict: another command holds the lock.
     """
     token = secrets.token_hex(8)
-    owner = json.dumps(daemons.owner_info())
+    owner = json.dumps(owners.owner_info())
     with engine_errors(f"lock the cluster {name}"):
         for _ in range(2):
             labels = {LOCK_ID_LABEL: token, OWNER_LABEL: owner}
@@ -102,16 +102,16 @@ def _is_abandoned(volume: dict[str, Any]) -> bool:
     """Return whether a lock is abandoned.
 
     There are three cases: its owner has exited, its owner is on another machine and the lock is older than
-    `daemons.STALE_SECONDS`, or this process released it while the engine was unreachable.
+    `owners.STALE_SECONDS`, or this process released it while the engine was unreachable.
     """
     token = _token_of(volume)
     try:
         owner = json.loads((volume.get("Labels") or {}).get(OWNER_LABEL, "null"))
-        is_ours = {**daemons.owner_info(), "started": None} == {**owner, "started": None}
+        is_ours = {**owners.owner_info(), "started": None} == {**owner, "started": None}
         return (
             (is_ours and token not in _held_tokens)
-            or daemons.has_owner_exited(owner)
-            or daemons.is_stale(owner, volume["CreatedAt"])
+            or owners.has_owner_exited(owner)
+            or owners.is_stale(owner, volume["CreatedAt"])
         )
     except (TypeError, ValueError, KeyError, AttributeError):
         # This version cannot read these labels, so the lock stays valid until the user removes the volume.

@@ -18,7 +18,7 @@ from valkey_bootstrap.errors import Taken
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues, fill_symbols
 from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.subnets import Network
-from valkey_bootstrap.runtimes import daemons
+from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.facts import detect_location, taken_ports
@@ -149,7 +149,7 @@ def _create_network(api: APIClient, network: Network, plan: Plan, created_at: st
             ipam=IPAMConfig(
                 pool_configs=[IPAMPool(subnet=network.subnet, iprange=network.clients, gateway=network.gateway)]
             ),
-            labels=labels.network_labels(plan, created_at=created_at, owner=daemons.owner_info(owner) if owner else {}),
+            labels=labels.network_labels(plan, created_at=created_at, owner=owners.owner_info(owner) if owner else {}),
             check_duplicate=True,
         )
     except APIError as error:

@@ -36,7 +36,7 @@ require("net").connect(url.port, url.hostname).on("data", (reply) => {
 CHECK_LOCKS_AND_PORTS = """
 import socket, subprocess
 from valkey_bootstrap.reconcile.journal import Journal, read_entries
-from valkey_bootstrap.runtimes.daemons import has_owner_exited, owner_info
+from valkey_bootstrap.runtimes.owners import has_owner_exited, owner_info
 from valkey_bootstrap.runtimes.local_ports import busy_ports
 
 journal = Journal("save", {"first": {}}, [])

@@ -24,7 +24,7 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.ports import TIME_WAIT_HOLDER, without_time_wait
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.runtimes import daemons, exit_wait, local_ports, process
+from valkey_bootstrap.runtimes import daemons, exit_wait, local_ports, owners, process
 from valkey_bootstrap.runtimes.file_locks import state_error
 from valkey_bootstrap.runtimes.process import ProcessRuntime
 
@@ -229,30 +229,30 @@ async def test_directories_that_cannot_be_read_are_not_listed(tmp_path: Path) ->
 
 
 def test_the_owner_of_a_cluster_still_runs_when_the_clock_was_set(monkeypatch: pytest.MonkeyPatch) -> None:
-    owner = daemons.owner_info()
+    owner = owners.owner_info()
     monkeypatch.setattr(psutil.Process, "create_time", lambda _: 1.0)
-    assert not daemons.has_owner_exited(owner)
+    assert not owners.has_owner_exited(owner)
 
 
 def test_an_owner_on_a_machine_with_the_same_name_counts_as_alive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    owner = {**daemons.owner_info(), "started": "earlier"}
-    assert daemons.has_owner_exited(owner)
+    owner = {**owners.owner_info(), "started": "earlier"}
+    assert owners.has_owner_exited(owner)
     (tmp_path / "machine-id").write_text("another\n")
-    monkeypatch.setattr(daemons, "_MACHINE_ID", tmp_path / "machine-id")
-    assert not daemons.has_owner_exited(owner)
+    monkeypatch.setattr(owners, "_MACHINE_ID", tmp_path / "machine-id")
+    assert not owners.has_owner_exited(owner)
 
 
 def test_a_process_of_another_user_that_proc_hides_still_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(pid: int, signum: int) -> None:
         raise PermissionError(pid, signum)
 
-    owner = daemons.owner_info()
-    monkeypatch.setattr(daemons, "process_start_time", lambda _: None)
-    assert daemons.has_owner_exited(owner)
+    owner = owners.owner_info()
+    monkeypatch.setattr(owners, "process_start_time", lambda _: None)
+    assert owners.has_owner_exited(owner)
     monkeypatch.setattr(os, "kill", refuse)
-    assert not daemons.has_owner_exited(owner)
+    assert not owners.has_owner_exited(owner)
 
 
 def test_a_server_does_not_get_the_variable_with_the_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -285,11 +285,11 @@ def test_a_server_that_the_system_does_not_start_is_named(tmp_path: Path) -> Non
 
 def test_the_exit_code_of_an_owner_is_left_to_its_parent() -> None:
     with subprocess.Popen([sys.executable, "-c", "input(); exit(3)"], stdin=subprocess.PIPE) as child:
-        owner = daemons.owner_info(child.pid)
+        owner = owners.owner_info(child.pid)
         assert child.stdin is not None
         child.stdin.write(b"\n")
         child.stdin.close()
-        while not daemons.has_owner_exited(owner):
+        while not owners.has_owner_exited(owner):
             time.sleep(0.01)
         assert child.wait() == 3
 

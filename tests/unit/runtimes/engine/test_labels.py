@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Engine, Host, ResolvedAddress, ServerInfo, Site
 from valkey_bootstrap.planning.slots import SLOTS
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.runtimes import daemons
+from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine.labels import (
     CLUSTER,
@@ -120,7 +120,7 @@ def test_the_remaining_containers_give_a_record() -> None:
 
 
 def test_an_owner_that_is_gone_makes_an_orphan() -> None:
-    here = daemons.owner_info()
+    here = owners.owner_info()
     for owner, orphan in [
         ({}, False),
         (here, False),

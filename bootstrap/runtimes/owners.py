@@ -1,0 +1,90 @@
+"""Identifies the process that owns a temporary cluster or a lock, and determines whether it has exited."""
+
+from __future__ import annotations
+
+import os
+import platform
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from valkey_bootstrap import clock, platforms
+from valkey_bootstrap.runtimes.daemons import process_start_time
+
+STALE_SECONDS = 24 * 3600
+"""Seconds after which a process on another machine may be presumed dead. Migrating many slots can take hours."""
+
+_MACHINE_ID = Path("/etc/machine-id")
+
+
+def owner_info(pid: int | None = None) -> dict[str, Any]:
+    """Return the PID, start time and machine of the process that owns a cluster or lock, by default this process."""
+    pid = pid or os.getpid()
+    return {"pid": pid, "started": process_start_time(pid), "machine": _machine_identity()}
+
+
+def _machine_identity() -> str:
+    """Return a string that identifies this machine and, on Linux, this container.
+
+    Host names are not unique, for example among machines cloned from one image, so the machine id is included. It is
+    hashed, because machine-id(5) advises against exposing it. A container may share its host name with its host or with
+    another container, but it has its own PID namespace.
+    """
+    from hashlib import sha256
+
+    parts = [platform.node()]
+    with suppress(OSError):
+        parts.append(sha256(_MACHINE_ID.read_bytes()).hexdigest()[:12])
+    with suppress(OSError):
+        parts.append(str(Path("/proc/self/ns/pid").readlink()))
+    return " ".join(parts)
+
+
+def has_owner_exited(owner: Mapping[str, Any]) -> bool:
+    """Return whether an owner (see `owner_info`) has exited. A process on another machine is assumed to be alive."""
+    if isinstance(owner.get("started"), float):
+        return _has_legacy_owner_exited(owner)
+    if not owner or owner.get("machine") != _machine_identity():
+        return False
+    pid = int(owner["pid"])
+    started = process_start_time(pid)
+    if started is None:
+        return not platforms.is_hidden_process(pid)
+    return bool(started != owner["started"])
+
+
+def is_owner_descendant_of(owner: Mapping[str, Any], pid: int) -> bool:
+    """Return whether a process has started an owner (see `owner_info`), directly or through other processes."""
+    import psutil
+
+    if owner.get("machine") != _machine_identity():
+        return False
+    try:
+        return any(parent.pid == pid for parent in psutil.Process(owner["pid"]).parents())
+    except psutil.Error:
+        return False
+
+
+def _has_legacy_owner_exited(owner: Mapping[str, Any]) -> bool:
+    """Implement `has_owner_exited` for an owner recorded by 6cdf782, with a host name and a start time in seconds."""
+    import psutil
+
+    if owner["machine"] != platform.node():
+        return False
+    try:
+        return bool(abs(psutil.Process(owner["pid"]).create_time() - owner["started"]) > 1)
+    except psutil.NoSuchProcess:
+        return True
+
+
+def is_stale(owner: Mapping[str, Any], since: str) -> bool:
+    """Return whether a resource that an owner created at `since` (ISO 8601) is older than `STALE_SECONDS`.
+
+    This applies only to an owner on another machine or in another container, whose process cannot be checked.
+    """
+    this_machine = _machine_identity()
+    if owner.get("machine", this_machine) == this_machine:
+        return False
+    return (clock.now() - datetime.fromisoformat(since)).total_seconds() > STALE_SECONDS
