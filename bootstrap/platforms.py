@@ -85,6 +85,13 @@ def is_session_leader(pid: int) -> bool:
     return os.getsid(pid) == pid
 
 
+def is_in_process_group(pid: int) -> bool:
+    """Return whether a process is in the same process group as this one. Windows cannot tell, and says no."""
+    if sys.platform == "win32":
+        return False
+    return os.getpgid(pid) == os.getpgrp()
+
+
 def kill_process_group(pid: int) -> None:
     if sys.platform == "win32":
         raise no_local_processes_error()

@@ -355,6 +355,8 @@ def _server_versions(record: Record) -> str:
 
 
 def record_dict(record: Record) -> dict[str, Any]:
+    from valkey_bootstrap.runtimes.owners import is_kept
+
     return {
         "name": record.name,
         "runtime": record.runtime,
@@ -366,6 +368,7 @@ def record_dict(record: Record) -> dict[str, Any]:
         "network": record.network.name if record.network else None,
         "running": len(record.running),
         "orphan": record.orphan,
+        "kept": is_kept(record.name),
         "nodes": [
             {
                 "name": node.name,

@@ -42,6 +42,9 @@ class _LaterMethods:
     async def require_route(self, _record: Record) -> None:
         pass
 
+    async def store_owner(self, _name: str, _owner: Mapping[str, Any]) -> None:
+        pass
+
 
 _LATER_NAMES = frozenset(name for name in vars(_LaterMethods) if not name.startswith("_"))
 

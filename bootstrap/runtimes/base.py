@@ -62,7 +62,7 @@ class Record:
         server_modules: the paths of the modules that the image loads automatically.
         folder: the cluster's directory, or "" for containers.
         owner: the process that owns the cluster. Empty if there is no owner.
-        orphan: whether the owning process has exited.
+        orphan: whether the owning process has exited, or pytest has kept the cluster and no session is using it.
         announcement: how the containers announce themselves to clients, or None for local processes.
         network: the container network, or None for local processes.
         underway: an unfinished change to the cluster's nodes or slots, if any.
@@ -267,8 +267,9 @@ class Runtime(Protocol):
         """Replace the record of an existing cluster, so that it lists the nodes of the plan.
 
         No server is started or removed. The creation time, state and owner are preserved, except that an orphan loses
-        its owner, because it is still in use. The recorded server is preserved while any node runs a binary other than
-        the plan's. The call is idempotent and atomic: if it is killed, either the old or the new record remains.
+        its owner, because it is still in use; a kept cluster does not. The recorded server is preserved while any node
+        runs a binary other than the plan's. The call is idempotent and atomic: if it is killed, either the old or the
+        new record remains.
 
         Raises:
             PortTaken: a port of a new node is in use.
@@ -282,6 +283,9 @@ class Runtime(Protocol):
         Raises:
             RuntimeUnavailable: there is no record of the cluster.
         """
+
+    async def store_owner(self, name: str, owner: Mapping[str, Any]) -> None:
+        """Atomically replace the owner in a cluster's record. It raises the same error as `store_state`."""
 
     async def start(
         self, name: str, node: PlannedNode, files: Mapping[str, bytes], *, first: Mapping[str, bytes] = NO_FILES

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import platform
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -17,6 +18,44 @@ STALE_SECONDS = 24 * 3600
 """Seconds after which a process on another machine may be presumed dead. Migrating many slots can take hours."""
 
 _MACHINE_ID = Path("/etc/machine-id")
+_INIT_PID = 1
+
+KEPT_PREFIX = "kept-"
+"""The name prefix of the clusters of ``pytest --valkey-reuse``. Older versions delete every orphan named pytest-*."""
+
+_KEPT_NAME = re.compile(rf"{KEPT_PREFIX}[0-9a-f]{{10}}[dp](-\d+x)?")
+
+
+def is_kept(name: str) -> bool:
+    """Return whether ``pytest --valkey-reuse`` generated this name. A user's own name may also have the prefix."""
+    return _KEPT_NAME.fullmatch(name) is not None
+
+
+def is_orphan(name: str, owner: Mapping[str, Any], *, is_remote: Callable[[], bool] = lambda: False) -> bool:
+    """Return whether a temporary cluster's owner has exited, or whether no pytest session is using a kept cluster.
+
+    Args:
+        is_remote: returns whether the cluster is on a remote engine, which other machines may use too.
+    """
+    if not is_kept(name):
+        return has_owner_exited(owner)
+    # The `start` of an older version removes the owner, but that does not make a kept cluster permanent.
+    if not owner or owner.get("released"):
+        return True
+    # A Mac's hostname changes with its network. The data is disposable, so the rest of the identity is enough.
+    if owner["machine"] != _machine_identity() and not is_remote():
+        owner = _with_current_hostname(owner)
+    return has_owner_exited(owner)
+
+
+def is_on_this_machine(owner: Mapping[str, Any]) -> bool:
+    """Return whether an owner ran on this machine and in this container, under any hostname."""
+    return not owner or _with_current_hostname(owner)["machine"] == _machine_identity()
+
+
+def _with_current_hostname(owner: Mapping[str, Any]) -> dict[str, Any]:
+    _hostname, *other_parts = owner["machine"].split(" ")
+    return {**owner, "machine": " ".join([platform.node(), *other_parts])}
 
 
 def owner_info(pid: int | None = None) -> dict[str, Any]:
@@ -65,6 +104,26 @@ def is_owner_descendant_of(owner: Mapping[str, Any], pid: int) -> bool:
         return any(parent.pid == pid for parent in psutil.Process(owner["pid"]).parents())
     except psutil.Error:
         return False
+
+
+def may_have_started_this_process(owner: Mapping[str, Any]) -> bool:
+    """Return whether an owner is this process or its ancestor, or whether that cannot be ruled out."""
+    import psutil
+
+    if owner.get("machine") != _machine_identity():
+        return True
+    try:
+        ancestors = {os.getpid(), *(parent.pid for parent in psutil.Process().parents())}
+        if owner["pid"] in ancestors:
+            return True
+        # A background job loses its ancestors when its shell exits, but stays in the owner's process group. So do the
+        # other commands of the script that started the owner, but that script is their ancestor.
+        if not platforms.is_in_process_group(owner["pid"]):
+            return False
+        common_ancestors = ancestors.intersection(parent.pid for parent in psutil.Process(owner["pid"]).parents())
+        return not any(map(platforms.is_in_process_group, common_ancestors - {_INIT_PID}))
+    except (psutil.Error, OSError):
+        return True
 
 
 def _has_legacy_owner_exited(owner: Mapping[str, Any]) -> bool:

@@ -230,12 +230,19 @@ class ProcessRuntime:
 
     @_threaded
     def store_state(self, name: str, state: StoredState) -> None:
+        self._update_record(name, state=state)
+
+    @_threaded
+    def store_owner(self, name: str, owner: Mapping[str, Any]) -> None:
+        self._update_record(name, owner=owner)
+
+    def _update_record(self, name: str, **changes: Any) -> None:
         cluster_dir = self._cluster_dir(name)
         existing = self._read_record(cluster_dir)
         if existing is None:
             raise cluster_deleted_error(name)
         with state_errors(cluster_dir):
-            daemons.replace_private(cluster_dir / RECORD_FILE, record_to_json(replace(existing, state=state)).encode())
+            daemons.replace_private(cluster_dir / RECORD_FILE, record_to_json(replace(existing, **changes)).encode())
 
     @_threaded
     def start(
@@ -453,7 +460,7 @@ class ProcessRuntime:
             empty=frozenset(
                 node.name for node in record.nodes if not (directory / node.name / identity_file(node)).exists()
             ),
-            orphan=owners.has_owner_exited(record.owner),
+            orphan=owners.is_orphan(record.name, record.owner),
         )
         binaries = {name: _recorded_binary(node_dir) for node_dir, name in node_dirs.items()}
         return with_binaries(record, {name: binary for name, binary in binaries.items() if binary})

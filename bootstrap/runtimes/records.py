@@ -22,6 +22,7 @@ from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.binaries import binary_path
 from valkey_bootstrap.runtimes.json_types import check_types
+from valkey_bootstrap.runtimes.owners import is_kept
 from valkey_bootstrap.runtimes.stored_state import StoredState, load_state, state_document
 
 T = TypeVar("T")
@@ -206,7 +207,7 @@ def dump_record(plan: Plan, *, created_at: str, owner: dict[str, Any], state: St
 
 def dump_amended_record(plan: Plan, existing: Record) -> str:
     """Return the record that `Runtime.amend` stores, as JSON text."""
-    owner = {} if existing.orphan else dict(existing.owner)
+    owner = {} if existing.orphan and not is_kept(existing.name) else dict(existing.owner)
     with_files = {node.name for node in plan.nodes} & existing.with_files
     if not all(plan.server.is_same(existing.program_of(name)) for name in with_files):
         plan = replace(plan, server=existing.program)

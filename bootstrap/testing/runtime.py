@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import anyio
 import anyio.lowlevel
@@ -208,10 +209,16 @@ class FakeRuntime:
         self._clusters[plan.name].record = dump_amended_record(plan, existing)
 
     async def store_state(self, name: str, state: StoredState) -> None:
+        await self._update_record(name, state=state)
+
+    async def store_owner(self, name: str, owner: Mapping[str, Any]) -> None:
+        await self._update_record(name, owner=owner)
+
+    async def _update_record(self, name: str, **changes: Any) -> None:
         await anyio.lowlevel.checkpoint()
         if name not in self._clusters:
             raise cluster_deleted_error(name)
-        self._clusters[name].record = record_to_json(replace(self._load_record(name), state=state))
+        self._clusters[name].record = record_to_json(replace(self._load_record(name), **changes))
 
     def _check_ports_free(self, nodes: Sequence[PlannedNode], reserved: Mapping[int, str]) -> None:
         ports = [port for node in nodes for port in (node.addresses.control.port, node.addresses.bus_port)]
@@ -416,7 +423,7 @@ class FakeRuntime:
             running=running,
             paused=paused,
             empty=empty,
-            orphan=owners.has_owner_exited(record.owner),
+            orphan=owners.is_orphan(record.name, record.owner),
             programs=server_infos,
         )
 

@@ -21,6 +21,7 @@ from valkey_bootstrap.planning.server_config import ACL_FILE, CONFIG_FILE, rende
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.runtimes.base import ControlAction
+from valkey_bootstrap.runtimes.owners import owner_info
 from valkey_bootstrap.runtimes.records import spec_differences
 from valkey_bootstrap.runtimes.stored_state import BeforeFaults, InjectedFault, StoredState, UnfinishedSet
 from valkey_bootstrap.testing import FakeRuntime
@@ -590,6 +591,14 @@ async def test_the_state_and_the_rest_of_the_record_are_replaced_separately(worl
     assert (len(grown.nodes), grown.state) == (3, state)
     await world.runtime.store_state(world.name, StoredState())
     assert await world.record() == replace(grown, state=StoredState())
+
+
+async def test_the_owner_can_be_replaced(world: ContractWorld) -> None:
+    await world.prepared(nodes=1)
+    before = await world.record()
+    for owner, is_orphan in (({**owner_info(), "started": "earlier", "more": "x"}, True), (owner_info(), False)):
+        await world.runtime.store_owner(world.name, owner)
+        assert await world.record() == replace(before, owner=owner, orphan=is_orphan)
 
 
 async def test_amend_may_be_repeated_and_followed_by_others(world: ContractWorld) -> None:

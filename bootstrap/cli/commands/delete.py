@@ -27,7 +27,9 @@ from valkey_bootstrap.text import plural
 @click.command(cls=GroupedCommand, short_help="Delete a cluster and its data.")
 @options.cluster_argument("[CLUSTER]...")
 @click.option("--all", "all_", is_flag=True, help="Delete all clusters that this tool created.")
-@click.option("--orphans", is_flag=True, help="Delete clusters left behind by a killed `run` or application.")
+@click.option(
+    "--orphans", is_flag=True, help="Delete clusters left behind by a killed `run` or application, or kept by pytest."
+)
 @click.option("--dry-run", is_flag=True, help="Only print which clusters would be deleted.")
 # The command never asks, but scripts pass these out of habit.
 @click.option("--yes", "-y", is_flag=True, hidden=True, expose_value=False)
@@ -51,7 +53,7 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
         raise UsageError("a cluster name, --all and --orphans cannot be combined", hint="pass only one of them")
     queries = [ClusterQuery((cluster,), argv=raw_args(), node_command="remove-node") for cluster in clusters]
     if not (clusters or all_ or orphans):
-        queries = [with_scope(ClusterQuery(default=default, argv=raw_args()), ctx.output)]
+        queries = [with_scope(ClusterQuery(default=default, argv=raw_args(), deletes=True), ctx.output)]
     # Several names are all looked up in the regular runtime and state root, even under `run`.
     runtime, state_root = pop_location(flags, queries[0] if len(queries) == 1 else ClusterQuery())
     queries = [_for_deletion(query, runtime) for query in queries]
@@ -82,7 +84,7 @@ def _for_deletion(query: ClusterQuery, runtime: RuntimeKind) -> ClusterQuery:
     cluster = query.run.cluster
     if query.default and cluster.temporary and runtime == cluster.runtime:
         return query
-    return replace(query, default="", run=replace(query.run, deletes=True))
+    return replace(query, default="")
 
 
 def _format_dry_run(records: Sequence[Record]) -> list[str]:

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
     """List the clusters that this tool created, running and stopped."""
     from valkey_bootstrap import runtimes
+    from valkey_bootstrap.runtimes.owners import is_kept
 
     ctx = CliContext(flags)
     inventory = ctx.run(lambda: runtimes.list_clusters(runtime, state_root=state_root))
@@ -53,10 +54,16 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
     messages = []
     if not inventory.errors and not inventory.clusters:
         messages.append("No clusters found. Create one: `valkey-bootstrap --nodes 6 --replicas 1`")
-    orphans = [record.name for record in records if record.orphan]
+    idle = [record.name for record in records if record.orphan]
+    orphans = [name for name in idle if not is_kept(name)]
+    kept = [name for name in idle if is_kept(name)]
     if orphans:
         messages.append(f"note: {describe_orphans(len(orphans))}: {listing(orphans)}")
-        messages.append(f"hint: {DELETE_ORPHANS_HINT}")
+    if kept:
+        messages.append(f"note: kept by `pytest --valkey-reuse`: {listing(kept)}")
+    if idle:
+        hint = "delete them and their data: `valkey-bootstrap delete --orphans`" if kept else DELETE_ORPHANS_HINT
+        messages.append(f"hint: {hint}")
     ctx.show(
         {"format_version": FORMAT_VERSION, "clusters": [render.record_dict(record) for record in records]},
         render.format_records(records) if records else (),

@@ -49,6 +49,7 @@ from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes._compat_runtime import with_later_methods
 from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
+from valkey_bootstrap.runtimes.owners import is_kept
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.source_summary import SourceData
@@ -98,7 +99,7 @@ async def create_locked(
 ) -> CreateResult:
     """Implement `create`. The caller must hold the cluster's lock."""
     record = await find_record(spec.name, runtime)
-    if record is not None and record.orphan and options.owner is not None:
+    if record is not None and record.orphan and options.owner is not None and not is_kept(spec.name):
         reporter.emit("note.made", message=f'replacing the cluster "{spec.name}" left behind by a killed process')
         await delete_locked(runtime, spec.name, reporter)
         record = None

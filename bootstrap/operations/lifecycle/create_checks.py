@@ -52,6 +52,7 @@ class CreateOptions:
         sources: the seed data, which is loaded before a new cluster counts as ready.
         command: the running command, as named in `POLICY_TABLE`.
         in_use: returns whether clients may have written to the cluster. If so, an interruption does not remove it.
+        working_directory: what a new cluster records instead of the current directory; see `Record`.
     """
 
     timeout: float = 60.0
@@ -63,6 +64,7 @@ class CreateOptions:
     sources: Sources | None = None
     command: str = "create"
     in_use: Callable[[], bool] = field(default=_never)
+    working_directory: str = ""
 
     async def source_names(self) -> tuple[str, ...]:
         return await self.sources.full_names() if self.sources else ()
@@ -116,7 +118,7 @@ async def check_creation(
     spec = values.conceal_spec(spec, record.spec if record else None)
     plan = await plan_for_site(spec, runtime, record, explicit_fields=options.given, busy=busy_ports)
     if record is None:
-        plan = replace(plan, working_directory=await in_thread(_working_directory))
+        plan = replace(plan, working_directory=options.working_directory or await in_thread(_working_directory))
     if fresh:
         plan = replace(plan, sources=await options.source_names())
     if spec.allow_eviction:

@@ -26,6 +26,7 @@ OPTIONAL_NODE_COMMANDS = {
 """The commands that apply to all nodes of a cluster, or to its only primary, if the command line names none."""
 
 DELETE_ORPHANS_HINT = "delete all orphans and their data: `valkey-bootstrap delete --orphans`"
+_CREATE_HINT = "create one: `valkey-bootstrap --nodes 6 --replicas 1`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,12 +50,20 @@ class KnownCluster:
             servers may have taken the ports.
         in_project: whether it belongs to the project of the query.
         orphan: see `Record`.
+        kept: whether it is from ``pytest --valkey-reuse``.
+        unrelated: whether it is temporary, and neither its owner nor a test can have started this command.
     """
 
     name: str
     addresses: frozenset[str] = frozenset()
     in_project: bool = False
     orphan: bool = False
+    kept: bool = False
+    unrelated: bool = False
+
+    @property
+    def is_idle_kept(self) -> bool:
+        return self.kept and self.orphan
 
     def has_node(self, node: str) -> bool:
         """Return whether `node` is the address or full name of a node. Names match with any index."""
@@ -74,6 +83,7 @@ class ClusterQuery:
             is none.
         project: the project in which the command runs. It applies if nothing else identifies a cluster.
         run: the enclosing `run`, if the user named no cluster. `default` is then either "" or the name of its cluster.
+        deletes: whether the command is `delete`, which never chooses between two clusters.
     """
 
     clusters: tuple[str, ...] = ()
@@ -83,6 +93,7 @@ class ClusterQuery:
     node_command: str = ""
     project: Project | None = None
     run: RunScope | None = None
+    deletes: bool = False
 
     @property
     def name(self) -> str:
@@ -175,8 +186,9 @@ def _choose_unnamed(
     if query.default:
         return choose_cluster(replace(query, clusters=split_addresses(query.default), nodes=()), known)
 
-    # Case 3: there is only one cluster. Inside a project, only its own clusters count.
-    candidates = list(dict.fromkeys(cluster.name for cluster in known if cluster.in_project or not query.project))
+    # Case 3: there is only one candidate. Inside a project, only its own clusters count.
+    in_scope = [cluster for cluster in known if cluster.in_project or not query.project]
+    candidates = list(dict.fromkeys(cluster.name for cluster in _find_candidates(query, in_scope)))
     if len(candidates) == 1 and complete:
         return candidates[0]
     if not candidates:
@@ -187,8 +199,28 @@ def _choose_unnamed(
     misplaced_name = next((arg for arg in args if arg in names), "")
     if misplaced_name:
         raise misplaced_cluster_error(query.argv, misplaced_name)
-    orphans = {cluster.name for cluster in known if cluster.orphan}.intersection(candidates)
+    orphans = {cluster.name for cluster in known if cluster.orphan and not cluster.kept}.intersection(candidates)
     raise _ambiguous_cluster_error(query, candidates, len(orphans))
+
+
+def _find_candidates(query: ClusterQuery, clusters: Sequence[KnownCluster]) -> Sequence[KnownCluster]:
+    """Return the clusters that a command without a name may mean."""
+    # Case 1: there are only idle kept clusters. The next pytest session would erase what the user stores in one.
+    active = [cluster for cluster in clusters if not cluster.is_idle_kept]
+    if not active:
+        return ()
+
+    # Case 2: the command is `delete`. The user may mean the cluster that pytest has just named.
+    if query.deletes:
+        return clusters
+
+    # Case 3: the project's named cluster wins over temporary ones, unless the command may be part of their tests.
+    named = query.project.cluster_name if query.project else ""
+    if any(cluster.name == named for cluster in active):
+        return [cluster for cluster in active if cluster.name == named or not cluster.unrelated]
+
+    # Case 4: nothing speaks for one of them.
+    return active
 
 
 def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: bool) -> UsageError:
@@ -233,6 +265,9 @@ def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> Usag
     if query.project and not query.name:
         return _no_project_cluster_error(query.project, known)
     message = "there is no cluster"
+    if known and not query.name and all(cluster.is_idle_kept for cluster in known):
+        hint = f"{_CREATE_HINT}; or name one that pytest has kept: {listing([cluster.name for cluster in known])}"
+        return UsageError(message, code="no-such-cluster", hint=hint)
     if query.name:
         message += f' "{query.name}"'
     return UsageError(message, code="no-such-cluster", hint=_no_cluster_hint(query, known))
@@ -250,7 +285,7 @@ def _no_cluster_hint(query: ClusterQuery, known: Sequence[KnownCluster]) -> str:
     if query.argv[:1] == ("cli",) and (query.name.isupper() or query.name.startswith("-")):
         return "omit -c: here it selects the cluster, and `cli` always follows redirections"
     if not known:
-        return "create one: `valkey-bootstrap --nodes 6 --replicas 1`"
+        return _CREATE_HINT
     owner = next((cluster.name for cluster in known if cluster.has_node(query.name)), "")
     if owner and query.node_command:
         return f'it is a node of "{owner}": use `valkey-bootstrap {query.node_command} {query.name}`'

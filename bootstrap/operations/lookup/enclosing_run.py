@@ -61,15 +61,18 @@ class RunScope:
 
     Args:
         has_own_state_root: whether the script chose the state directory in which the command looks.
-        deletes: whether the command is `delete`. The others fall back to the cluster of `run`.
     """
 
     cluster: RunCluster
     has_own_state_root: bool = False
-    deletes: bool = False
 
-    def guess(self, records: Sequence[Record], is_owned_by_script: Callable[[Record], bool]) -> Record | None:
-        """Return the cluster that the command means, among those in its runtime and state directory, if any."""
+    def guess(
+        self, records: Sequence[Record], is_owned_by_script: Callable[[Record], bool], *, deletes: bool
+    ) -> Record | None:
+        """Return the cluster that the command means, among those in its runtime and state directory, if any.
+
+        `deletes` is whether the command is `delete`. The others fall back to the cluster of `run`.
+        """
         candidates = [record for record in records if self._is_candidate(record, is_owned_by_script)]
 
         # Case 1: there is no candidate, or there are several.
@@ -88,7 +91,7 @@ class RunScope:
             return None
 
         # Case 4: `run` reused the only cluster, which may be the development cluster.
-        if is_run_cluster and self.deletes:
+        if is_run_cluster and deletes:
             is_explicit = self.cluster.named_by_flag or self._is_in_own_state_root(candidate)
             return candidate if is_explicit else None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -25,6 +26,7 @@ from valkey_bootstrap.planning.spec import StateRoot
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_node
 from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
 from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.runtimes.owners import is_kept, is_owner_descendant_of, may_have_started_this_process
 from valkey_bootstrap.text import listing
 
 PROBE_SECONDS = 1.0
@@ -69,10 +71,7 @@ async def find_in_inventory(
     query: ClusterQuery, inventory: Inventory, *, stopped: bool = True
 ) -> ListedCluster | tuple[str, ...]:
     """Implement `find_cluster_or_seeds` with a list of all clusters."""
-    known = [
-        known_cluster(listed.record, in_project=await _belongs_to(query.project, listed.record))
-        for listed in inventory.clusters
-    ]
+    known = [await _known_in_project(query.project, listed.record) for listed in inventory.clusters]
     try:
         chosen = choose_cluster(query, known, complete=not inventory.errors)
     except UsageError as error:
@@ -95,7 +94,6 @@ async def find_in_inventory(
 
 async def _find_under_run(query: ClusterQuery, run: RunScope, inventory: Inventory) -> ListedCluster | tuple[str, ...]:
     """Return the cluster that the scope guesses, or else the cluster of `run`."""
-    from valkey_bootstrap.runtimes.owners import is_owner_descendant_of
 
     def is_owned_by_script(record: Record) -> bool:
         return is_owner_descendant_of(record.owner, run.cluster.run_pid)
@@ -105,9 +103,9 @@ async def _find_under_run(query: ClusterQuery, run: RunScope, inventory: Invento
     if run.cluster.runtime == "process":
         _advise_naming_cluster(inventory.errors, run.cluster.name)
     raise_engine_error(inventory.errors)
-    records = [listed.record for listed in inventory.clusters]
-    record = await in_thread(run.guess, records, is_owned_by_script)
-    if record is None and run.deletes:
+    records = [listed.record for listed in inventory.clusters if not known_cluster(listed.record).is_idle_kept]
+    record = await in_thread(run.guess, records, is_owned_by_script, deletes=query.deletes)
+    if record is None and query.deletes:
         raise name_required_under_run_error(query, [other.name for other in records])
     if record is None:
         return await _find_run_cluster(query, run)
@@ -122,10 +120,23 @@ async def _find_run_cluster(query: ClusterQuery, run: RunScope) -> ListedCluster
     return await find_cluster_or_seeds(named, run.cluster.runtime, state_root=run.cluster.state_root)
 
 
-async def _belongs_to(project: Project | None, record: Record) -> bool:
+async def _known_in_project(project: Project | None, record: Record) -> KnownCluster:
+    cluster = known_cluster(record)
     if project is None:
+        return cluster
+    if record.name == project.cluster_name:
+        return replace(cluster, in_project=True)
+    if not await in_thread(project.contains, record.working_directory):
+        return cluster
+    return replace(cluster, in_project=True, unrelated=await in_thread(_is_unrelated, record))
+
+
+def _is_unrelated(record: Record) -> bool:
+    """See `KnownCluster`."""
+    # A test's background job may have lost its ancestors and its process group, but not its environment.
+    if "PYTEST_CURRENT_TEST" in os.environ:
         return False
-    return record.name == project.cluster_name or await in_thread(project.contains, record.working_directory)
+    return record.orphan or (bool(record.owner) and not may_have_started_this_process(record.owner))
 
 
 def _raise_if_engine_failed(
@@ -204,10 +215,10 @@ async def _is_any_port_open(addresses: Sequence[str]) -> bool:
     return False
 
 
-def known_cluster(record: Record, *, in_project: bool = False) -> KnownCluster:
+def known_cluster(record: Record) -> KnownCluster:
     """Return the name and the addresses by which a command line can refer to a recorded cluster."""
     addresses = _address_aliases(record) if record.running else frozenset()
-    return KnownCluster(record.name, addresses, in_project, record.orphan)
+    return KnownCluster(record.name, addresses, orphan=record.orphan, kept=is_kept(record.name))
 
 
 def _address_aliases(record: Record) -> frozenset[str]:

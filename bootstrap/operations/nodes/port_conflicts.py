@@ -19,6 +19,7 @@ from valkey_bootstrap.reconcile.connections.membership import mismatched_address
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.runtimes.owners import is_kept
 
 
 async def find_taken_ports(plan: Plan, runtime: Runtime, stopped: Collection[str]) -> dict[int, str]:
@@ -112,9 +113,16 @@ async def naming_orphans(cluster: str, runtime: Runtime, state_root: StateRoot =
         orphans = {port: name for port, name in _orphan_ports(records) if port in error.ports and name != cluster}
         if not orphans:
             raise
-        holders = {port: f'"{name}", an orphan from a killed `run` or test' for port, name in orphans.items()}
-        hint = f"delete the orphan and its data: `valkey-bootstrap delete {' '.join(sorted(set(orphans.values())))}`"
+        holders = {port: _describe_orphan(name) for port, name in orphans.items()}
+        noun = "cluster" if any(map(is_kept, orphans.values())) else "orphan"
+        hint = f"delete the {noun} and its data: `valkey-bootstrap delete {' '.join(sorted(set(orphans.values())))}`"
         raise port_taken_error(error.ports | holders, hint=hint) from None
+
+
+def _describe_orphan(name: str) -> str:
+    if is_kept(name):
+        return f'"{name}", a cluster that pytest has kept'
+    return f'"{name}", an orphan from a killed `run` or test'
 
 
 def _orphan_ports(records: Iterable[Record]) -> Iterator[tuple[int, str]]:

@@ -84,6 +84,12 @@ def engine_hostname(host: str) -> str:
     return urlsplit(host).hostname or socket.gethostname()
 
 
+def is_remote_engine() -> bool:
+    """Return whether the engine's address has the name of another host."""
+    endpoint = engine_endpoint()
+    return bool(urlsplit(endpoint).hostname) and not is_loopback_url(endpoint)
+
+
 def socket_path() -> str:
     """Return the path of the engine's Unix socket, "" if the engine is reached in another way."""
     scheme, _, path = engine_endpoint().rpartition("unix://")

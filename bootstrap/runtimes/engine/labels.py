@@ -21,6 +21,7 @@ from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.slots import common, gaps
 from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.runtimes.engine.connection import is_remote_engine
 from valkey_bootstrap.runtimes.records import dump_record, load_record, node_document
 
 CLUSTER = "valkey-bootstrap.cluster"
@@ -95,7 +96,7 @@ def read_record(
         record = _record_with_added_nodes(network.get(RECORD, ""), members, runtime)
     else:
         record = _record_from_members(members, runtime)
-    return replace(record, orphan=owners.has_owner_exited(record.owner))
+    return replace(record, orphan=owners.is_orphan(record.name, record.owner, is_remote=is_remote_engine))
 
 
 def _record_with_added_nodes(text: str, members: Sequence[Labels], runtime: str) -> Record:

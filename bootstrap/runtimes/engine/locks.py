@@ -20,6 +20,7 @@ from docker.errors import NotFound
 
 from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.runtimes import owners
+from valkey_bootstrap.runtimes.engine.connection import is_remote_engine
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors
 
 LOCK_ID_LABEL = "valkey-bootstrap.claim"
@@ -47,7 +48,7 @@ def acquire(api: APIClient, name: str) -> str:
             if _token_of(volume) == token:
                 _held_tokens.add(token)
                 return token
-            if not _is_abandoned(volume):
+            if not _is_abandoned(name, volume):
                 break
             _remove_abandoned(api, name, _token_of(volume))
     raise Conflict(
@@ -98,7 +99,7 @@ def _token_of(volume: dict[str, Any]) -> str:
     return str((volume.get("Labels") or {}).get(LOCK_ID_LABEL, ""))
 
 
-def _is_abandoned(volume: dict[str, Any]) -> bool:
+def _is_abandoned(name: str, volume: dict[str, Any]) -> bool:
     """Return whether a lock is abandoned.
 
     There are three cases: its owner has exited, its owner is on another machine and the lock is older than
@@ -110,7 +111,7 @@ def _is_abandoned(volume: dict[str, Any]) -> bool:
         is_ours = {**owners.owner_info(), "started": None} == {**owner, "started": None}
         return (
             (is_ours and token not in _held_tokens)
-            or owners.has_owner_exited(owner)
+            or owners.is_orphan(name, owner, is_remote=is_remote_engine)
             or owners.is_stale(owner, volume["CreatedAt"])
         )
     except (TypeError, ValueError, KeyError, AttributeError):

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 from docker import APIClient
 from docker.errors import APIError, NotFound
@@ -27,7 +28,6 @@ from valkey_bootstrap.runtimes.engine.inventory import find_network, list_record
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors, engine_message, name_taken_error
 from valkey_bootstrap.runtimes.file_locks import cluster_deleted_error
 from valkey_bootstrap.runtimes.records import dump_amended_record, record_to_json, unrecorded_nodes
-from valkey_bootstrap.runtimes.stored_state import StoredState
 
 
 def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | None) -> SymbolValues:
@@ -58,8 +58,8 @@ def replace_record(api: APIClient, images: Images, plan: Plan) -> None:
     _write_record(api, plan.name, dump_amended_record(resolved, existing))
 
 
-def replace_state(api: APIClient, name: str, state: StoredState) -> None:
-    _write_record(api, name, record_to_json(replace(_require_record(api, name), state=state)))
+def update_record(api: APIClient, name: str, /, **changes: Any) -> None:
+    _write_record(api, name, record_to_json(replace(_require_record(api, name), **changes)))
 
 
 def _require_record(api: APIClient, name: str) -> Record:

@@ -10,6 +10,7 @@ from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import (
     ClusterQuery,
     KnownCluster,
+    Project,
     choose_cluster,
     find_similar_name,
     with_option,
@@ -58,6 +59,57 @@ def test_the_only_known_cluster_must_be_named_if_an_engine_was_not_queried() -> 
     with pytest.raises(UsageError):
         choose_cluster(ClusterQuery(), [SHOP], complete=False)
     assert choose_cluster(ClusterQuery(("shop",)), [SHOP], complete=False) == "shop"
+
+
+NAMED = KnownCluster("shop", in_project=True)
+SECOND = KnownCluster("scratch", in_project=True)
+IDLE_KEPT = KnownCluster("kept", in_project=True, orphan=True, kept=True)
+BUSY_KEPT = KnownCluster("kept", in_project=True, kept=True, unrelated=True)
+TESTS_ELSEWHERE = KnownCluster("pytest", in_project=True, unrelated=True)
+ORPHAN = KnownCluster("orphan", in_project=True, orphan=True, unrelated=True)
+CALLING_TEST = KnownCluster("caller", in_project=True)
+NONE, SEVERAL = "no-such-cluster", "which-cluster"
+
+
+@pytest.mark.parametrize(
+    ("known", "in_project", "without_project", "for_delete"),
+    [
+        # An idle kept cluster is never guessed.
+        ([IDLE_KEPT], NONE, NONE, NONE),
+        ([IDLE_KEPT, NAMED], "shop", "shop", SEVERAL),
+        ([IDLE_KEPT, SECOND], "scratch", "scratch", SEVERAL),
+        ([IDLE_KEPT, CALLING_TEST], "caller", "caller", SEVERAL),
+        ([IDLE_KEPT, NAMED, SECOND], SEVERAL, SEVERAL, SEVERAL),
+        ([BUSY_KEPT], "kept", "kept", "kept"),
+        # The named cluster wins over temporary ones.
+        ([NAMED, TESTS_ELSEWHERE], "shop", SEVERAL, SEVERAL),
+        ([NAMED, BUSY_KEPT, ORPHAN], "shop", SEVERAL, SEVERAL),
+        ([NAMED, CALLING_TEST], SEVERAL, SEVERAL, SEVERAL),
+        ([NAMED, CALLING_TEST, TESTS_ELSEWHERE], SEVERAL, SEVERAL, SEVERAL),
+        ([NAMED, SECOND, TESTS_ELSEWHERE], SEVERAL, SEVERAL, SEVERAL),
+        ([SECOND, TESTS_ELSEWHERE], SEVERAL, SEVERAL, SEVERAL),
+        ([TESTS_ELSEWHERE], "pytest", "pytest", "pytest"),
+    ],
+)
+def test_a_command_without_a_name_beside_tests(known, in_project, without_project, for_delete):
+    def outcome(query):
+        try:
+            return choose_cluster(query, known)
+        except UsageError as error:
+            return error.code
+
+    project = Project("shop", contains=bool)
+    assert outcome(ClusterQuery(project=project)) == in_project
+    assert outcome(ClusterQuery()) == without_project
+    assert outcome(ClusterQuery(project=project, deletes=True)) == for_delete
+
+
+def test_an_idle_kept_cluster_can_be_named():
+    assert choose_cluster(ClusterQuery(("kept",)), [IDLE_KEPT]) == "kept"
+    assert choose_cluster(ClusterQuery(nodes=("kept0",)), [IDLE_KEPT]) == "kept"
+    with pytest.raises(UsageError) as caught:
+        choose_cluster(ClusterQuery(), [IDLE_KEPT])
+    assert caught.value.hint.endswith("or name one that pytest has kept: kept")
 
 
 @pytest.mark.parametrize(
