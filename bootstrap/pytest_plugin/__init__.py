@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from valkey_bootstrap.pytest_plugin.fixtures import (
-    TEST_KEY,
     ClusterFactory,
     uses_fixtures,
     valkey_clean_cluster,
@@ -39,7 +38,16 @@ from valkey_bootstrap.pytest_plugin.fixtures import (
 )
 from valkey_bootstrap.pytest_plugin.markers import marker_fields, warn_of_ignored_marker
 from valkey_bootstrap.pytest_plugin.options import get_spec_options, pytest_addoption
-from valkey_bootstrap.pytest_plugin.pool import POOL_KEY, PREFIX, Data, Pool, Run, delete_remaining_clusters, get_run
+from valkey_bootstrap.pytest_plugin.pool import (
+    POOL_KEY,
+    PREFIX,
+    TEST_KEY,
+    Data,
+    Pool,
+    Run,
+    delete_remaining_clusters,
+    get_run,
+)
 from valkey_bootstrap.pytest_plugin.summary import flush_warnings, pytest_terminal_summary, pytest_testnodedown, warn
 
 if TYPE_CHECKING:
@@ -139,6 +147,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Record the current test, which a session-scoped fixture cannot get from its request."""
     item.config.stash[TEST_KEY] = item
+    pool = item.config.stash.get(POOL_KEY, None)
+    if pool:
+        pool.requester = item.nodeid
+        pool.requested.clear()
     return (yield)
 
 
@@ -165,13 +177,16 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Shorten the traceback of a `BootstrapError`, and attach the servers' warnings to the report of a failed test."""
+    """Shorten the traceback of a `BootstrapError`, and add the clusters and their warnings to a failure report."""
     report = yield
     pool = item.config.stash.get(POOL_KEY, None)
     is_package_used = "valkey_bootstrap.errors" in sys.modules
     if report.failed and call.excinfo is not None and is_package_used:
         with suppress(*_MOCK_ERRORS):  # the report then keeps the whole traceback
             _shorten_error(report, item, call.excinfo.value)
+        if pool and uses_fixtures(item):
+            with suppress(*_MOCK_ERRORS):
+                _name_clusters(report, item, pool)
         if pool and uses_fixtures(item) and not isinstance(call.excinfo.value, PROGRAMMING_ERRORS):
             try:
                 _attach_warnings(report, pool)
@@ -194,6 +209,20 @@ def _shorten_error(report: pytest.TestReport, item: pytest.Item, error: BaseExce
     elif hide_internal_frames(error) and error.__traceback__ is not None:
         excinfo = pytest.ExceptionInfo.from_exc_info((type(error), error, error.__traceback__))
         report.longrepr = item.repr_failure(excinfo)
+
+
+def _name_clusters(report: pytest.TestReport, item: pytest.Item, pool: Pool) -> None:
+    """Name the test's clusters below the traceback, because --pdb does not show `report.sections`."""
+    from valkey_bootstrap.pytest_plugin.reports import describe_access
+
+    add_section = getattr(report.longrepr, "addsection", None)
+    if add_section is None:
+        return  # a fixture's error has no traceback, and names its cluster itself
+    values = [*getattr(item, "funcargs", {}).values(), *pool.requested]
+    used = [cluster for cluster in pool.clusters if any(cluster is value for value in values)]
+    # A fixture of the user may have got its cluster from the factory during an earlier test.
+    for cluster in used or pool.clusters:
+        add_section(f"cluster {cluster.name}", describe_access(cluster.name, pool.state_roots[cluster.name]))
 
 
 def _attach_warnings(report: pytest.TestReport, pool: Pool) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from valkey_bootstrap.config.config_file import ConfigFile, fields_of_other_runtime
 from valkey_bootstrap.config.project import find_project_file, refuse_insecure
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.pytest_plugin.options import SERVER_FIELDS
+from valkey_bootstrap.pytest_plugin.options import SERVER_FIELDS, get_project_directory
 
 if TYPE_CHECKING:
     import pytest
@@ -113,9 +113,7 @@ class ProjectConfig:
 
     @cached_property
     def _path(self) -> Path | None:
-        directory = self.config.invocation_params.dir
-        if not directory.is_relative_to(self.config.rootpath):
-            directory = self.config.rootpath
+        directory = get_project_directory(self.config)
         return self._explicit_path or find_project_file(directory, self.warn, "--valkey-config")
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from valkey_bootstrap.pytest_plugin.markers import requested_fields, warn_of_ignored_parameter
 from valkey_bootstrap.pytest_plugin.options import get_option, get_spec_options, get_timeout
-from valkey_bootstrap.pytest_plugin.pool import Data, find_deployment, get_pool
+from valkey_bootstrap.pytest_plugin.pool import TEST_KEY, Data, find_deployment, get_pool
 from valkey_bootstrap.pytest_plugin.summary import CONFIG_LABEL_KEY, warn
 
 if TYPE_CHECKING:
@@ -38,7 +38,6 @@ _FIXTURES = {
     "valkey_standalone", "valkey_sentinel", "valkey_standalone_client", "valkey_sentinel_client",
 }  # fmt: skip
 _PROJECT_KEY = pytest.StashKey["ProjectConfig"]()
-TEST_KEY = pytest.StashKey[pytest.Item]()
 
 
 class ClusterFactory(Protocol):
@@ -150,15 +149,16 @@ def valkey_cluster(
     configured_mode = spec.mode if spec else fields.get("mode", "cluster")
     requested = requested_fields(request, configured_mode)
     cluster: Cluster
-    if requested != {"mode": configured_mode}:
-        cluster = valkey_cluster_factory(**{"login": valkey_cluster_login, **requested})
-    elif pool.run.worker and get_option(request.config, "shared"):
-        fields = dict(fields)
-        data = fields.pop("from_", ())
-        login = _to_login(valkey_cluster_login, fields.pop("password", None))
-        cluster = pool.get_shared(_build_spec(request.config, spec, fields), login, data)
-    else:
-        cluster = valkey_cluster_factory(spec, login=valkey_cluster_login, **fields)
+    with pool.requested_by(pool.requester if hasattr(request, "param") else "valkey_cluster"):
+        if requested != {"mode": configured_mode}:
+            cluster = valkey_cluster_factory(**{"login": valkey_cluster_login, **requested})
+        elif pool.run.worker and get_option(request.config, "shared"):
+            fields = dict(fields)
+            data = fields.pop("from_", ())
+            login = _to_login(valkey_cluster_login, fields.pop("password", None))
+            cluster = pool.get_shared(_build_spec(request.config, spec, fields), login, data)
+        else:
+            cluster = valkey_cluster_factory(spec, login=valkey_cluster_login, **fields)
     pool.fixture_values = {
         "valkey_cluster": cluster,
         "valkey_cluster_spec": valkey_cluster_spec,
@@ -179,8 +179,8 @@ def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster
     with pool.lock_if_shared(valkey_cluster):
         valkey_cluster.reset(timeout=timeout)
         yield valkey_cluster
-        if valkey_cluster is pool.shared:
-            # A worker that requests the cluster for the first time adopts its current nodes and slots.
+        # Other workers may use a shared cluster without a reset. With reuse, the data stays for the user to look at.
+        if valkey_cluster is pool.shared and not (pool.reuses and _is_intact(valkey_cluster)):
             valkey_cluster.reset(timeout=timeout)
 
 
@@ -231,9 +231,10 @@ def valkey_sentinel_client(valkey_sentinel: ReplicationGroup) -> Iterator[Redis]
 
 @pytest.fixture(scope="session")
 def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
-    """The cluster created by ``valkey-bootstrap run -- pytest``, which the application reaches through VALKEY_URL.
+    """The cluster of ``valkey-bootstrap run -- pytest``, which the application reaches through VALKEY_URL.
 
-    It is never reset automatically. Call its `reset` method to restore the seed data.
+    It is never reset automatically. Call its `reset` method to restore the seed data, but check `created_by_run` first:
+    `run` may have reused your development cluster.
     """
     from valkey_bootstrap import UsageError, blocking
     from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
@@ -248,6 +249,7 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
         raise UsageError("`valkey_run_cluster` needs a cluster started by `run`", code="no-such-cluster", hint=hint)
     pool = get_pool(request.config)
     pool.deployments[run_ref.name] = find_deployment(run_ref.name, run_ref.runtime, run_ref.state_root)
+    pool.state_roots[run_ref.name] = run_ref.state_root
     pool.run_cluster = blocking.wrap_handle(RunHandle(pool.deployments[run_ref.name]))
     return pool.run_cluster
 
@@ -255,6 +257,10 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
 def uses_fixtures(item: pytest.Item) -> bool:
     """Return whether a test requests a fixture that provides a cluster or a client."""
     return not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+
+
+def _is_intact(cluster: Cluster) -> bool:
+    return cluster.plan is not None and cluster.status().healthy
 
 
 def _to_login(login: Login | str | None, password: str | None) -> Login:

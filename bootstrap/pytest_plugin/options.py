@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         group.addoption(f"--valkey-{name}", metavar=name.upper(), help=description)
         parser.addini(f"valkey_{name}", description)
     for name, description in (
+        ("reuse", "keep the clusters with the last test's data, and reuse them in this project's next session"),
         ("shared", "one cluster for all pytest-xdist workers: tests that use `valkey_clean_cluster` take turns"),
         ("skip", "skip tests if no server can be started, instead of failing them"),
     ):
@@ -44,3 +46,9 @@ def get_spec_options(config: pytest.Config) -> dict[str, str]:
 
 def get_timeout(config: pytest.Config) -> float:
     return float(config.getini("valkey_timeout"))
+
+
+def get_project_directory(config: pytest.Config) -> Path:
+    """Return where pytest was started, or else its rootdir if that was outside of it."""
+    directory = config.invocation_params.dir
+    return directory if directory.is_relative_to(config.rootpath) else config.rootpath

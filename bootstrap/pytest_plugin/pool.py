@@ -1,4 +1,4 @@
-"""Creates, shares and deletes the clusters of a pytest session."""
+"""Creates, shares, keeps and deletes the clusters of a pytest session."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import secrets
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -18,25 +18,27 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import pytest
 
-from valkey_bootstrap.pytest_plugin.options import get_option, get_timeout
-from valkey_bootstrap.pytest_plugin.summary import warn
+from valkey_bootstrap.pytest_plugin.options import get_option, get_project_directory, get_timeout
+from valkey_bootstrap.pytest_plugin.summary import note_kept_cluster, warn
 
 if TYPE_CHECKING:
-    from valkey_bootstrap import BootstrapError, Certificates, ClusterSpec, Login, Record
+    from valkey_bootstrap import BootstrapError, Certificates, ClusterSpec, Login
     from valkey_bootstrap.api import Source
     from valkey_bootstrap.blocking import Cluster
+    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
+    from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
     from valkey_bootstrap.planning.plan import Plan
     from valkey_bootstrap.planning.spec import RuntimeKind, StateRoot
+    from valkey_bootstrap.pytest_plugin.leftovers import ReuseRequest
     from valkey_bootstrap.reconcile.deployment import Deployment
 
 Data: TypeAlias = "Source | Sequence[Source]"
 
 PREFIX = "pytest-"
-"""The name prefix of all clusters that this plugin creates."""
-
-_RUNTIMES: set[RuntimeKind] = {"docker", "process"}
+"""The name prefix of the clusters that this plugin deletes after the session."""
 
 POOL_KEY = pytest.StashKey["Pool"]()
+TEST_KEY = pytest.StashKey[pytest.Item]()
 _RUN_KEY = pytest.StashKey["Run"]()
 
 
@@ -93,6 +95,13 @@ class Pool:
     deployments: dict[str, Deployment] = field(default_factory=dict)  # of the `clusters`, by name
     swept_runtimes: set[RuntimeKind] = field(default_factory=set)
     """The runtimes that were searched for orphans."""
+    state_roots: dict[str, StateRoot] = field(default_factory=dict)  # of the `clusters`, by name
+    reuses: bool = False
+    """Whether the session has ``--valkey-reuse``."""
+    requester: str = ""
+    """What is asking for clusters: the current test, or a fixture during `requested_by`."""
+    requested: list[Cluster] = field(default_factory=list)
+    """The clusters that the current test has got from the factory."""
     real_time: Callable[[], float] = field(init=False)
     """`clock.time`, for the hooks, which must not import it."""
     phase_start: float = field(init=False)
@@ -123,7 +132,12 @@ class Pool:
         """
         key = (repr((spec, data, inherited)), login, certificates)
         if key not in self.owned:
-            self.owned[key] = self._create(replace(spec, **inherited), login, data, secrets.token_hex(4), certificates)
+            spec = replace(spec, **inherited)
+            workers = getattr(self.config, "workerinput", {}).get("workercount", 1)
+            request = self._reuse_request(spec, login, data, certificates, inherited, copies=workers)
+            name = _cluster_name(secrets.token_hex(4))
+            self.owned[key] = self._create(replace(spec, name=name), login, data, certificates, request=request)
+        self.requested.append(self.owned[key])
         return self.owned[key]
 
     def get_shared(self, spec: ClusterSpec, login: Login, data: Data = ()) -> Cluster:
@@ -131,51 +145,83 @@ class Pool:
 
         The other workers verify and repair it, which must not happen during a test that stops or moves nodes.
         """
-        from valkey_bootstrap import BootstrapError
-
         # A session has several specifications if `valkey_cluster_spec` is parametrized.
         key = repr((self.run.id, spec, data, login.password, login.acl, login.generate))
         suffix = sha256(key.encode()).hexdigest()[:8]
         with self.run.lock("turn"):
             plan_file = self.run.directory / f"{suffix}.plan"
-            try:
-                self.shared = self._create(spec, login, data, suffix, shared=True)
-            except BootstrapError:
-                if not plan_file.exists():
-                    raise
-                # A worker crashed during a test that changed the nodes.
-                self._reset(spec, suffix, pickle.loads(plan_file.read_bytes()))  # noqa: S301 - only this user writes there
-                self.shared = self._create(spec, login, data, suffix, shared=True)
-            plan_file.write_bytes(pickle.dumps(self.shared.plan))
+            if plan_file.exists():
+                plan = pickle.loads(plan_file.read_bytes())  # noqa: S301 - only this user writes there
+                self.shared = self._join_shared(replace(spec, name=plan.name), login, data, plan)
+            else:
+                request = self._reuse_request(spec, login, data, None, {}, copies=1)
+                spec = replace(spec, name=_cluster_name(suffix))
+                self.shared = self._create(spec, login, data, shared=True, request=request)
+                plan_file.write_bytes(pickle.dumps(self.shared.plan))
         return self.shared
 
-    def _reset(self, spec: ClusterSpec, suffix: str, plan: Plan) -> None:
-        """Reset a cluster that another worker created from this plan."""
-        from valkey_bootstrap import blocking
+    def _join_shared(self, spec: ClusterSpec, login: Login, data: Data, plan: Plan) -> Cluster:
+        """Return a handle for the cluster that another worker created from this plan."""
+        from valkey_bootstrap import BootstrapError, blocking
         from valkey_bootstrap.events import Reporter
         from valkey_bootstrap.operations.lifecycle.reset import reset
 
-        deployment = find_deployment(_cluster_name(suffix), _resolve_runtime(spec), spec.state_root)
-        reporter = Reporter(deployment.name, None)
-        blocking.run(lambda: reset(deployment, plan, reporter, timeout=get_timeout(self.config)))
+        with suppress(BootstrapError):
+            cluster = self._create(spec, login, data, shared=True)
+            if cluster.plan is not None and cluster.plan.layout == plan.layout:
+                return cluster
+        # A test has changed the nodes or slots, and its worker has not reset them, for example because it crashed.
+        deployment = find_deployment(spec.name, _resolve_runtime(spec), spec.state_root)
+        blocking.run(lambda: reset(deployment, plan, Reporter(spec.name, None), timeout=get_timeout(self.config)))
+        return self._create(spec, login, data, shared=True)
+
+    @contextmanager
+    def requested_by(self, requester: str) -> Iterator[None]:
+        """Attribute the requests in the block to a fixture, instead of the test that happens to need it first."""
+        previous = self.requester
+        self.requester = requester
+        try:
+            yield
+        finally:
+            self.requester = previous
+
+    def _reuse_request(
+        self,
+        spec: ClusterSpec,
+        login: Login,
+        data: Data,
+        certificates: Certificates | None,
+        inherited: Mapping[str, Any],
+        *,
+        copies: int,
+    ) -> ReuseRequest | None:
+        """Return None if the cluster is not to be kept."""
+        if not self.reuses or _is_in_temporary_directory(spec.state_root, self.config):
+            return None
+        from valkey_bootstrap.pytest_plugin.leftovers import ReuseRequest, project_prefix
+
+        # `asdict` includes the secrets, which a `repr` omits.
+        certificate_fields = asdict(certificates) if certificates else None
+        parts = (self.config.rootpath, asdict(spec), asdict(login), data, certificate_fields, inherited)
+        key = sha256(ascii(parts).encode()).hexdigest()
+        return ReuseRequest(project_prefix(self.config.rootpath), key, self.requester, copies)
 
     def _create(
         self,
         spec: ClusterSpec,
         login: Login,
         data: Data,
-        suffix: str,
         certificates: Certificates | None = None,
         *,
         shared: bool = False,
+        request: ReuseRequest | None = None,
     ) -> Cluster:
         from valkey_bootstrap import BootstrapError, RuntimeUnavailable, api, blocking
-        from valkey_bootstrap.operations.lifecycle.create import create
         from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
         from valkey_bootstrap.pytest_plugin.handles import SharedHandle
         from valkey_bootstrap.pytest_plugin.reports import recommend_state_home
 
-        spec = replace(spec, name=_cluster_name(suffix), runtime=_resolve_runtime(spec))
+        spec = replace(spec, runtime=_resolve_runtime(spec))
         options = CreateOptions(
             get_timeout(self.config),
             owner=self.run.owner,
@@ -185,17 +231,39 @@ class Pool:
         )
         try:
             self._delete_orphans(spec)
-            self._record(spec)
-            result = blocking.run(lambda: create(spec, api.make_access(), options=options))
+            result = self._get_kept(spec, options, request) if request else None
+            result = result or self._create_temporary(spec, options)
         except BootstrapError as error:
             if isinstance(error, RuntimeUnavailable) and get_option(self.config, "skip"):
                 pytest.skip(error.message)
             if spec.state_root is None:
                 recommend_state_home(error)
             raise
-        self.deployments[spec.name] = result.deployment
+        self.deployments[result.plan.name] = result.deployment
+        self.state_roots[result.plan.name] = spec.state_root
         make_handle = SharedHandle if shared else api.make_handle
         return blocking.wrap_handle(make_handle(result.deployment, result))
+
+    def _create_temporary(self, spec: ClusterSpec, options: CreateOptions) -> CreateResult:
+        from valkey_bootstrap import api, blocking
+        from valkey_bootstrap.operations.lifecycle.create import create
+
+        self._record(spec)
+        return blocking.run(lambda: create(spec, api.make_access(), options=options))
+
+    def _get_kept(self, spec: ClusterSpec, options: CreateOptions, request: ReuseRequest) -> CreateResult | None:
+        """Reuse or create a kept cluster. Return None if a concurrent session is using it."""
+        from valkey_bootstrap import blocking
+        from valkey_bootstrap.pytest_plugin.cleanup import delete_replaced
+        from valkey_bootstrap.pytest_plugin.reuse import reuse_or_create
+
+        delete_replaced(self.config, spec, request)
+        # A test may have changed the current directory.
+        options = replace(options, working_directory=str(get_project_directory(self.config)))
+        result = blocking.run(lambda: reuse_or_create(spec, options, request))
+        if result is not None:
+            self._record(replace(spec, name=result.plan.name))
+        return result
 
     def _record(self, spec: ClusterSpec) -> None:
         """Record the cluster of a worker, so that the main process can delete it if the worker does not."""
@@ -207,39 +275,14 @@ class Pool:
     def _record_file(self, name: str) -> Path:
         return self.run.directory / f"{name}.json"
 
-    def _list_unswept_clusters(self, spec: ClusterSpec) -> Sequence[Record]:
-        """List the clusters in the runtimes that a specification may use. Each runtime is queried only once."""
-        from valkey_bootstrap import RuntimeUnavailable, blocking
-
-        runtimes = {kind for kind in _RUNTIMES if spec.runtime in (kind, "auto")} - self.swept_runtimes
-        if not runtimes:
-            return ()
-        self.swept_runtimes |= runtimes
-        runtime = "auto" if runtimes == _RUNTIMES else runtimes.pop()
-        try:
-            return blocking.clusters(runtime=runtime, state_root=spec.state_root)
-        except RuntimeUnavailable:
-            return ()  # `create` reports this if it needs that runtime
-
     def _delete_orphans(self, spec: ClusterSpec) -> None:
-        """Delete the clusters of earlier runs that were killed."""
-        from valkey_bootstrap import BootstrapError, Conflict, blocking
-        from valkey_bootstrap.runtimes.owners import is_stale
+        """Delete what earlier sessions have left in the runtimes that a specification may use, once for each."""
+        from valkey_bootstrap.pytest_plugin.cleanup import delete_leftovers, possible_runtimes
 
-        for record in self._list_unswept_clusters(spec):
-            # Another machine may share this state directory, but its local processes can only be stopped there.
-            in_containers = record.runtime == "docker"
-            is_orphan = record.orphan or (in_containers and is_stale(record.owner, record.created_at))
-            if record.name.startswith(PREFIX) and is_orphan:
-                kind: RuntimeKind = "docker" if in_containers else "process"
-                try:
-                    blocking.delete(record.name, runtime=kind, state_root=spec.state_root)
-                except Conflict:
-                    pass  # Another run is deleting the same cluster.
-                except BootstrapError as error:
-                    warn(
-                        self.config, f"a cluster from an earlier run was not deleted: {error.message}; {error.cli_hint}"
-                    )
+        runtimes = possible_runtimes(spec) - self.swept_runtimes
+        if runtimes:
+            self.swept_runtimes |= runtimes
+            delete_leftovers(self.config, spec, runtimes, PREFIX, reuses=self.reuses)
 
     @contextmanager
     def lock_if_shared(self, cluster: Cluster) -> Iterator[None]:
@@ -251,15 +294,20 @@ class Pool:
             yield
 
     def close(self) -> None:
-        """Delete the clusters of this process, but not the shared one. The first error is raised at the end."""
+        """Delete or keep the clusters of this process, but not the shared one. The first error is raised at the end."""
         from valkey_bootstrap import BootstrapError, blocking
         from valkey_bootstrap.operations.lifecycle.delete import delete_temporary
+        from valkey_bootstrap.runtimes.owners import is_kept
 
         errors: list[BootstrapError] = []
         for key, cluster in list(self.owned.items()):
+            deployment = self.deployments[cluster.name]
             try:
-                # Unlike `cluster.delete`, this waits for an operation that a failed test left running.
-                blocking.run(partial(delete_temporary, self.deployments[cluster.name]))
+                if is_kept(cluster.name):
+                    _keep(self.config, self.run, deployment, self.state_roots[cluster.name])
+                else:
+                    # Unlike `cluster.delete`, this waits for an operation that a failed test left running.
+                    blocking.run(partial(delete_temporary, deployment))
                 # If a test is rerun, its fixtures may be set up again and need a new cluster.
                 del self.owned[key]
                 self._record_file(cluster.name).unlink(missing_ok=True)
@@ -269,14 +317,27 @@ class Pool:
             raise errors[0]
 
 
+def _keep(config: pytest.Config, run: Run, deployment: Deployment, state_root: StateRoot) -> None:
+    """Release a kept cluster, and name it in the summary unless a test has deleted it."""
+    from valkey_bootstrap import BootstrapError, blocking
+    from valkey_bootstrap.pytest_plugin.reports import format_cli_command
+    from valkey_bootstrap.pytest_plugin.reuse import release
+
+    with suppress(BootstrapError):  # it also becomes idle when its owner exits
+        if blocking.run(lambda: release(deployment, run.owner)):
+            note_kept_cluster(config, deployment.name, format_cli_command(deployment.name, state_root))
+
+
 def get_pool(config: pytest.Config) -> Pool:
     if POOL_KEY not in config.stash:
-        config.stash[POOL_KEY] = Pool(config, get_run(config))
+        test = config.stash.get(TEST_KEY, None)
+        requester = test.nodeid if test else ""
+        config.stash[POOL_KEY] = Pool(config, get_run(config), reuses=get_option(config, "reuse"), requester=requester)
     return config.stash[POOL_KEY]
 
 
 def delete_remaining_clusters(config: pytest.Config) -> None:
-    """Delete the cluster that workers shared, and those of crashed workers.
+    """Delete or keep the cluster that workers shared, and those of crashed workers.
 
     This process's own clusters may remain too, since plugins that rerun failed tests can prevent the fixture teardown.
     """
@@ -287,6 +348,7 @@ def delete_remaining_clusters(config: pytest.Config) -> None:
     if not (run.directory.is_dir() or (pool and pool.owned)):
         return
     from valkey_bootstrap import BootstrapError, RuntimeUnavailable, blocking
+    from valkey_bootstrap.runtimes.owners import is_kept
 
     if pool:
         try:
@@ -295,8 +357,13 @@ def delete_remaining_clusters(config: pytest.Config) -> None:
             warn(config, f"a cluster from this run was not deleted: {error.message}; {error.cli_hint}")
     for file in sorted(run.directory.glob("*.json")):
         record = json.loads(file.read_text())
+        name, runtime, state_root = record["name"], record["runtime"], record["state_root"]
         try:
-            blocking.delete(record["name"], runtime=record["runtime"], state_root=record["state_root"])
+            if is_kept(name):
+                with suppress(BootstrapError):  # a test may have deleted it
+                    _keep(config, run, find_deployment(name, runtime, state_root), state_root)
+            else:
+                blocking.delete(name, runtime=runtime, state_root=state_root)
         except RuntimeUnavailable:
             pass  # The cluster was probably never created. Otherwise the next run deletes it.
         except BootstrapError as error:
@@ -314,6 +381,15 @@ def _resolve_runtime(spec: ClusterSpec) -> RuntimeKind:
     if spec.runtime == "auto" and process_only_field(spec) and not spec.problems():
         return "process"
     return spec.runtime
+
+
+def _is_in_temporary_directory(state_root: StateRoot, config: pytest.Config) -> bool:
+    """Return whether the state directory is below this session's `tmp_path`, where no later session would look."""
+    from valkey_bootstrap.runtimes.file_locks import resolve_state_root
+
+    # The public `getbasetemp` would create the directory.
+    base = getattr(getattr(config, "_tmp_path_factory", None), "_basetemp", None)
+    return base is not None and resolve_state_root(state_root).is_relative_to(base)
 
 
 def _cluster_name(suffix: str) -> str:

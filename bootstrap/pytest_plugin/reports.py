@@ -1,8 +1,10 @@
-"""Formats the report of a failed test: this package's errors, their tracebacks, and the servers' warnings."""
+"""Formats the report of a failed test: this package's errors, its clusters, and their servers' warnings."""
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
 import sys
 import time
 from collections.abc import Collection, Iterator
@@ -13,9 +15,12 @@ from typing import TYPE_CHECKING
 from valkey_bootstrap.errors import BootstrapError, SpecError
 from valkey_bootstrap.pytest_plugin.options import SERVER_FIELDS
 from valkey_bootstrap.python_hints import flags_to_arguments
+from valkey_bootstrap.runtimes.file_locks import resolve_state_root
+from valkey_bootstrap.runtimes.owners import is_kept
 
 if TYPE_CHECKING:
     from valkey_bootstrap.blocking import Cluster
+    from valkey_bootstrap.planning.spec import StateRoot
 
 _HIDDEN_PACKAGES = {"valkey_bootstrap", "anyio", "asyncio", "concurrent", "contextlib", "threading"}
 
@@ -62,6 +67,22 @@ def recommend_state_home(error: BootstrapError) -> None:
     """Replace ``--state-root`` in a hint. The plugin has no such option, and ignores its environment variable."""
     replacement = "state_root=" if sys.platform == "win32" else "the environment variable XDG_STATE_HOME"
     error.cli_hint = re.sub("--state-root( or VALKEY_BOOTSTRAP_STATE_ROOT)?", replacement, error.cli_hint)
+
+
+def describe_access(name: str, state_root: StateRoot) -> str:
+    """Say how to look inside the cluster of a failed test. The report may be read after the session."""
+    when = "" if is_kept(name) else " at --pdb"
+    return f"look inside{when}: {format_cli_command(name, state_root)}"
+
+
+def format_cli_command(name: str, state_root: StateRoot) -> str:
+    """Return the command that opens a prompt on a cluster."""
+    args = ["valkey-bootstrap", "cli", "-c", name]
+    root = resolve_state_root(state_root)
+    # Unlike the plugin, the command reads this environment variable.
+    if root != resolve_state_root(os.environ.get("VALKEY_BOOTSTRAP_STATE_ROOT") or None):
+        args += ["--state-root", str(root)]
+    return shlex.join(args)
 
 
 def hide_internal_frames(error: BaseException) -> bool:

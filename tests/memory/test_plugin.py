@@ -6,6 +6,7 @@ import json
 import os
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock, patch
@@ -29,14 +30,14 @@ def warned() -> list[str]:
 
 
 @pytest.fixture
-def pool(command: InMemoryCli, warned: list[str]) -> Pool:
+def pool(command: InMemoryCli, warned: list[str], tmp_path: Path) -> Pool:
     """The clusters of a worker, on servers in memory."""
 
     def record(kwargs: dict[str, Any]) -> None:
         warned.append(str(kwargs["warning_message"].message))
 
     hook = SimpleNamespace(pytest_warning_recorded=SimpleNamespace(call_historic=record))
-    config = SimpleNamespace(getini={"valkey_timeout": "60"}.__getitem__, hook=hook, stash={})
+    config = SimpleNamespace(getini={"valkey_timeout": "60"}.__getitem__, hook=hook, stash={}, rootpath=tmp_path)
     return Pool(cast(pytest.Config, config), Run("a-run", os.getpid(), "gw0"))
 
 
@@ -65,6 +66,15 @@ def test_a_worker_adopts_the_shared_cluster_of_one_that_crashed(command: InMemor
     adopted = next_pool.get_shared(spec, Login())
     assert adopted.name == pool.clusters[0].name
     assert (len(adopted.nodes), adopted.status().healthy) == (3, True)
+
+
+def test_a_worker_restores_the_slots_of_the_shared_cluster_before_it_joins(pool: Pool) -> None:
+    spec = ClusterSpec(nodes=3, replicas=0, runtime="process")
+    shared = pool.get_shared(spec, Login())
+    slots = [node.slots for node in shared.status().nodes]
+    shared.reshard(0, count=10)
+    joined = Pool(pool.config, replace(pool.run, worker="gw1")).get_shared(spec, Login())
+    assert [node.slots for node in joined.status().nodes] == slots
 
 
 def test_each_specification_has_a_shared_cluster_of_its_own(pool: Pool) -> None:

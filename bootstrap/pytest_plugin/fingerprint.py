@@ -1,0 +1,96 @@
+"""Computes a digest of everything in a kept cluster that a reset does not restore."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from valkey_bootstrap.concurrency import in_thread, run_per_node
+from valkey_bootstrap.planning.plan import Plan
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import Reply
+from valkey_bootstrap.reconcile.deployment import Deployment
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.operations.transfer.source_summary import SourceData
+
+_ROLE_SETTINGS = {"replicaof", "slaveof"}  # a reset restores the roles
+_MONITOR_SETTINGS = {
+    "name", "quorum", "down-after-milliseconds", "failover-timeout", "parallel-syncs", "notification-script",
+    "client-reconfig-script",
+}  # fmt: skip
+"""The fields of `SENTINEL MASTERS` that are settings. The others are its state."""
+
+
+async def compute_fingerprint(
+    key: str, cluster: Deployment, plan: Plan, data: SourceData | None, clients: Clients
+) -> bytes | None:
+    """Return the digest, or None if a node does not respond. `plan` has the server that a new cluster would get."""
+
+    async def read_node(name: str) -> list[object]:
+        read = _read_sentinel if name in cluster.sentinels else _read_server
+        return await read(name, clients)
+
+    by_node, errors = await run_per_node(clients.names, read_node)
+    if errors:
+        return None
+    parts = [
+        key,
+        (str(plan.server), plan.server.path, plan.server.build),
+        plan.nodes,
+        sorted(by_node.items()),
+        await in_thread(_describe_module_files, plan),
+        await in_thread(list, _node_local_lines(data)),
+    ]
+    return sha256(repr(parts).encode(errors="backslashreplace")).hexdigest().encode()
+
+
+async def _read_server(name: str, clients: Clients) -> list[object]:
+    settings, users, modules = await clients.read(name, ("CONFIG", "GET", "*"), ("ACL", "LIST"), ("MODULE", "LIST"))
+    fixed_settings = [(key, value) for key, value in _sorted_pairs(settings) if key not in _ROLE_SETTINGS]
+    return [fixed_settings, users, sorted(map(repr, _as_list(modules)))]
+
+
+async def _read_sentinel(name: str, clients: Clients) -> list[object]:
+    commands = (("SENTINEL", "MASTERS"), ("SENTINEL", "CONFIG", "GET", "*"), ("SENTINEL", "DEBUG"), ("ACL", "LIST"))
+    primaries, settings, timers, users = await clients.read(name, *commands)
+    monitors = [
+        [(key, value) for key, value in _sorted_pairs(fields) if key in _MONITOR_SETTINGS]
+        for fields in _as_list(primaries)
+    ]
+    return [monitors, _sorted_pairs(settings), _sorted_pairs(timers), users]
+
+
+def _as_list(reply: Reply) -> list[Reply]:
+    """Return the items of a reply. An error has none: the user may lack the permission."""
+    return list(reply) if isinstance(reply, list) else []
+
+
+def _sorted_pairs(reply: Reply) -> list[tuple[str, str]]:
+    items = list(map(str, _as_list(reply)))
+    return sorted(zip(items[::2], items[1::2], strict=True))
+
+
+def _describe_module_files(plan: Plan) -> list[object]:
+    """Return the size and time of each local module, which a developer may have rebuilt."""
+    descriptions: list[object] = []
+    if plan.runtime == "process":
+        for path, *_arguments in plan.nodes[0].modules:
+            with suppress(OSError):
+                stat = Path(path).stat()
+                descriptions.append((path, stat.st_size, stat.st_mtime_ns))
+    return descriptions
+
+
+def _node_local_lines(data: SourceData | None) -> Iterator[object]:
+    """Yield the seed data's commands such as `ACL SETUSER`. If one is removed from the file, its effect remains."""
+    if data is None:
+        return
+    from valkey_bootstrap.operations.transfer.broadcast import NODE_LOCAL_COMMANDS
+
+    for commands in data.scripts:
+        if not commands.summary.commands.isdisjoint(NODE_LOCAL_COMMANDS):
+            yield from (line.args for line in commands.script.lines() if line.args[0].upper() in NODE_LOCAL_COMMANDS)
