@@ -111,6 +111,17 @@ class Handle:
         return self._deployment.name
 
     @property
+    def created_by_run(self) -> bool:
+        """Whether an enclosing ``valkey-bootstrap run`` created this cluster, and will delete it.
+
+        Check this before a test empties the cluster: `run` reuses an existing one if it is given its name.
+        """
+        from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
+
+        run_cluster = current_run_cluster()
+        return run_cluster is not None and run_cluster.temporary and run_cluster.is_same(self._deployment)
+
+    @property
     def mode(self) -> Mode:
         """The deployment mode: ``cluster``, ``standalone`` or ``sentinel``."""
         return self._deployment.discovery.mode

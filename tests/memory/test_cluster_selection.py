@@ -2,6 +2,8 @@
 
 import json
 import os
+import re
+import subprocess
 from contextlib import chdir
 from functools import cache
 from pathlib import Path
@@ -31,6 +33,7 @@ HARMLESS = {
     "start", "add-node", "save",
 }  # fmt: skip
 
+KEPT = "kept-0123456789p"
 RUN = "run --name tests"
 RUN_ELSEWHERE = "run --name tests --state-root other"
 
@@ -73,7 +76,11 @@ SELECTIONS = [
     (f"STATE_ROOT=own; create a; {RUN_ELSEWHERE}", "", "tests", ASKS, "tests"),
     (f"STATE_ROOT=own; {RUN}; STATE_ROOT=", "", "tests", ASKS, "tests"),
     (f"create a --runtime docker; {RUN}; STATE_ROOT=own", "--runtime auto", "tests", ASKS, "tests"),
+    (f"{RUN}; create {KEPT}", "", "tests", "tests", "tests"),
+    (f"delete dev; {RUN_ELSEWHERE}; create {KEPT}", "", "tests", ASKS, "tests"),
     # 6. The project.
+    (f"project a; create a; create {KEPT}", "", "a", ASKS, ASKS),
+    (f"project a; create {KEPT}", "", ASKS, ASKS, ASKS),
     ("project a; create a", "", "a", "a", ASKS),
     ("project a; create b", "", "b", "b", ASKS),
     ("project a; create a; create b", "", ASKS, ASKS, ASKS),
@@ -81,6 +88,9 @@ SELECTIONS = [
     # 7. The only cluster.
     ("", "", "dev", "dev", ASKS),
     ("create a", "", ASKS, ASKS, ASKS),
+    (f"create {KEPT}", "", "dev", ASKS, ASKS),
+    (f"delete dev; create {KEPT}", "", ASKS, ASKS, ASKS),
+    ("delete dev; create kept-cache", "", "kept-cache", "kept-cache", ASKS),
 ]
 
 
@@ -219,15 +229,56 @@ def test_a_temporary_cluster_counts_only_if_the_script_owns_it(command, play, mo
     assert (selected(command, "stop"), dry_run(command, "delete")) == ("job", "job")
 
 
+def test_the_named_cluster_wins_over_temporary_ones_that_did_not_start_the_command(command, play, monkeypatch):
+    play("project a; create a")
+    create_owned(command, "orphan", {**owners.owner_info(), "started": "earlier"})
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as other_terminal:
+        create_owned(command, "job", owners.owner_info(other_terminal.pid))
+        assert selected(command, "stop") == ASKS, "under a test"
+        monkeypatch.delenv("PYTEST_CURRENT_TEST")
+        assert (selected(command, "stop"), dry_run(command, "delete")) == ("a", ASKS)
+        create_owned(command, "parent", owners.owner_info(os.getppid()))
+        assert selected(command, "stop") == ASKS
+
+
 @pytest.mark.parametrize(
-    ("name", "flags", "warns"),
-    [("a", "", True), ("a", "--name a", False), ("a", "--config a.toml", False), ("new", "", False)],
+    ("steps", "flags", "source"),
+    [
+        ("NAME=a", "", "VALKEY_BOOTSTRAP_NAME"),
+        ("NAME=a", "--config a.toml", "VALKEY_BOOTSTRAP_NAME"),
+        ("", "--config a.toml", "`name` in `a.toml`"),
+        ("", "--config a.toml --name a", None),
+        ("NAME=a", "--name a", None),
+        ("NAME=new", "", None),
+        ("delete a", "--config a.toml", None),
+        ("", "", None),
+    ],
 )
-def test_run_warns_if_only_the_variable_names_an_existing_cluster(command, play, name, flags, warns):
-    play(f"project a; create a; NAME={name}")
+def test_run_warns_if_it_reuses_a_cluster_that_its_command_line_does_not_name(command, play, steps, flags, source):
+    play(f"project a; create a; {steps}")
     result = command("run", "--nodes", 1, "-q", *flags.split(), "true")
     assert result.returncode == 0
-    assert ('warning: VALKEY_BOOTSTRAP_NAME selects the existing cluster "a"' in result.stderr) == warns
+    assert re.findall('warning: (.*) selects the existing cluster "a"', result.stderr) == ([source] if source else [])
+
+
+@pytest.mark.parametrize(
+    ("steps", "name", "expected"),
+    [("", "dev", False), ("run --name dev", "dev", False), (RUN, "dev", False), (RUN, "tests", True)],
+)
+def test_a_handle_tells_whether_run_created_its_cluster(play, steps, name, expected):
+    play(steps)
+    assert blocking.attach(name).created_by_run is expected
+
+
+def test_list_calls_a_kept_cluster_kept_even_after_a_start(command, play):
+    play("")
+    create_owned(command, KEPT, {**owners.owner_info(), "released": True})
+    play(f"stop {KEPT}; start {KEPT}")
+    stderr = command("list").stderr
+    assert f"kept by `pytest --valkey-reuse`: {KEPT}" in stderr
+    assert "killed" not in stderr + command.fails(2, "delete")
+    assert [cluster["kept"] for cluster in command.json("list")["clusters"]] == [False, True]
+    assert command.json("delete", "--orphans")["deleted"] == [KEPT]
 
 
 def test_list_and_the_error_count_the_orphans(command, play):

@@ -100,8 +100,9 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
     ctx.signal_handler.signals = tuple(signum for signum in FORWARDED_SIGNALS if signum not in ignored)
     observer = create_output.observe_creation(ctx)
     named_by_flag = is_from_command_line("name")
-    named_by_file = config is not None and not config.is_project and config.fields.get("name") == spec.name
-    named_only_by_variable = is_from_environment("name") and not named_by_file
+    name_source = options.env_var("name")
+    if config is not None and not is_from_environment("name"):
+        name_source = f"`name` in {config.label}"
 
     async def work() -> int:
         code = 0
@@ -118,8 +119,8 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
                 ctx.progress.close()
                 note_reused_cluster(create_output.get_create_result(cluster), ctx.output)
                 run_cluster = _make_run_cluster(cluster, spec.state_root, started_at, named_by_flag=named_by_flag)
-                if named_only_by_variable and not run_cluster.temporary:
-                    show_warning(ctx.output, _reused_by_variable_warning(cluster))
+                if not (named_by_flag or run_cluster.temporary):
+                    show_warning(ctx.output, _reuse_warning(cluster, name_source))
                 environment = _child_environment(cluster, run_cluster)
                 environment |= dict.fromkeys(url_variables, _url_with_credentials(cluster))
                 code = await _run_child(child, cluster, environment, ctx)
@@ -145,10 +146,10 @@ def _noun(cluster: Cluster) -> str:
     return create_output.get_create_result(cluster).deployment.discovery.noun
 
 
-def _reused_by_variable_warning(cluster: Cluster) -> str:
+def _reuse_warning(cluster: Cluster, name_source: str) -> str:
     return (
-        f'{options.env_var("name")} selects the existing {_noun(cluster)} "{cluster.name}", so the command can change'
-        f" or delete its data; unset the variable to get a temporary one, or confirm with --name {cluster.name}"
+        f'{name_source} selects the existing {_noun(cluster)} "{cluster.name}", so the command can change or delete its'
+        f" data; remove that setting to get a temporary one, or confirm with --name {cluster.name}"
     )
 
 
