@@ -29,6 +29,7 @@ from scripts._bench.imports import run_imports
 from scripts._bench.loading import run_loading
 from scripts._bench.page import run_page
 from scripts._bench.per_test import run_per_test
+from scripts._bench.rerun import run_rerun
 from scripts._bench.resets import run_resets
 from scripts._bench.reshard import MigrationCase, run_commands, run_reshard
 from scripts._bench.results import Results, case_title, format_failures, format_table, read_results
@@ -146,7 +147,7 @@ def machine_() -> None:
     click.echo(f"date      {str(about['date']).partition('T')[0]}")
     click.echo(f"machine   {about['cores']} cores of {machine.cpu_model()}, {machine.total_memory_gib()} GiB")
     click.echo(f"system    {about['system']} {str(about['kernel']).partition('-')[0]} on {about['architecture']}")
-    click.echo(f"software  Python {about['python']}, Valkey {server}, valkey-cli {cli}")
+    click.echo(f"software  Python {about['python']}, Valkey {server}, valkey-cli {cli}, {machine.docker_version()}")
 
 
 @bench.command()
@@ -231,6 +232,16 @@ def fixture(runs: int, server: str | None) -> None:
         click.echo(line)
 
 
+@bench.command()
+@runs_option
+@server_option
+def rerun(runs: int, server: str | None) -> None:
+    """Measure a whole pytest process with one test: on a new cluster, on a reused one, and with pytest-redis."""
+    specs = [spec for _, spec in _available_specs(KINDS, server=server, image=None)]
+    for line in run_rerun(specs, find_server(server).path, runs, log_progress):
+        click.echo(line)
+
+
 @bench.command(name="per-test")
 @kind_option
 @runs_option
@@ -302,8 +313,9 @@ def reshard_command(keys: int, runs: int, server: str | None, cli: str | None) -
 @click.option("--rounds", type=click.IntRange(min=1), default=20, show_default=True, help="How often.")
 @server_option
 def status(rounds: int, server: str | None) -> None:
-    """Measure `status` end to end for six local nodes, compared with `python -c 'import redis'`."""
-    for line in run_status(rounds, find_server(server).path, log_progress):
+    """Measure `status` and `cli` end to end for six nodes, compared with `python -c 'import redis'`."""
+    specs = [spec for _, spec in _available_specs(KINDS, server=server, image=None)]
+    for line in run_status(rounds, specs):
         click.echo(line)
 
 

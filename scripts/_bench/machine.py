@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -116,6 +117,18 @@ def version_of(*command: str) -> str:
         output = next(iter(result.stdout.splitlines()), "nothing")
         raise BenchmarkError(f"`{command[0]}` says no version, but {output!r}", "give the path of another program")
     return match[1]
+
+
+def docker_version() -> str:
+    """Return the engine's version, such as ``Docker 28.2.2``."""
+    import docker
+    from docker.errors import DockerException
+
+    try:
+        with closing(docker.from_env(timeout=5)) as engine:
+            return f"Docker {engine.version()['Version'].partition('+')[0]}"
+    except DockerException:
+        return "no Docker"
 
 
 def describe() -> dict[str, str | int]:

@@ -43,6 +43,17 @@ def minimal_standalone_client(urls):
     yield from flushed(redis.Redis.from_url(urls["standalone"]))
 
 @pytest.fixture(scope="session")
+def attached(valkey_cluster_factory):
+    from valkey_bootstrap import blocking
+    return blocking.attach(valkey_cluster_factory(mode="cluster").name)
+
+@pytest.fixture
+def attached_cluster_client(attached):
+    attached.reset()
+    with attached.client() as client:
+        yield client
+
+@pytest.fixture(scope="session")
 def clients(urls):
     with redis.RedisCluster.from_url(urls["cluster"]) as cluster, redis.Redis.from_url(urls["standalone"]) as server:
         yield {"cluster": cluster, "standalone": server}
@@ -62,11 +73,14 @@ SUITE = """\
 import pytest
 
 FIXTURES = [f"{kind}_{mode}_client" for mode in ("cluster", "standalone") for kind in ("valkey", "minimal", "session")]
+FIXTURES.append("attached_cluster_client")
 
 @pytest.mark.parametrize("fixture", [name for name in FIXTURES for _ in range(10)] * 5)
 def test_it_starts_empty(request, fixture):
     assert request.getfixturevalue(fixture).incr("counter") == 1
 """
+ROWS = (("cluster", "valkey", "cluster"), ("attached", "attached", "cluster"), ("standalone", "valkey", "standalone"))
+"""The label of each row, the kind of fixture that it measures, and the mode."""
 
 
 def measure_per_test(spec: ClusterSpec) -> dict[str, float]:
@@ -84,13 +98,13 @@ def run_per_test(specs: Sequence[ClusterSpec], runs: int, log: Callable[[str], N
         for number in range(runs):
             log(f"{spec.runtime:8} {number + 1}/{runs}")
             results.append(measure_per_test(spec))
-        for mode in ("cluster", "standalone"):
-            plugin = [result[f"valkey_{mode}_client"] for result in results]
+        for label, kind, mode in ROWS:
+            plugin = [result[f"{kind}_{mode}_client"] for result in results]
             minimal = [result[f"minimal_{mode}_client"] for result in results]
             session = [result[f"session_{mode}_client"] for result in results]
             medians = " ".join(f"{median(times):8.1f}" for times in (plugin, minimal, session))
             ratios = f"{_ratio(plugin, minimal):20} {_ratio(plugin, session)}"
-            lines.append(f"{spec.runtime:8} {mode:10} {medians}  {ratios}")
+            lines.append(f"{spec.runtime:8} {label:10} {medians}  {ratios}")
     return lines
 
 

@@ -1,35 +1,29 @@
-"""Measures how long `status` takes, as a multiple of the time that Python needs to import redis-py."""
+"""Measures how long `status` and `cli` take, as a multiple of the time that Python needs to import redis-py."""
 
 from __future__ import annotations
 
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Sequence
+from contextlib import ExitStack
 from statistics import median
 
 from scripts._bench.programs import COMMAND, Timing, run_timed
-from valkey_bootstrap import blocking
+from valkey_bootstrap import ClusterSpec, blocking
 
-NAME = "bench-status"
 BASE = "python -c 'import redis'"
-CASES = {
-    BASE: (sys.executable, "-c", "import redis"),
-    "status": (*COMMAND, "status"),
-    "status NAME": (*COMMAND, "status", NAME),
-}
 
 
-def run_status(rounds: int, server: str, log: Callable[[str], None]) -> list[str]:
-    """Run all cases in interleaved rounds against six local nodes, and return the table rows."""
-    timings: dict[str, list[Timing]] = {case: [] for case in CASES}
-    with (
-        tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory,
-        blocking.cluster(name=NAME, runtime="process", server=server, state_root=directory),
-    ):
-        cases = dict(CASES)
-        if len(blocking.clusters(state_root=directory)) > 1:
-            log("status without a name: not measured: the container engine has clusters, too")
-            del cases["status"], timings["status"]
+def run_status(rounds: int, specs: Sequence[ClusterSpec]) -> list[str]:
+    """Run all cases in interleaved rounds against six nodes in each runtime, and return the table rows."""
+    cases: dict[str, Sequence[str]] = {BASE: (sys.executable, "-c", "import redis")}
+    with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory, ExitStack() as stack:
+        for spec in specs:
+            name = f"bench-status-{spec.runtime}"
+            stack.enter_context(blocking.cluster(spec, name=name, state_root=directory))
+            cases[f"status, {spec.runtime}"] = (*COMMAND, "status", name)
+            cases[f"cli GET, {spec.runtime}"] = (*COMMAND, "cli", "-c", name, "GET", "key")
+        timings: dict[str, list[Timing]] = {case: [] for case in cases}
         # The first round does not count, since it reads all files from the disk and compiles them.
         for iteration in range(rounds + 1):
             for case, argv in cases.items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from scripts._bench.failures import BenchmarkError
 from scripts._bench.machine import MAX_CONNTRACK_USAGE, max_connections, wait_for_conntrack
 from scripts._bench.witness import CLOCKS, ExpectedLayout, read_view
 from tests.support.bench import bench
+from tests.support.paths import PROJECT
 from tests.support.prerequisites import find_server
 from valkey_bootstrap import ClusterSpec
 
@@ -68,7 +70,7 @@ def test_measures_the_fixture_and_resets() -> None:
     assert header.split()[-1] == "written"
     assert float(row.split()[-2]) > 0
     _, *rows = bench("per-test", "--runs", "1", "--runtime", "process").splitlines()
-    assert [row.split()[1] for row in rows] == ["cluster", "standalone"]
+    assert [row.split()[1] for row in rows] == ["cluster", "attached", "standalone"]
     header, row = bench("reset", "--runs", "1", "--runtime", "process").splitlines()
     assert header.split()[0] == "runtime"
     assert row.split()[0] == "process"
@@ -95,6 +97,10 @@ def test_measures_moves_of_slots(valkey_cli: str) -> None:
 def test_measures_failovers_and_cold_starts_in_both_runtimes() -> None:
     _, *rows = bench("failover", "--runs", "1").splitlines()
     assert [tuple(row.split()[:2]) for row in rows] == list(product(("process", "docker"), ("cluster", "sentinel")))
+    # Unlike `bench`, the script installs pytest-redis.
+    rerun = [PROJECT / "scripts/bench", "rerun", "--runs", "1"]
+    _, *rows = subprocess.run(rerun, stdout=subprocess.PIPE, text=True, timeout=300, check=True).stdout.splitlines()
+    assert [row.split()[1] for row in rows[1:]] == ["new", "reused"] * 2
     rows = bench("cold", "--runs", "1").splitlines()
     assert {"process", "docker", "containers and valkey-cli"} < {row.split("  ")[0] for row in rows}
 

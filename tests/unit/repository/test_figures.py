@@ -1,5 +1,7 @@
 """The README's figures are those of the benchmark page, which one command rewrites."""
 
+import re
+
 from scripts._bench.page import PAGE, SUMMARY, with_new_results, with_new_summary
 from tests.support.paths import PROJECT
 
@@ -17,6 +19,12 @@ def test_the_readme_has_rows_of_the_summary():
     shown = summary_of(PROJECT / "README.md")
     assert shown
     assert shown <= summary_of(PAGE)
+
+
+def test_the_readme_has_the_figures_for_reuse():
+    summary = SUMMARY.search(PAGE.read_text())[0]
+    new, reused = re.findall(r"(?:on new containers|--valkey-reuse`) \| (.*) \|", summary)
+    assert f"takes {reused} instead of {new}." in (PROJECT / "README.md").read_text()
 
 
 def test_new_results_replace_only_the_output_of_measurements():
