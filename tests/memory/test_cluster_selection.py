@@ -270,6 +270,11 @@ def test_a_handle_tells_whether_run_created_its_cluster(play, steps, name, expec
     assert blocking.attach(name).created_by_run is expected
 
 
+def test_reset_says_why_it_spares_a_cluster_that_run_reused(command, play):
+    play("run --name dev")
+    assert 'refusing to empty "dev": `run` did not create it' in command.fails(2, "reset")
+
+
 def test_list_calls_a_kept_cluster_kept_even_after_a_start(command, play):
     play("")
     create_owned(command, KEPT, {**owners.owner_info(), "released": True})

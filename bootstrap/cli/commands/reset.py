@@ -106,6 +106,14 @@ def _implied_run_cluster(flags: Mapping[str, Any]) -> RunCluster | None:
 
 def _name_required_error() -> UsageError:
     """An environment variable, an address or the default may select the wrong cluster."""
+    run_info = current_run_cluster()
+    if run_info is not None and not run_info.temporary:
+        return UsageError(
+            f'refusing to empty "{run_info.name}": `run` did not create it',
+            code="which-cluster",
+            hint="for a temporary cluster, start `run` without that name; or to delete all keys of this one: "
+            f"`valkey-bootstrap reset {run_info.name}`",
+        )
     return UsageError(
         "`reset` deletes all keys, so it needs the name of the cluster",
         code="which-cluster",
