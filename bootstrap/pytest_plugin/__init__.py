@@ -184,7 +184,7 @@ def pytest_runtest_makereport(
     if report.failed and call.excinfo is not None and is_package_used:
         with suppress(*_MOCK_ERRORS):  # the report then keeps the whole traceback
             _shorten_error(report, item, call.excinfo.value)
-        if pool and uses_fixtures(item):
+        if pool and (uses_fixtures(item) or pool.requested):
             with suppress(*_MOCK_ERRORS):
                 _name_clusters(report, item, pool)
         if pool and uses_fixtures(item) and not isinstance(call.excinfo.value, PROGRAMMING_ERRORS):
@@ -221,7 +221,10 @@ def _name_clusters(report: pytest.TestReport, item: pytest.Item, pool: Pool) -> 
     values = [*getattr(item, "funcargs", {}).values(), *pool.requested]
     used = [cluster for cluster in pool.clusters if any(cluster is value for value in values)]
     # A fixture of the user may have got its cluster from the factory during an earlier test.
-    for cluster in used or pool.clusters:
+    from_factory = [
+        cluster for cluster in pool.owned.values() if cluster is not pool.fixture_values.get("valkey_cluster")
+    ]
+    for cluster in used or from_factory:
         add_section(f"cluster {cluster.name}", describe_access(cluster.name, pool.state_roots[cluster.name]))
 
 

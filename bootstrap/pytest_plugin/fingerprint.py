@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import sha256
@@ -17,6 +18,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.source_summary import SourceData
 
+_WAITING = re.compile(r" flags=\w*[bP]")
 _ROLE_SETTINGS = {"replicaof", "slaveof"}  # a reset restores the roles
 _MONITOR_SETTINGS = {
     "name", "quorum", "down-after-milliseconds", "failover-timeout", "parallel-syncs", "notification-script",
@@ -49,9 +51,18 @@ async def compute_fingerprint(
 
 
 async def _read_server(name: str, clients: Clients) -> list[object]:
-    settings, users, modules = await clients.read(name, ("CONFIG", "GET", "*"), ("ACL", "LIST"), ("MODULE", "LIST"))
+    commands = (("CONFIG", "GET", "*"), ("ACL", "LIST"), ("MODULE", "LIST"), ("CLIENT", "LIST"))
+    settings, users, modules, connections = await clients.read(name, *commands)
     fixed_settings = [(key, value) for key, value in _sorted_pairs(settings) if key not in _ROLE_SETTINGS]
-    return [fixed_settings, users, sorted(map(repr, _as_list(modules)))]
+    return [fixed_settings, users, sorted(map(repr, _as_list(modules))), _count_waiting_clients(str(connections))]
+
+
+def _count_waiting_clients(client_list: str) -> int:
+    """Count the blocked and subscribed clients, such as a worker that outlived its test and would take the next job.
+
+    Closing its connection would not help, since it reconnects. A new cluster has other ports.
+    """
+    return sum(bool(_WAITING.search(line)) for line in client_list.splitlines() if " name=sentinel-" not in line)
 
 
 async def _read_sentinel(name: str, clients: Clients) -> list[object]:

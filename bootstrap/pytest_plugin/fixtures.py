@@ -175,6 +175,7 @@ def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster
     """
     warn_of_ignored_parameter(request)
     pool = get_pool(request.config)
+    pool.requested.append(valkey_cluster)
     timeout = get_timeout(request.config)
     with pool.lock_if_shared(valkey_cluster):
         valkey_cluster.reset(timeout=timeout)

@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 DIGEST_LENGTH = 5
 
 SPARE_CLUSTERS = 2
-"""How many unused kinds of kept cluster a new one leaves in place, so that a user can alternate between tests."""
+"""How many idle clusters, with their copies, stay beside an additional one. A user may alternate between tests."""
 
 
 def project_prefix(rootdir: Path) -> str:
     """Return how the names of a project's kept clusters begin."""
-    return KEPT_PREFIX + sha256(os.fsencode(rootdir)).hexdigest()[:DIGEST_LENGTH]
+    return KEPT_PREFIX + sha256(os.fsencode(rootdir.resolve())).hexdigest()[:DIGEST_LENGTH]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class ReuseRequest:
 
     Args:
         project: see `project_prefix`.
-        key: a digest of the project and of everything that the fixture asked for.
+        key: a digest of everything that the fixture asked for.
         requester: the test that needs the cluster, or `valkey_cluster` if it has the project's configuration.
         copies: how many equal clusters the project may keep.
     """
@@ -100,9 +100,11 @@ def choose_replaced(request: ReuseRequest, records: Sequence[Record], *, has_fix
         return idle
     # Case 2: the same test or fixture used to ask for other options.
     outdated = {_request_prefix(record) for record in idle if record.owner.get("requester") == request.requester}
-    # Case 3: of the rest, only the most recently used stay.
+    if outdated:
+        return [record for record in idle if _request_prefix(record) in outdated]
+    # Case 3: the project gets one more cluster, so only the most recently used ones stay.
     recent = dict.fromkeys(map(_request_prefix, sorted(idle, key=_last_used, reverse=True)))
-    spare = [prefix for prefix in recent if prefix not in outdated][:SPARE_CLUSTERS]
+    spare = list(recent)[:SPARE_CLUSTERS]
     return [record for record in idle if _request_prefix(record) not in spare]
 
 

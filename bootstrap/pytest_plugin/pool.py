@@ -10,7 +10,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import pytest
 
-from valkey_bootstrap.pytest_plugin.options import get_option, get_project_directory, get_timeout
-from valkey_bootstrap.pytest_plugin.summary import note_kept_cluster, warn
+from valkey_bootstrap.pytest_plugin.options import get_option, get_timeout
+from valkey_bootstrap.pytest_plugin.summary import warn
 
 if TYPE_CHECKING:
     from valkey_bootstrap import BootstrapError, Certificates, ClusterSpec, Login
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
     from valkey_bootstrap.planning.plan import Plan
     from valkey_bootstrap.planning.spec import RuntimeKind, StateRoot
-    from valkey_bootstrap.pytest_plugin.leftovers import ReuseRequest
     from valkey_bootstrap.reconcile.deployment import Deployment
 
 Data: TypeAlias = "Source | Sequence[Source]"
@@ -101,7 +100,7 @@ class Pool:
     requester: str = ""
     """What is asking for clusters: the current test, or a fixture during `requested_by`."""
     requested: list[Cluster] = field(default_factory=list)
-    """The clusters that the current test has got from the factory."""
+    """The clusters that the current test has got from the factory, or had reset."""
     real_time: Callable[[], float] = field(init=False)
     """`clock.time`, for the hooks, which must not import it."""
     phase_start: float = field(init=False)
@@ -132,11 +131,8 @@ class Pool:
         """
         key = (repr((spec, data, inherited)), login, certificates)
         if key not in self.owned:
-            spec = replace(spec, **inherited)
-            workers = getattr(self.config, "workerinput", {}).get("workercount", 1)
-            request = self._reuse_request(spec, login, data, certificates, inherited, copies=workers)
-            name = _cluster_name(secrets.token_hex(4))
-            self.owned[key] = self._create(replace(spec, name=name), login, data, certificates, request=request)
+            spec = replace(spec, **inherited, name=_cluster_name(secrets.token_hex(4)))
+            self.owned[key] = self._create(spec, login, data, certificates, inherited=inherited, reuse=self.reuses)
         self.requested.append(self.owned[key])
         return self.owned[key]
 
@@ -154,9 +150,8 @@ class Pool:
                 plan = pickle.loads(plan_file.read_bytes())  # noqa: S301 - only this user writes there
                 self.shared = self._join_shared(replace(spec, name=plan.name), login, data, plan)
             else:
-                request = self._reuse_request(spec, login, data, None, {}, copies=1)
                 spec = replace(spec, name=_cluster_name(suffix))
-                self.shared = self._create(spec, login, data, shared=True, request=request)
+                self.shared = self._create(spec, login, data, shared=True, reuse=self.reuses)
                 plan_file.write_bytes(pickle.dumps(self.shared.plan))
         return self.shared
 
@@ -185,27 +180,6 @@ class Pool:
         finally:
             self.requester = previous
 
-    def _reuse_request(
-        self,
-        spec: ClusterSpec,
-        login: Login,
-        data: Data,
-        certificates: Certificates | None,
-        inherited: Mapping[str, Any],
-        *,
-        copies: int,
-    ) -> ReuseRequest | None:
-        """Return None if the cluster is not to be kept."""
-        if not self.reuses or _is_in_temporary_directory(spec.state_root, self.config):
-            return None
-        from valkey_bootstrap.pytest_plugin.leftovers import ReuseRequest, project_prefix
-
-        # `asdict` includes the secrets, which a `repr` omits.
-        certificate_fields = asdict(certificates) if certificates else None
-        parts = (self.config.rootpath, asdict(spec), asdict(login), data, certificate_fields, inherited)
-        key = sha256(ascii(parts).encode()).hexdigest()
-        return ReuseRequest(project_prefix(self.config.rootpath), key, self.requester, copies)
-
     def _create(
         self,
         spec: ClusterSpec,
@@ -213,8 +187,9 @@ class Pool:
         data: Data,
         certificates: Certificates | None = None,
         *,
+        inherited: Mapping[str, Any] | None = None,
         shared: bool = False,
-        request: ReuseRequest | None = None,
+        reuse: bool = False,
     ) -> Cluster:
         from valkey_bootstrap import BootstrapError, RuntimeUnavailable, api, blocking
         from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
@@ -231,7 +206,7 @@ class Pool:
         )
         try:
             self._delete_orphans(spec)
-            result = self._get_kept(spec, options, request) if request else None
+            result = self._get_kept(spec, options, inherited or {}, shared=shared) if reuse else None
             result = result or self._create_temporary(spec, options)
         except BootstrapError as error:
             if isinstance(error, RuntimeUnavailable) and get_option(self.config, "skip"):
@@ -251,16 +226,14 @@ class Pool:
         self._record(spec)
         return blocking.run(lambda: create(spec, api.make_access(), options=options))
 
-    def _get_kept(self, spec: ClusterSpec, options: CreateOptions, request: ReuseRequest) -> CreateResult | None:
-        """Reuse or create a kept cluster. Return None if a concurrent session is using it."""
-        from valkey_bootstrap import blocking
-        from valkey_bootstrap.pytest_plugin.cleanup import delete_replaced
-        from valkey_bootstrap.pytest_plugin.reuse import reuse_or_create
+    def _get_kept(
+        self, spec: ClusterSpec, options: CreateOptions, inherited: Mapping[str, Any], *, shared: bool
+    ) -> CreateResult | None:
+        from valkey_bootstrap.pytest_plugin.keep import get_kept_cluster
 
-        delete_replaced(self.config, spec, request)
-        # A test may have changed the current directory.
-        options = replace(options, working_directory=str(get_project_directory(self.config)))
-        result = blocking.run(lambda: reuse_or_create(spec, options, request))
+        result = get_kept_cluster(
+            self.config, spec, options, inherited=inherited, requester=self.requester, shared=shared
+        )
         if result is not None:
             self._record(replace(spec, name=result.plan.name))
         return result
@@ -318,14 +291,9 @@ class Pool:
 
 
 def _keep(config: pytest.Config, run: Run, deployment: Deployment, state_root: StateRoot) -> None:
-    """Release a kept cluster, and name it in the summary unless a test has deleted it."""
-    from valkey_bootstrap import BootstrapError, blocking
-    from valkey_bootstrap.pytest_plugin.reports import format_cli_command
-    from valkey_bootstrap.pytest_plugin.reuse import release
+    from valkey_bootstrap.pytest_plugin.keep import keep_cluster
 
-    with suppress(BootstrapError):  # it also becomes idle when its owner exits
-        if blocking.run(lambda: release(deployment, run.owner)):
-            note_kept_cluster(config, deployment.name, format_cli_command(deployment.name, state_root))
+    keep_cluster(config, deployment, state_root, run.owner)
 
 
 def get_pool(config: pytest.Config) -> Pool:
@@ -381,15 +349,6 @@ def _resolve_runtime(spec: ClusterSpec) -> RuntimeKind:
     if spec.runtime == "auto" and process_only_field(spec) and not spec.problems():
         return "process"
     return spec.runtime
-
-
-def _is_in_temporary_directory(state_root: StateRoot, config: pytest.Config) -> bool:
-    """Return whether the state directory is below this session's `tmp_path`, where no later session would look."""
-    from valkey_bootstrap.runtimes.file_locks import resolve_state_root
-
-    # The public `getbasetemp` would create the directory.
-    base = getattr(getattr(config, "_tmp_path_factory", None), "_basetemp", None)
-    return base is not None and resolve_state_root(state_root).is_relative_to(base)
 
 
 def _cluster_name(suffix: str) -> str:

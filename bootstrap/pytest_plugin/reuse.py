@@ -6,7 +6,7 @@ A kept cluster is never repaired: unless it is healthy and has its original fing
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -105,11 +105,21 @@ class _KeptCluster:
                 return None
             await self.runtime.store_owner(name, self._owner())
         await self.runtime.fetch(None, self.reporter)
-        with suppress(BootstrapError):  # if the cause is not in the old cluster, the new one reports it
+        result = None
+        try:
             result = await self._reset_if_unchanged(record)
-            if result is not None:
-                return result
-        return await self._replace()
+        except BootstrapError as error:
+            # If any other cause is not in the old cluster, the new one reports it.
+            if await self._is_invalid_seed_data(error):
+                raise
+        return result or await self._replace()
+
+    async def _is_invalid_seed_data(self, error: BootstrapError) -> bool:
+        """Return whether a reset refused the seed data. It records the sources after it has checked them."""
+        if self.data is None or error.code not in ("bad-source", "refused"):
+            return False
+        record = await find_record(self.spec.name, self.runtime)
+        return record is not None and record.state.loading is None
 
     def _owner(self) -> dict[str, Any]:
         return owner_info(self.options.owner) | {"since": clock.now().isoformat(), "requester": self.request.requester}

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 CONFIG_LABEL_KEY = pytest.StashKey[str]()
-_KEPT_KEY = pytest.StashKey[dict[str, str]]()
+_NOTES_KEY = pytest.StashKey[list[str]]()
 _WARNINGS_KEY = pytest.StashKey[list[tuple[str, str]]]()
 
 
@@ -27,19 +27,19 @@ def flush_warnings(config: pytest.Config) -> None:
         config.hook.pytest_warning_recorded.call_historic(kwargs=details)
 
 
-def note_kept_cluster(config: pytest.Config, name: str, command: str) -> None:
-    """Name a cluster in the summary, with the command to look inside."""
-    kept = config.stash.setdefault(_KEPT_KEY, {})
-    kept[name] = command
-    getattr(config, "workeroutput", {})["valkey_kept"] = kept
+def add_note(config: pytest.Config, line: str) -> None:
+    """Queue a line for the summary. Equal lines are shown once."""
+    notes = config.stash.setdefault(_NOTES_KEY, [])
+    notes.append(line)
+    getattr(config, "workeroutput", {})["valkey_notes"] = notes
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """Record which configuration file a pytest-xdist worker has used, and which clusters it has kept."""
+    """Record which configuration file a pytest-xdist worker has used, and its notes."""
     output = getattr(node, "workeroutput", {})
-    for name, command in output.get("valkey_kept", {}).items():
-        note_kept_cluster(node.config, name, command)
+    for line in output.get("valkey_notes", ()):
+        add_note(node.config, line)
     label = output.get("valkey_config")
     if label:
         node.config.stash[CONFIG_LABEL_KEY] = label
@@ -49,5 +49,5 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     """Name the configuration file, if a test has used one, and the kept clusters."""
     if CONFIG_LABEL_KEY in config.stash:
         terminalreporter.write_line(f"valkey_cluster: using {config.stash[CONFIG_LABEL_KEY]}")
-    for command in sorted(config.stash.get(_KEPT_KEY, {}).values()):
-        terminalreporter.write_line(f"kept for reuse; look inside: {command}")
+    for line in sorted(set(config.stash.get(_NOTES_KEY, ()))):
+        terminalreporter.write_line(line)

@@ -29,6 +29,7 @@ def constants(cluster: valkey_bootstrap.Cluster | blocking.Cluster) -> None:
     assert_type(cluster.env, dict[str, str])
     assert_type(cluster.mode == "sentinel", bool)
     assert_type(cluster.primary_name, str | None)
+    assert_type(cluster.created_by_run, bool)
     assert_type(cluster.primary, str)
     assert_type(cluster.sentinels, list[tuple[str, int]])
     assert_type(cluster.plan, valkey_bootstrap.Plan | None)

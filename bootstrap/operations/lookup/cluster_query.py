@@ -264,13 +264,22 @@ def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> Usag
     """Return the error for an unknown cluster name. Without a name, it reports that no cluster exists."""
     if query.project and not query.name:
         return _no_project_cluster_error(query.project, known)
-    message = "there is no cluster"
     if known and not query.name and all(cluster.is_idle_kept for cluster in known):
-        hint = f"{_CREATE_HINT}; or name one that pytest has kept: {listing([cluster.name for cluster in known])}"
-        return UsageError(message, code="no-such-cluster", hint=hint)
+        return _only_kept_error(query, [cluster.name for cluster in known])
+    message = "there is no cluster"
     if query.name:
         message += f' "{query.name}"'
     return UsageError(message, code="no-such-cluster", hint=_no_cluster_hint(query, known))
+
+
+def _only_kept_error(query: ClusterQuery, names: Sequence[str]) -> UsageError:
+    hint = "specify one by name"
+    if query.argv:
+        hint = f"specify one: {with_option(query.argv, '-c', names[0])}"
+    if not query.deletes:
+        hint += f"; or {_CREATE_HINT}"
+    message = f"there is no cluster apart from those that pytest has kept: {listing(names)}"
+    return UsageError(message, code="no-such-cluster", hint=hint)
 
 
 def _no_project_cluster_error(project: Project, known: Sequence[KnownCluster]) -> UsageError:

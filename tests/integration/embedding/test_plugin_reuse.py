@@ -4,6 +4,7 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
@@ -140,12 +141,52 @@ def test_other_options_another_binary_or_other_users_in_the_seed_data_replace_it
     assert project.session() == "new"
     project.suite.write("seed.txt", "SET seed 1")
     assert project.session() == "new"
+    project.suite.write("seed.txt", "STE seed 1")
+    assert "unknown command STE" in project.run(REUSE, code=1)
+    project.suite.write("seed.txt", "SET seed 1")
+    assert project.session() == "reused"
     project.configure(nodes=1, replicas=0, password="secret", server=str(binary))
     assert [project.session(), project.session()] == ["new", "reused"]
     binary.unlink()
     binary.symlink_to(find_server("redis-7.0"))
     assert project.session() == "new"
     assert len(project.kept()) == 1
+
+
+@pytest.mark.only("process")
+@pytest.mark.parametrize(
+    ("command", "expected"), [("BLPOP jobs 0", "new"), ("SUBSCRIBE jobs", "new"), ("PING", "reused")]
+)
+@pytest.mark.sampled("BLPOP", "PING")
+def test_a_client_that_still_waits_for_work_gets_none_from_the_next_session(project, rig, command, expected):
+    project.configure(nodes=1, replicas=0)
+    project.session()
+    cluster = blocking.attach(*project.kept(), **rig.where)
+    address = cluster.nodes[0].address
+    with socket.create_connection((address.host, address.port)) as worker:
+        worker.sendall(f"{command}\r\n".encode())
+        until(lambda: f"cmd={command.split()[0].lower()}" in str(cluster.call("CLIENT", "LIST")))
+        assert project.session() == expected
+
+
+@pytest.mark.only("process")
+def test_a_failure_names_only_the_clusters_that_the_test_used(project, rig):
+    project.configure(nodes=1, replicas=0)
+    tests = f"""
+        import pytest
+
+        @pytest.fixture(scope="session")
+        def url(valkey_cluster_factory):
+            return valkey_cluster_factory(**{rig.spec(nodes=1, replicas=0)!r}).url
+
+        def test_first(valkey_cluster, url): print("DEFAULT", valkey_cluster.name)
+        def test_dynamic(request): assert not request.getfixturevalue("valkey_cluster_client")
+        def test_own_fixture(url): assert not url
+        """
+    project.suite.write("test_it.py", tests)
+    output = project.run(code=1)
+    dynamic, own = re.findall(r"look inside at --pdb: valkey-bootstrap cli -c (\S+)", output)
+    assert re.findall(r"(?m)^DEFAULT (\S+)", output) == [dynamic] != [own]
 
 
 @pytest.mark.sampled("process")
@@ -155,7 +196,9 @@ def test_concurrent_sessions_share_nothing_and_a_killed_one_leaves_its_cluster_i
     with project.start(REUSE, leave="pathlib.Path('waiting').touch(); time.sleep(120)") as first:
         try:
             until(waiting.exists, 120)
-            assert "CLUSTER pytest-" in project.run(REUSE)
+            output = project.run(REUSE)
+            assert "CLUSTER pytest-" in output
+            assert "the kept one is in use" in output
             project.run()
         finally:
             first.send_signal(signal.SIGKILL)
@@ -180,11 +223,11 @@ while len(list(pathlib.Path().glob(f"ready-{os.getppid()}-*"))) < 2: time.sleep(
 """
     assert project.session() == "new"
     assert project.session(*each, leave=meet) == "new reused"
-    assert project.run(REUSE, *each, leave=meet).count("kept for reuse") == 2
+    assert project.run(REUSE, *each, leave=meet).count("kept cluster;") == 2
 
     project.suite.write("test_it.py", "def test_it(valkey_cluster_client): assert valkey_cluster_client.incr('n') == 1")
     for _ in range(2):
-        (name,) = re.findall(r"kept for reuse.* -c (\S+)", project.run(REUSE, *each, "--valkey-shared"))
+        (name,) = re.findall(r"kept cluster;.* -c (\S+)", project.run(REUSE, *each, "--valkey-shared"))
         with blocking.attach(name, **project.rig.where).client() as client:
             assert client.get("n") == b"1"
 

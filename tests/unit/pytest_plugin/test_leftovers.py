@@ -67,6 +67,16 @@ def test_new_options_replace_all_copies_for_the_same_requester():
     assert choose_replaced(REQUEST, [*outdated, *others], has_fixed_ports=True) == [*outdated, others[0]]
 
 
+def test_a_replacement_costs_no_other_cluster():
+    records = [kept("1", requester="test_a"), kept("2"), kept("3"), kept("4")]
+    assert choose_replaced(REQUEST, records, has_fixed_ports=False) == records[:1]
+
+
+def test_a_symlink_leads_to_the_same_project(tmp_path):
+    (tmp_path / "link").symlink_to(tmp_path)
+    assert project_prefix(tmp_path / "link") == project_prefix(tmp_path)
+
+
 def test_only_the_two_most_recently_used_others_stay():
     records = [kept("1", hours=3), kept("2", hours=1), kept("2", hours=9, copy="-1x"), kept("3", hours=2)]
     assert choose_replaced(REQUEST, records, has_fixed_ports=False) == records[:1]

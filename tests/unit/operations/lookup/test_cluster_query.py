@@ -108,8 +108,8 @@ def test_an_idle_kept_cluster_can_be_named():
     assert choose_cluster(ClusterQuery(("kept",)), [IDLE_KEPT]) == "kept"
     assert choose_cluster(ClusterQuery(nodes=("kept0",)), [IDLE_KEPT]) == "kept"
     with pytest.raises(UsageError) as caught:
-        choose_cluster(ClusterQuery(), [IDLE_KEPT])
-    assert caught.value.hint.endswith("or name one that pytest has kept: kept")
+        choose_cluster(ClusterQuery(argv=("delete",), deletes=True), [IDLE_KEPT])
+    assert caught.value.hint == "specify one: `valkey-bootstrap delete -c kept`"
 
 
 @pytest.mark.parametrize(

@@ -164,7 +164,7 @@ def test_a_lock_of_another_machine_holds_for_a_day(hours: int, abandoned: bool) 
     owner = json.dumps({"pid": 1, "started": "then", "machine": "another"})
     created_at = datetime.now(UTC) - timedelta(hours=hours)
     volume = {"Labels": {locks.LOCK_ID_LABEL: "theirs", locks.OWNER_LABEL: owner}, "CreatedAt": created_at.isoformat()}
-    assert locks._is_abandoned(volume) == abandoned
+    assert locks._is_abandoned("shop", volume) == abandoned
 
 
 def test_podman_keeps_its_id_although_every_response_has_a_new_one() -> None:
