@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from importlib import import_module
 
 import anyio
 
@@ -25,7 +24,9 @@ def report_assumptions(plan: Plan, spec: ClusterSpec, options: CreateOptions, ou
     if plan.network is not None:
         # Importing the Docker SDK can take seconds on a busy machine, which says nothing about the engine.
         with suppress(RuntimeUnavailable):
-            import_module("valkey_bootstrap.runtimes.engine.runtime")
+            from valkey_bootstrap.runtimes.engine.deferred import DeferredEngine
+
+            anyio.run(DeferredEngine(spec).load)
     # A request to the engine cannot be cancelled. The check changes nothing, so its thread can be abandoned.
     check = start_in_thread(partial(anyio.run, check_assumptions, plan, spec, options, make_access()), daemon=True)
     try:

@@ -96,6 +96,7 @@ def test_without_a_socket_nothing_loads_the_sdk(path, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{Path(find_server('valkey-9.1')).parent}{os.pathsep}{os.environ['PATH']}")
     where = ("--state-root", str(tmp_path))
     try:
+        assert "docker" not in loaded_by("create", "--dry-run", *where)
         assert "docker" not in loaded_by("create", "shop", "--nodes", "1", "--base-port", "auto", *where)
         address = str(blocking.attach("shop", state_root=tmp_path).nodes[0].address)
         assert "docker" not in loaded_by("doctor", address, "--state-root", str(tmp_path / "other"))
