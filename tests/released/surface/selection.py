@@ -38,6 +38,8 @@ def describe() -> Iterator[Item]:
             (root / name / "src").mkdir(parents=True)
             (root / name / "pyproject.toml").write_text(f'[tool.valkey-bootstrap]\nname = "{name}"\n')
         variables = {"VALKEY_BOOTSTRAP_RUNTIME": "process", "VALKEY_BOOTSTRAP_STATE_ROOT": str(state)}
+        # `attach()` reads neither variable, and would take the only container cluster that another test has just made.
+        variables["DOCKER_HOST"] = f"unix://{root}/no-engine"
         shop = Session(root / "shop" / "src", **variables)
         with_variable = Session(shop.folder, **variables, VALKEY_BOOTSTRAP_NAME="blog")
         blog = Session(root / "blog", **variables)
