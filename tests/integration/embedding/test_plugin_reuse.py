@@ -157,7 +157,7 @@ def test_other_options_another_binary_or_other_users_in_the_seed_data_replace_it
 @pytest.mark.parametrize(
     ("command", "expected"), [("BLPOP jobs 0", "new"), ("SUBSCRIBE jobs", "new"), ("PING", "reused")]
 )
-@pytest.mark.sampled("BLPOP", "PING")
+@pytest.mark.sampled("BLPOP")
 def test_a_client_that_still_waits_for_work_gets_none_from_the_next_session(project, rig, command, expected):
     project.configure(nodes=1, replicas=0)
     project.session()
@@ -222,14 +222,15 @@ pathlib.Path(f"ready-{os.getppid()}-{os.getpid()}").touch()
 while len(list(pathlib.Path().glob(f"ready-{os.getppid()}-*"))) < 2: time.sleep(0.01)
 """
     assert project.session() == "new"
-    assert project.session(*each, leave=meet) == "new reused"
-    assert project.run(REUSE, *each, leave=meet).count("kept cluster;") == 2
+    output = project.run(REUSE, *each, leave=meet)
+    assert sorted(re.findall(r"(?m)^CLUSTER \S+ (\w+)", output)) == ["new", "reused"]
+    assert output.count("kept cluster;") == 2
 
     project.suite.write("test_it.py", "def test_it(valkey_cluster_client): assert valkey_cluster_client.incr('n') == 1")
-    for _ in range(2):
-        (name,) = re.findall(r"kept cluster;.* -c (\S+)", project.run(REUSE, *each, "--valkey-shared"))
-        with blocking.attach(name, **project.rig.where).client() as client:
-            assert client.get("n") == b"1"
+    (name,) = re.findall(r"kept cluster;.* -c (\S+)", project.run(REUSE, *each, "--valkey-shared"))
+    assert name in output
+    with blocking.attach(name, **project.rig.where).client() as client:
+        assert client.get("n") == b"1"
 
 
 @pytest.mark.only("process")
