@@ -149,7 +149,6 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     item.config.stash[TEST_KEY] = item
     pool = item.config.stash.get(POOL_KEY, None)
     if pool:
-        pool.requester = item.nodeid
         pool.requested.clear()
     return (yield)
 

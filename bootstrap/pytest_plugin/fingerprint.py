@@ -14,6 +14,7 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply
 from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.rules.views import as_map
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.source_summary import SourceData
@@ -81,8 +82,7 @@ def _as_list(reply: Reply) -> list[Reply]:
 
 
 def _sorted_pairs(reply: Reply) -> list[tuple[str, str]]:
-    items = list(map(str, _as_list(reply)))
-    return sorted(zip(items[::2], items[1::2], strict=True))
+    return sorted((key, str(value)) for key, value in as_map(reply).items())
 
 
 def _describe_module_files(plan: Plan) -> list[object]:

@@ -149,7 +149,7 @@ def valkey_cluster(
     configured_mode = spec.mode if spec else fields.get("mode", "cluster")
     requested = requested_fields(request, configured_mode)
     cluster: Cluster
-    with pool.requested_by(pool.requester if hasattr(request, "param") else "valkey_cluster"):
+    with pool.requested_by("" if hasattr(request, "param") else "valkey_cluster"):
         if requested != {"mode": configured_mode}:
             cluster = valkey_cluster_factory(**{"login": valkey_cluster_login, **requested})
         elif pool.run.worker and get_option(request.config, "shared"):

@@ -97,8 +97,8 @@ class Pool:
     state_roots: dict[str, StateRoot] = field(default_factory=dict)  # of the `clusters`, by name
     reuses: bool = False
     """Whether the session has ``--valkey-reuse``."""
-    requester: str = ""
-    """What is asking for clusters: the current test, or a fixture during `requested_by`."""
+    requesting_fixture: str = ""
+    """The fixture that is asking for clusters during `requested_by`. Otherwise the current test is."""
     requested: list[Cluster] = field(default_factory=list)
     """The clusters that the current test has got from the factory, or had reset."""
     real_time: Callable[[], float] = field(init=False)
@@ -171,14 +171,13 @@ class Pool:
         return self._create(spec, login, data, shared=True)
 
     @contextmanager
-    def requested_by(self, requester: str) -> Iterator[None]:
+    def requested_by(self, fixture: str) -> Iterator[None]:
         """Attribute the requests in the block to a fixture, instead of the test that happens to need it first."""
-        previous = self.requester
-        self.requester = requester
+        self.requesting_fixture = fixture
         try:
             yield
         finally:
-            self.requester = previous
+            self.requesting_fixture = ""
 
     def _create(
         self,
@@ -231,9 +230,9 @@ class Pool:
     ) -> CreateResult | None:
         from valkey_bootstrap.pytest_plugin.keep import get_kept_cluster
 
-        result = get_kept_cluster(
-            self.config, spec, options, inherited=inherited, requester=self.requester, shared=shared
-        )
+        test = self.config.stash.get(TEST_KEY, None)
+        requester = self.requesting_fixture or (test.nodeid if test else "")
+        result = get_kept_cluster(self.config, spec, options, inherited=inherited, requester=requester, shared=shared)
         if result is not None:
             self._record(replace(spec, name=result.plan.name))
         return result
@@ -298,9 +297,7 @@ def _keep(config: pytest.Config, run: Run, deployment: Deployment, state_root: S
 
 def get_pool(config: pytest.Config) -> Pool:
     if POOL_KEY not in config.stash:
-        test = config.stash.get(TEST_KEY, None)
-        requester = test.nodeid if test else ""
-        config.stash[POOL_KEY] = Pool(config, get_run(config), reuses=get_option(config, "reuse"), requester=requester)
+        config.stash[POOL_KEY] = Pool(config, get_run(config), reuses=get_option(config, "reuse"))
     return config.stash[POOL_KEY]
 
 

@@ -19,7 +19,7 @@ from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
-from valkey_bootstrap.operations.lifecycle.reset import reset
+from valkey_bootstrap.operations.lifecycle.reset import are_all_running, reset
 from valkey_bootstrap.operations.plan_inputs import prepare_resources, survey
 from valkey_bootstrap.operations.security.auth_check import warn_if_open
 from valkey_bootstrap.operations.security.protection import open_deployment, with_default_user
@@ -187,5 +187,4 @@ class _KeptCluster:
 
 def _is_running_undisturbed(record: Record) -> bool:
     """Return whether all servers run, without a fault or an unfinished command."""
-    all_running = record.running.issuperset(node.name for node in record.nodes) and not record.paused
-    return all_running and record.underway is None and record.state == StoredState()
+    return are_all_running(record) and record.underway is None and record.state == StoredState()

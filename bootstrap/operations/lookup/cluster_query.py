@@ -234,10 +234,14 @@ def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: b
     return UsageError(f'"{name}" is a cluster, not a node', code="no-such-node", hint=hint)
 
 
+def _specify_one_hint(query: ClusterQuery, name: str) -> str:
+    if not query.argv:
+        return "specify one by name"
+    return f"specify one: {with_option(query.argv, '-c', name)}"
+
+
 def _ambiguous_cluster_error(query: ClusterQuery, names: Sequence[str], orphan_count: int) -> UsageError:
-    hint = "specify one by name"
-    if query.argv:
-        hint = f"specify one: {with_option(query.argv, '-c', 'NAME')}"
+    hint = _specify_one_hint(query, "NAME")
     subject = "this project has" if query.project else "there are"
     message = f"{subject} {len(names)} clusters: {listing(names)}"
     if orphan_count:
@@ -273,9 +277,7 @@ def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> Usag
 
 
 def _only_kept_error(query: ClusterQuery, names: Sequence[str]) -> UsageError:
-    hint = "specify one by name"
-    if query.argv:
-        hint = f"specify one: {with_option(query.argv, '-c', names[0])}"
+    hint = _specify_one_hint(query, names[0])
     if not query.deletes:
         hint += f"; or {_CREATE_HINT}"
     message = f"there is no cluster apart from those that pytest has kept: {listing(names)}"
