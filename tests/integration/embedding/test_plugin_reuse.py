@@ -219,7 +219,8 @@ def test_workers_keep_a_cluster_each_or_share_one(project):
     # Neither worker may release its cluster before the other one has its own.
     meet = """
 pathlib.Path(f"ready-{os.getppid()}-{os.getpid()}").touch()
-while len(list(pathlib.Path().glob(f"ready-{os.getppid()}-*"))) < 2: time.sleep(0.01)
+from tests.support.waiting import until
+until(lambda: len(list(pathlib.Path().glob(f"ready-{os.getppid()}-*"))) == 2, 120)
 """
     assert project.session() == "new"
     output = project.run(REUSE, *each, leave=meet)
