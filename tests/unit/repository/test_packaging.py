@@ -78,6 +78,20 @@ def test_scripts_refuse_a_checkout_without_links(windows_clone: Path) -> None:
     assert not (windows_clone / ".venv").exists()
 
 
+def test_scripts_refuse_a_symlinked_venv(tmp_path):
+    checkout = tmp_path / "checkout"
+    shutil.copytree(PROJECT / "scripts", checkout / "scripts")
+    shutil.copy(PROJECT / "pyproject.toml", checkout)
+    (checkout / "bootstrap").mkdir()
+    package = tmp_path / "other" / "package"
+    package.mkdir(parents=True)
+    (checkout / ".venv").symlink_to(package.parent)
+    done = subprocess.run([checkout / "scripts/run", "--version"], capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert f"`rm {checkout}/.venv`" in done.stderr
+    assert list(package.parent.iterdir()) == [package]
+
+
 def test_pytest_does_not_rewrite_the_modules_of_a_wheel(tmp_path, monkeypatch):
     monkeypatch.chdir(PROJECT)
     with ZipFile(tmp_path / build.build_wheel(str(tmp_path))) as wheel:
