@@ -261,15 +261,17 @@ def refusal_delay() -> float:
 
 def describe_socket_error(error: OSError) -> str:
     """Return the system's message for an error, in lower case. Common errors get the POSIX wording everywhere."""
+    import socket
+
     if sys.platform == "win32":
         # `os.strerror` does not know Winsock's codes, and Windows translates its own messages.
         if isinstance(error, ConnectionRefusedError):
             return "connection refused"
         if isinstance(error, ConnectionError):
             return "connection reset by peer"
-    elif error.errno and error.errno > 0:
-        # asyncio has its own message for a refused connection, so look up the system's message by errno. Resolver
-        # errors have negative numbers, which `os.strerror` does not know.
+    elif error.errno and not isinstance(error, socket.gaierror):
+        # asyncio has its own message for a refused connection, so look up the system's message by errno. The number
+        # of a resolver error is not an errno, although it is positive on macOS.
         return os.strerror(error.errno).lower()
     return (error.strerror or str(error)).lower()
 

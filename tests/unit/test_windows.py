@@ -97,6 +97,11 @@ def test_a_refused_connection_is_described_as_on_posix(windows):
     assert platforms.describe_socket_error(error) == "connection refused"
 
 
+@pytest.mark.parametrize("number", [8, -2], ids=["macos", "linux"])
+def test_the_number_of_a_resolver_error_is_not_an_errno(number):
+    assert platforms.describe_socket_error(socket.gaierror(number, "Name not known")) == "name not known"
+
+
 def test_a_port_is_taken_even_if_its_holder_has_no_name(monkeypatch):
     monkeypatch.setattr(psutil.Process, "name", Mock(side_effect=OSError(errno.EINVAL, "Invalid parameter")))
     with socket.create_server(("127.0.0.1", 0)) as listener:
