@@ -116,10 +116,20 @@ class ConfigOverride:
         return key in self.temporary and key in self.originals.get(name, ())
 
 
+def _sets_node_timeout(factory: OverrideFactory) -> bool:
+    """Only a short node timeout harms a cluster with TLS. Other overrides keep their frequent pings."""
+    return NODE_TIMEOUT in factory(FAST_GOSSIP)
+
+
 def managed_override(plan: Plan, factory: OverrideFactory = formation_settings) -> ConfigOverride:
     """Return the config override for managed servers. The original values come from the plan."""
     has_ping_interval = plan.server.has(PING_INTERVAL)
-    timing = initial_timing(len(plan.nodes), has_ping_interval=has_ping_interval, containers=plan.network is not None)
+    timing = initial_timing(
+        len(plan.nodes),
+        has_ping_interval=has_ping_interval,
+        containers=plan.network is not None,
+        tls=plan.spec.tls and _sets_node_timeout(factory),
+    )
     keys = [key for key in DEFAULTS if plan.server.has(key)]
     # Servers accept `No`, and report `no`.
     originals = {node.name: {key: node.setting(key, DEFAULTS[key]).lower() for key in keys} for node in plan.nodes}
@@ -145,7 +155,12 @@ def fast_sync_override(plan: Plan) -> ConfigOverride | None:
 
 
 async def external_override(
-    clients: Clients, reporter: Reporter, command: str, factory: OverrideFactory = formation_settings
+    clients: Clients,
+    reporter: Reporter,
+    command: str,
+    factory: OverrideFactory = formation_settings,
+    *,
+    tls: bool = False,
 ) -> ConfigOverride:
     """Return the config override for external servers, after saving their original settings in a journal.
 
@@ -156,7 +171,9 @@ async def external_override(
     _warn_refused([name for name, settings in values.items() if settings is None], reporter)
     # Redis 7.0 has no ping interval: its nodes ping after half the node timeout.
     has_ping_interval = all(PING_INTERVAL in settings for settings in values.values() if settings)
-    timing = initial_timing(len(clients.names), has_ping_interval=has_ping_interval)
+    timing = initial_timing(
+        len(clients.names), has_ping_interval=has_ping_interval, tls=tls and _sets_node_timeout(factory)
+    )
     temporary = factory(timing)
     unrestored = unrestored_settings(entries)
     originals: dict[str, dict[str, str]] = {}

@@ -27,6 +27,12 @@ MAX_FAST_NODES = 48
 MAX_FAST_CONTAINERS = 24
 """Container traffic passes through a bridge and NAT. Measured: 36 nodes already flag each other as failing."""
 
+MAX_FAST_TLS_NODES = 12
+"""A link that is idle for half the node timeout is reopened, and with TLS its handshake delays the other links.
+
+Measured: with a short timeout, 24 nodes reopen their links until replicas take over.
+"""
+
 SLOW_SECONDS = 0.25
 """A round trip that takes longer means that the machine is overloaded."""
 
@@ -93,14 +99,16 @@ def confirmed_leftovers(values: Mapping[str, str], originals: Mapping[str, str])
     return leftover_overrides(values, originals)
 
 
-def initial_timing(nodes: int, *, has_ping_interval: bool = True, containers: bool = False) -> GossipTiming:
+def initial_timing(
+    nodes: int, *, has_ping_interval: bool = True, containers: bool = False, tls: bool = False
+) -> GossipTiming:
     """Return the gossip timing with which a formation begins.
 
     `has_ping_interval` is false for servers without `cluster-ping-interval`, such as Redis 7.0. They ping after half
     the node timeout, so the timeout determines both values.
     """
     max_fast_nodes = MAX_FAST_CONTAINERS if containers or not has_ping_interval else MAX_FAST_NODES
-    if nodes > max_fast_nodes:
+    if nodes > max_fast_nodes or (tls and nodes > MAX_FAST_TLS_NODES):
         return SLOW_GOSSIP
     max_short_timeout_nodes = MAX_FAST_NODES / 2 if has_ping_interval else MAX_FAST_NODES / 4
     if nodes > max_short_timeout_nodes:

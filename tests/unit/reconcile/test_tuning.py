@@ -332,3 +332,17 @@ def test_a_journal_takes_servers_from_concurrent_threads(journals: Path) -> None
     assert [entry.originals for entry in read_entries()] == [runs]
     journal.delete()
     assert journal_count(journals) == 0
+
+
+@pytest.mark.parametrize(("nodes", "tls", "timeout"), [(12, True, "500"), (13, True, "15000"), (24, False, "500")])
+async def test_a_large_cluster_with_tls_gets_no_short_node_timeout(nodes, tls, timeout):
+    plan = build_plan(ClusterSpec(nodes=nodes, tls=tls), Site.assumed())
+    assert managed_override(plan).temporary[TIMEOUT] == timeout
+    assert managed_override(plan, live_change_settings).timing == FAST_GOSSIP
+    servers = FakeServers()
+    for node in plan.nodes:
+        servers.add(node.name, node.addresses.control)
+    async with open_clients(servers.connect, {node.name: node.addresses.control for node in plan.nodes}) as clients:
+        override = await external_override(clients, Reporter("test"), "again", tls=tls)
+        await restore_settings(override, clients, Reporter("test"))
+    assert override.temporary[TIMEOUT] == timeout

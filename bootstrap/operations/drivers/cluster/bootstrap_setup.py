@@ -99,7 +99,7 @@ async def _open_to_clients(ctx: OperationContext[D], loop: ReconcileLoop, goal: 
 async def _config_override(ctx: OperationContext[D], command: str, factory: OverrideFactory) -> ConfigOverride:
     if ctx.deployment.runtime:
         return managed_override(ctx.plan, factory)
-    return await external_override(ctx.clients, ctx.reporter, command, factory)
+    return await external_override(ctx.clients, ctx.reporter, command, factory, tls=ctx.deployment.credentials.tls)
 
 
 async def _finish_migrations(ctx: OperationContext[D], views: Views, command: str) -> Views:
