@@ -19,6 +19,7 @@ from valkey_bootstrap.operations.security.tls_files import throwaway_certificate
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.probe_config import can_probe_extensions, omitted_settings, render_probe_config
 from valkey_bootstrap.planning.server_config import ACL_FILE, config_file, render_config
+from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.runtimes.base import Runtime
 from valkey_bootstrap.runtimes.binary_probes import NO_LISTEN_MESSAGE, NO_LISTEN_SETTINGS
@@ -93,8 +94,8 @@ def _require_module_files(inputs: CreateInputs, node: PlannedNode) -> None:
 
 def _acl_assumptions(inputs: CreateInputs) -> Iterator[str]:
     content = inputs.secrets.files.get(ACL_FILE)
-    user = inputs.plan.spec.user
-    if content is None or user is None or not inputs.fresh:
+    user = inputs.plan.spec.user or DEFAULT_USER
+    if content is None or not inputs.fresh:
         return
     if not can_probe_extensions(inputs.plan):
         yield "the server accepts the ACL file (not checked: with modules, or before version 7.2)"

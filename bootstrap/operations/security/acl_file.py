@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
 from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules, Users
 from valkey_bootstrap.text import listing
@@ -73,6 +73,12 @@ def missing_users(text: str, own_user: str, own_rules: AclRules) -> dict[str, Ac
     return {name: rules for name, rules in required.items() if name not in defined}
 
 
+def leaves_default_open(text: str) -> bool:
+    """Return whether the file explicitly lets clients connect without credentials."""
+    rules = parse_acl_users(text).get(DEFAULT_USER)
+    return rules is not None and rules.enabled and not rules.needs_password
+
+
 def require_enabled_user(text: str, own_user: str) -> None:
     """Raise `Unreachable` if the file disables the user with which this tool and the replicas authenticate."""
     users = parse_acl_users(text)
@@ -88,9 +94,19 @@ def require_enabled_user(text: str, own_user: str) -> None:
 
 
 def require_matching_password(text: str, own_user: str, password: str) -> None:
-    """Raise `Unreachable` if the file gives this tool's user only other passwords."""
+    """Raise `Unreachable` if the file gives this tool's user only other passwords, or that user is an open `default`.
+
+    A server accepts any password for another ``nopass`` user, but rejects `AUTH PASSWORD` for that one.
+    """
+    if own_user == DEFAULT_USER and leaves_default_open(text):
+        raise Unreachable(
+            "a password was specified, but the ACL file gives the user default `nopass`",
+            code="login-failed",
+            hint=f"omit the password (--generate-password, --password-file or {PASSWORD_VARIABLE}); "
+            "or, to require it, remove the line for default from the ACL file",
+        )
     rules = parse_acl_users(text).get(own_user)
-    if rules is None or "nopass" in map(str.lower, rules.tokens) or rules.hashed().has_password(password):
+    if rules is None or not rules.needs_password or rules.has_password(password):
         return
     raise Unreachable(
         f"the ACL file does not give the user {own_user} this password", code="login-failed", hint=ACL_PASSWORD_HINT

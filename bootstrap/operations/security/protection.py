@@ -18,6 +18,7 @@ from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, Problem, SpecError, UsageError
 from valkey_bootstrap.operations.security.acl_file import (
     complete_acl_file,
+    leaves_default_open,
     parse_acl_users,
     require_enabled_user,
     require_matching_password,
@@ -74,7 +75,8 @@ class Login:
         password: the user's password. If None, an existing cluster's stored password is used.
         generate: generate a password for a new cluster.
         acl: the contents of an ACL file that every server loads. If it does not define the user, the user gets all
-            permissions. If it does not define `default` either, that user is disabled.
+            permissions. If it does not define `default` either, that user is disabled. If it gives `default` the rules
+            ``on nopass``, no password is needed.
     """
 
     password: str | None = field(default=None, repr=False)
@@ -183,7 +185,10 @@ def _decode_file(files: Mapping[str, bytes], name: str) -> str:
 
 
 def with_default_user(spec: ClusterSpec, login: Login) -> ClusterSpec:
-    """Return the specification, with the default user if a password or an ACL file is given without a user."""
+    """Return the specification, with the default user if the login needs a password and no user is given.
+
+    Only a cluster with a password has a user.
+    """
     problems = []
     if login.generate and login.password is not None:
         hint = f"omit either --generate-password or your password (--password-file or {PASSWORD_VARIABLE})"
@@ -196,6 +201,9 @@ def with_default_user(spec: ClusterSpec, login: Login) -> ClusterSpec:
         problems.append(Problem("acl", "it is not text", "use lines such as `user name on >password ~* &* +@all`"))
     if problems:
         raise SpecError(problems)
+    has_password = login.password is not None or login.generate
+    if not has_password and spec.user in (None, DEFAULT_USER) and leaves_default_open(login.acl or ""):
+        return replace(spec, user=None)
     if login != Login() and spec.user is None:
         return replace(spec, user=DEFAULT_USER)
     return spec
@@ -354,7 +362,8 @@ def _checksum(content: bytes) -> bytes:
 
 def _new_acl_files(spec: ClusterSpec, acl: str, password_files: Mapping[str, bytes]) -> dict[str, bytes]:
     require_enabled_user(acl, spec.user or DEFAULT_USER)
-    require_matching_password(acl, spec.user or DEFAULT_USER, _decode_file(password_files, PASSWORD_FILE))
+    if spec.user is not None:
+        require_matching_password(acl, spec.user, _decode_file(password_files, PASSWORD_FILE))
     own_rules = AclRules.for_admin(_accepted_passwords(password_files))
     return {ACL_FILE: complete_acl_file(acl, spec.user or DEFAULT_USER, own_rules), **acl_digest_file(acl)}
 

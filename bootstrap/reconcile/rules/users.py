@@ -15,6 +15,8 @@ from valkey_bootstrap.reconcile.rules.commands import Command
 _IMPLIED_RULES = ("sanitize-payload", "alldbs")
 """Rules that every new user has. Some servers list them, and older ones refuse ``alldbs``."""
 _PASSWORD_PREFIXES = (">", "<", "#", "!")
+_PASSWORD_RESETS = ("nopass", "resetpass", "reset")
+"""The rules that remove all passwords of a user."""
 _SWITCHES = {"on": True, "off": False, "reset": False}
 _COMMAND_RULE = re.compile(r"[+-][\w.|-]+")
 _SUBCOMMAND_RULE = re.compile(r"[+-][\w.-]+\|[\w.-]+")
@@ -48,7 +50,13 @@ class AclRules:
 
     @property
     def needs_password(self) -> bool:
-        return "nopass" not in self.tokens
+        """Whether ``nopass`` is absent, or a later rule cancels it (`ACLSetUser`)."""
+        for rule in map(str.lower, reversed(self.tokens)):
+            if rule == "nopass":
+                return False
+            if rule in _PASSWORD_RESETS or rule.startswith((">", "#")):
+                return True
+        return True
 
     @property
     def password_count(self) -> int:
@@ -72,8 +80,14 @@ class AclRules:
         )
 
     def has_password(self, password: str) -> bool:
-        """Return whether rules from `from_acl_list` include this password."""
-        return f"#{hash_password(password)}" in self.tokens
+        """Return whether a rule adds this password, and no later rule removes it."""
+        digest = hash_password(password)
+        for rule in map(str.lower, reversed(self.hashed().tokens)):
+            if rule == f"#{digest}":
+                return True
+            if rule in (f"!{digest}", *_PASSWORD_RESETS):
+                return False
+        return False
 
 
 def _normalize_order(permissions: Iterable[str]) -> list[str]:

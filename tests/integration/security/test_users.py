@@ -14,6 +14,7 @@ from tests.support.prerequisites import VERSIONS, find_server
 from valkey_bootstrap import blocking
 
 PAIR = ("--nodes", 2, "--replicas", 1)
+OPEN_DEFAULT = "user default on nopass sanitize-payload ~* &* +@all"
 APP = "user app on >app-secret allkeys allchannels allcommands (+get %R~other:*)"
 
 
@@ -249,6 +250,30 @@ def test_a_file_that_does_not_name_default_leaves_it_closed(processes, acl, tmp_
     assert "without a password" not in processes.stderr(*flags)
     assert (count_accepting_nodes(processes, "app"), count_accepting_nodes(processes)) == (1, 0)
     processes.ok(*flags)
+
+
+@pytest.mark.sampled("process-cluster", "process-sentinel")
+@every_mode
+def test_a_file_that_leaves_default_open_needs_no_password(rig, acl):
+    flags = (*PAIR, "--acl-file", acl(OPEN_DEFAULT, APP))
+    assert "password" not in rig.stderr(*flags)
+    rig.fill()
+    rig.ok("stop")
+    assert rig.json(*flags)["login"] is None
+    assert (count_accepting_nodes(rig, "app"), count_accepting_nodes(rig)) == (2, 2)
+    assert rig.kept()
+    rig.ok("set", "--generate-password")
+    rig.ok("stop")
+    rig.ok("start")
+    assert (count_accepting_nodes(rig, "app"), count_accepting_nodes(rig)) == (2, 0)
+
+
+@pytest.mark.parametrize("dry_run", [(), ("--dry-run", "--survey")], ids=["create", "survey"])
+def test_an_open_default_user_is_refused_with_a_password_or_open_ports(processes, acl, dry_run):
+    flags = (*PAIR, "--acl-file", acl(OPEN_DEFAULT), *dry_run)
+    assert "gives the user default `nopass`" in processes.error(5, "login-failed", *flags, "--generate-password")
+    processes.error(2, "password-demanded", *flags, "--bind", "192.0.2.5")
+    processes.assert_nothing_left()
 
 
 @pytest.mark.sampled("cluster")

@@ -1,5 +1,7 @@
 """ACL files, and the comparison of users."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from valkey_bootstrap.errors import UsageError
@@ -8,8 +10,12 @@ from valkey_bootstrap.operations.security.acl_file import (
     line_numbers,
     parse_acl_users,
     render_acl_file,
+    require_matching_password,
     users_at_start,
 )
+from valkey_bootstrap.operations.security.protection import Login, with_default_user
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.rules.users import (
     UNRESTRICTED_RULES,
     AclRules,
@@ -35,6 +41,36 @@ OWN_LINE = f"on #{hash_password('own')} ~* &* +@all"
 )
 def test_a_file_gets_the_users_that_it_lacks(text, user, added):
     assert complete_acl_file(text, user, OWN).decode().splitlines() == [*text.splitlines(), *added]
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_open", "has_password"),
+    [
+        ("on nopass sanitize-payload ~* &* alldbs +@all", True, False),
+        ("ON NOPASS", True, False),
+        ("on >Own nopass", True, False),
+        ("on nopass >Own", False, True),
+        (f"on nopass #{hash_password('Own')}", False, True),
+        ("on nopass >own", False, False),
+        ("on nopass resetpass", False, False),
+        ("nopass reset on", False, False),
+        ("on >Own <Own", False, False),
+        ("on >Own resetpass >other", False, False),
+        ("off nopass", False, False),
+    ],
+)
+def test_the_last_rules_decide_whether_a_password_is_needed_and_right(rules, is_open, has_password):
+    text = f"user default {rules}"
+    for user in (None, "default"):
+        assert with_default_user(ClusterSpec(user=user), Login(acl=text)).user == (None if is_open else "default")
+    with nullcontext() if has_password or "off" in rules else pytest.raises(Unreachable, match="the ACL file"):
+        require_matching_password(text, "default", "Own")
+
+
+def test_another_admin_user_keeps_its_password_beside_nopass():
+    text = "user default on nopass\nuser ops on nopass"
+    require_matching_password(text, "ops", "any")
+    assert with_default_user(ClusterSpec(user="ops"), Login(acl=text)).user == "ops"
 
 
 def test_comments_are_omitted_and_lines_keep_their_numbers():
