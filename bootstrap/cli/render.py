@@ -203,7 +203,7 @@ def format_status(status: Status, style: Style, verbose: int = 0) -> Iterable[st
         yield Prose(format_stopped(status))
         yield from status.faults
         for issue in status.agreement.doubts:
-            if issue.port_taken:
+            if issue.port_taken or issue.kind == "network":
                 yield Prose(f"{style.bullet} {issue}")
         return
     if status.healthy:
@@ -282,7 +282,7 @@ def _advice_lines(status: Status) -> Iterable[str]:
     if status.faults:
         yield from status.faults
         yield f"Undo it: `valkey-bootstrap heal {status.name}`"
-    elif status.stopped and not status.unfinished:
+    elif status.stopped and not (status.unfinished or status.agreement.of("network")):
         yield f"Start the stopped nodes: `valkey-bootstrap start {status.name}`"
 
 

@@ -14,7 +14,7 @@ from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.planner import with_repair_plan
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
-from valkey_bootstrap.doctor.rules import error_replies, full_sync, server_health, single_container
+from valkey_bootstrap.doctor.rules import error_replies, full_sync, host_network, server_health, single_container
 from valkey_bootstrap.doctor.rules.cluster import (
     membership,
     reachability,
@@ -38,7 +38,9 @@ MAX_EVIDENCE_LINES = 3
 
 def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
     """Return all findings, errors first. Problems that the repair of another finding resolves are omitted."""
-    if isinstance(evidence, ReplicationEvidence):
+    if evidence.lost_address:
+        findings = [host_network.report_lost_address(evidence)]
+    elif isinstance(evidence, ReplicationEvidence):
         findings = _replication_findings(evidence)
     elif single_container.is_seen_from_outside(evidence):
         symptoms = _cluster_findings(single_container.without_peer_probes(evidence))
@@ -51,6 +53,7 @@ def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
 
 def _shared_findings(evidence: Evidence, findings: Sequence[Finding]) -> Iterator[Finding]:
     """Apply the rules that are common to all modes. `findings` holds the findings so far."""
+    yield from host_network.check_removed_network(evidence)
     yield from check_server_binary(evidence)
     yield from server_health.check_repl_timeouts(evidence)
     yield from server_health.check_persistence(evidence)

@@ -128,9 +128,11 @@ class Evidence:
     lost_files: Mapping[str, LostFiles] = field(default_factory=dict)  # as far as detectable before a start
     aof_repairs: Mapping[str, str] = field(default_factory=dict)  # server -> its `aof_repair_command`
     stored_shards: Sequence[Sequence[str]] = ()  # read from the files of a stopped cluster with corrupt data
-    start_error: BootstrapError | None = None  # the error with which `start` would reject the server binary
+    start_error: BootstrapError | None = None  # the error with which `start` would reject the binary or the subnet
     recorded_settings: Mapping[str, str] = field(default_factory=dict, repr=False)  # from the cluster's record
     recorded_replicas: int | None = None  # the replicas per primary that the user asked for
+    network_removed: bool = False  # see `Record`, also for the next field
+    lost_address: str = ""
 
     @property
     def user(self) -> str:

@@ -35,13 +35,14 @@ from valkey_bootstrap.operations.state.policy_table import (
     Condition,
     Intent,
     admit_command,
+    needs_host_address,
     require_supported_mode,
 )
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import SpecFields
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_host_address, require_managed
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Secrets
@@ -287,6 +288,10 @@ class OperationContext(Generic[D]):
         """Read the state and apply the policy table (steps 2 and 3). Raises `Conflict` if the command may not run."""
         cluster = self.deployment
         require_supported_mode(intent.row, cluster.name, cluster.discovery.mode)
+        if isinstance(cluster, ManagedDeployment):
+            in_containers = cluster.record.network is not None
+            if needs_host_address(intent.row, containers=in_containers):
+                require_host_address(cluster)
         self._shared.state = await read_state(cluster)
         self._shared.admission = admit_command(intent, self.state.pending)
         for warning in self.admission.warnings:

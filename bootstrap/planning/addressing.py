@@ -221,6 +221,10 @@ class Reachability:
     client_address: Address | None = None
 
 
+def lost_address_message(address: str) -> str:
+    return f"the nodes use the address {address}, which this machine no longer has"
+
+
 def lost_address_hint(address: str) -> str:
     """Return the hint for a machine that no longer has the IP address that a cluster uses."""
     command = f"sudo ip address add {address}/32 dev lo"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from ipaddress import IPV4LENGTH, IPv4Network, ip_network
+from ipaddress import IPV4LENGTH, IPv4Network, ip_address, ip_network
 from typing import NamedTuple
 
 from valkey_bootstrap.errors import Conflict
@@ -58,6 +58,12 @@ class Network:
     gateway: str
     clients: str
 
+    def __contains__(self, host: str) -> bool:
+        try:
+            return ip_address(host) in ip_network(self.subnet)
+        except ValueError:
+            return False  # a host name
+
     def address(self, index: int) -> str:
         """Return the fixed address of the node with this index."""
         subnet = ip_network(self.subnet)
@@ -73,6 +79,10 @@ class Network:
 
 def network_name(cluster: str) -> str:
     return f"{cluster}-net"
+
+
+def removed_network_message(cluster: str) -> str:
+    return f"the Docker network {network_name(cluster)} was removed"
 
 
 def infra_name(cluster: str) -> str:

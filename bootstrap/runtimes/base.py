@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.addressing import Announcement
+from valkey_bootstrap.planning.addressing import ALL_INTERFACES, Address, Announcement
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices, SymbolValues, UnfinishedChange
 from valkey_bootstrap.planning.site import ServerInfo, Site
@@ -76,6 +76,8 @@ class Record:
         allow_eviction: see `ClusterSpec`. It is stored outside `spec`, where older versions would reject it.
         working_directory: where the cluster was created, which determines its project. "" if that is unknown.
         paused: the names of the `running` nodes whose process is suspended, or whose container is paused.
+        network_removed: whether the engine no longer has the `network`, as after `docker system prune`.
+        lost_address: the `host_address` if this machine no longer has it, as after a change of Wi-Fi. Otherwise "".
     """
 
     name: str
@@ -102,6 +104,8 @@ class Record:
     allow_eviction: bool = field(default=False, repr=False)
     working_directory: str = field(default="", repr=False)
     paused: frozenset[str] = field(default=frozenset(), repr=False, compare=False)
+    network_removed: bool = field(default=False, repr=False, compare=False)
+    lost_address: str = field(default="", repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "running", NodeNames(self.running))
@@ -128,6 +132,20 @@ class Record:
         spec = self.spec
         sentinel_auth = spec.get("sentinel_auth", False)
         return ModeInfo.of(spec.get("mode", "cluster"), spec.get("primary_name"), sentinel_auth=sentinel_auth)
+
+    @property
+    def host_address(self) -> str:
+        """The address of the host on which the ports are bound or published. "" for loopback and all interfaces."""
+        address: str | None = self.announcement.address if self.announcement else self.spec.get("bind")
+        if not address or address == ALL_INTERFACES or Address(address, 0).loopback:
+            return ""
+        return address
+
+    def is_former_address(self, host: str) -> bool:
+        """Return whether an address is lost, or in the removed network. A connection would take the default route."""
+        if self.lost_address and host == self.lost_address:
+            return True
+        return self.network_removed and self.network is not None and host in self.network
 
     @property
     def upgrading(self) -> bool:
@@ -258,7 +276,7 @@ class Runtime(Protocol):
         """Free the cluster's network of other containers before `remove`. Return those that the user had attached."""
 
     async def check_names(self, plan: Plan) -> None:
-        """Raise the `Conflict` that `prepare` would raise if something else has the name of a planned resource."""
+        """Raise the `Conflict` that `prepare` would raise if a planned name or the planned subnet is taken."""
 
     async def require_route(self, record: Record) -> None:
         """Raise `RuntimeUnavailable` if the cluster belongs to a dev container and this is the host, or vice versa."""

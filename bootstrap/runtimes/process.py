@@ -71,6 +71,7 @@ from valkey_bootstrap.runtimes.records import (
     reserved_ports,
     unrecorded_nodes,
     with_binaries,
+    with_lost_address,
 )
 from valkey_bootstrap.runtimes.secret_files import SECRETS_DIR, read_secret_files, write_secret_files
 from valkey_bootstrap.runtimes.server_state import Server, ServerState
@@ -454,7 +455,7 @@ class ProcessRuntime:
         node_dirs = {directory / node.name: node.name for node in record.nodes}
         pids = {node_dirs[node_dir]: pid for node_dir, pid in daemons.find_running(list(node_dirs)).items()}
         record = replace(
-            record,
+            with_lost_address(record),
             running=frozenset(pids),
             paused=frozenset(node for node, pid in pids.items() if daemons.is_paused(pid)),
             empty=frozenset(

@@ -115,5 +115,5 @@ def _advice_for_exit_cause(evidence: Evidence, cause: str, name: str, server: Se
 def check_server_binary(evidence: Evidence) -> Iterator[Finding]:
     """Check whether the server binary was replaced by one that cannot read the data files."""
     error = evidence.start_error
-    if error is not None:
+    if error is not None and error.code != "subnet-taken":
         yield Finding("", "server-foreign-files", error.message, error.cli_hint)

@@ -82,17 +82,17 @@ def _only_sentinels_lag(evidence: ReplicationEvidence) -> bool:
 
 
 async def _find_start_error(cluster: ManagedDeployment, clients: Clients) -> BootstrapError | None:
-    """Run the check that makes `start` reject a binary that cannot read the data. A container keeps its image."""
+    """Run two checks of `start`: whether a removed network's subnet is free, and a local binary can read the data."""
     record = cluster.record
     stopped = [name for name in cluster.addresses if name not in record.running]
-    if not stopped or record.network is not None:
-        return None
     try:
-        await check_binary(
-            await plan_existing(cluster), stopped, record, cluster.runtime, clients, Reporter(cluster.name, nested=True)
-        )
+        if record.network_removed:
+            await cluster.runtime.check_names(await plan_existing(cluster))
+        elif stopped and record.network is None:
+            reporter = Reporter(cluster.name, nested=True)
+            await check_binary(await plan_existing(cluster), stopped, record, cluster.runtime, clients, reporter)
     except BootstrapError as error:
-        if error.code == "older-server":
+        if error.code in ("subnet-taken", "older-server"):
             return error
     return None
 

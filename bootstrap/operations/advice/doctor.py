@@ -113,10 +113,11 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
     client_auth_error = await check_client_auth(deployment)
     stale_host = await check_announced_host(deployment)
 
-    # 2. Diagnose it. Injected faults replace the other findings, which may only be their symptoms.
-    findings = _report_injected_faults(deployment, state.stored.faults) or _with_pending_state(
-        diagnose(evidence), state
-    )
+    # 2. Diagnose it. Injected faults replace the other findings, which may only be their symptoms. But they cannot
+    #    be healed without the cluster's address.
+    findings = _report_injected_faults(deployment, state.stored.faults)
+    if not findings or deployment.lost_address:
+        findings = _with_pending_state(diagnose(evidence), state)
     if isinstance(deployment, ManagedDeployment) and deployment.record.blank and not evidence.cluster_mode:
         findings = _collapse_interrupted_creation(findings)
     findings += (*_report_open_nodes(deployment, evidence, open_nodes), *_check_open_sentinels(deployment))

@@ -241,6 +241,9 @@ class Session:
         connections = self._connections
         if self._watching and routing.match_command(command, {"MULTI", "UNWATCH"}):
             return self._watching
+        chosen = self._pinned or self._named
+        if chosen and not connections.is_open(chosen):
+            await self._refresh_nodes()  # its network may have been removed
         if self._pinned:
             return self._pinned
         sentinels = connections.deployment.sentinels.values()

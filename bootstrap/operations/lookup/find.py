@@ -192,7 +192,7 @@ async def _find_stopped_cluster(addresses: Sequence[str], clusters: Sequence[Lis
     ]
     if len(stopped) != 1:
         return None
-    return None if await _is_any_port_open(addresses) else stopped[0]
+    return None if await _is_any_port_open(addresses, stopped[0].record) else stopped[0]
 
 
 async def _is_address_reused(addresses: Sequence[str], cluster: ListedCluster) -> bool:
@@ -202,13 +202,15 @@ async def _is_address_reused(addresses: Sequence[str], cluster: ListedCluster) -
     if not record.running.isdisjoint(nodes):
         return False
     running = await cluster.runtime.are_running(record.name, nodes)
-    return set(running.values()) == {False} and await _is_any_port_open(addresses)
+    return set(running.values()) == {False} and await _is_any_port_open(addresses, record)
 
 
-async def _is_any_port_open(addresses: Sequence[str]) -> bool:
+async def _is_any_port_open(addresses: Sequence[str], record: Record) -> bool:
     from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 
     for address in map(Address.parse, addresses):
+        if record.is_former_address(address.host):
+            continue
         result = await LocalOrigin().dial(address.host, address.port, timeout=PROBE_SECONDS)
         if result.outcome == "open":
             return True

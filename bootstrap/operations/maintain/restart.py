@@ -33,7 +33,7 @@ from valkey_bootstrap.planning.failure_domains import new_outages
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import NODES_FILE, persistence_disabled
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_host_address, require_managed
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes, node_domains
@@ -214,6 +214,7 @@ class RollingRestart:
 
     async def check(self, names: Collection[str], views: Views) -> None:
         """Report what would be lost or missing, such as keys, a password or a certificate, before any server stops."""
+        require_host_address(self.ctx.deployment)
         runtime = self.ctx.deployment.runtime
         record = self.ctx.deployment.record
         if not self.is_upgrade:

@@ -25,6 +25,8 @@ def initial_evidence(deployment: Deployment) -> Evidence:
         cluster=deployment.name if deployment.runtime else "",
         credentials=deployment.access.credentials,
         watcher=deployment.watcher,
+        network_removed=deployment.network_removed,
+        lost_address=deployment.lost_address,
         persistence_disabled=deployment.saves_nothing,
         recorded_settings=deployment.spec.settings if isinstance(deployment, ManagedDeployment) else {},
         recorded_replicas=deployment.spec.replicas_each if isinstance(deployment, ManagedDeployment) else None,
@@ -43,6 +45,9 @@ def _initial_replication_evidence(deployment: Deployment) -> ReplicationEvidence
 async def with_runtime_facts(deployment: Deployment, initial: Evidence) -> tuple[Evidence, Sequence[ProbeOrigin]]:
     """Add the state of the processes or containers from the runtime. Also return the probe origins."""
     evidence, origins = await _query_runtime(deployment, initial)
+    if initial.network_removed or initial.lost_address:
+        # Probes would take the default route.
+        return replace(initial, servers=evidence.servers), []
     if initial.cluster_mode:
         return evidence, origins
     # Replicas and Sentinels report their own links, so only the client addresses need probing.

@@ -17,9 +17,11 @@ from valkey_bootstrap.operations.security.auth_check import find_open_nodes, ope
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.operations.state.policy_table import Condition
+from valkey_bootstrap.planning.addressing import lost_address_message
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
 from valkey_bootstrap.planning.slots import common
+from valkey_bootstrap.planning.subnets import removed_network_message
 from valkey_bootstrap.reconcile.connections._compat_credentials import (
     LegacyCredentialFields,
     accepts_legacy_credentials,
@@ -27,7 +29,12 @@ from valkey_bootstrap.reconcile.connections._compat_credentials import (
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.urls import format_public_url
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, find_interrupted_command
+from valkey_bootstrap.reconcile.deployment import (
+    Deployment,
+    ManagedDeployment,
+    find_interrupted_command,
+    restore_address_hint,
+)
 from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
@@ -292,7 +299,11 @@ def make_status(
         refusals = {name: "out of memory" for name in primaries if state.is_memory_full(name)}
     full_report = checker.evaluate_health(views, refusals, before)
     # Drop the peer entries, so that `dataclasses.asdict` of a status can be serialized as JSON.
-    report = HealthReport(full_report.layout, tuple(replace(issue, peer=None) for issue in full_report.told))
+    issues = (*_network_issues(deployment), *(replace(issue, peer=None) for issue in full_report.told))
+    report = HealthReport(full_report.layout, issues)
+    unserved = checker.unserved_reason(views, refusals or {}, before)
+    if deployment.lost_address and not all(node.addresses.host.loopback for node in deployment.nodes):
+        unserved = f"this machine no longer has the address {deployment.lost_address}"
     return Status(
         name=deployment.name,
         runtime=deployment.runtime.kind if deployment.runtime else "none",
@@ -301,11 +312,21 @@ def make_status(
         credentials=replace(deployment.access.credentials, password=None),
         unfinished=_unfinished_message(state),
         gaps=checker.redundancy_gaps(views, report),
-        unserved=checker.unserved_reason(views, refusals or {}, before),
+        unserved=unserved,
         successors=dict(_successors(deployment, responding_servers(views))),
         faults=tuple(map(describe_fault, state.stored.faults)),
         discovery=deployment.discovery,
     )
+
+
+def _network_issues(deployment: Deployment) -> Iterator[HealthIssue]:
+    """Yield what has changed around the cluster. The nodes cannot report that."""
+    address = deployment.lost_address
+    if address:
+        yield HealthIssue("", "network", f"{lost_address_message(address)}; {restore_address_hint(deployment)}")
+    if deployment.network_removed:
+        message = removed_network_message(deployment.name)
+        yield HealthIssue("", "network", f"{message}; `start` recreates it, and any removed containers")
 
 
 def describe_nodes(

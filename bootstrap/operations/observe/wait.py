@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, NoReturn
 import anyio
 
 from valkey_bootstrap.concurrency import background_task
-from valkey_bootstrap.errors import NotConverged, RuntimeUnavailable
+from valkey_bootstrap.errors import BootstrapError, NotConverged, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped
 from valkey_bootstrap.operations.state.cluster_state import read_state
+from valkey_bootstrap.planning.addressing import lost_address_message
 from valkey_bootstrap.reconcile.connections.base import Unreachable
-from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.deployment import Deployment, restore_address_hint
 from valkey_bootstrap.reconcile.loop import diagnosis_interval, poll_seconds
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.failure_causes import (
@@ -96,6 +97,8 @@ class _FailureMonitor:
             # The polls of `wait_healthy` already report an unreachable cluster.
             with suppress(Unreachable, RuntimeUnavailable):
                 deployment = await find()
+                if not deployment.running_nodes:
+                    continue  # its network may be pruned during a diagnosis
                 async with deployment.all_clients() as clients:
                     self.findings = await wait_for_permanent_findings(deployment, clients, self.stalls)
                 for finding in self.findings:
@@ -143,7 +146,7 @@ class _HealthPoll:
     status: Status | None = None  # None if the cluster was not found
     nodes: Mapping[str, str] = field(default_factory=dict)  # what each node is missing
     doctor: str = ""  # the command that diagnoses the causes
-    refusal: Unreachable | None = None  # set if servers are running but unusable: wrong password, no cluster mode
+    refusal: BootstrapError | None = None  # set if the servers are unusable: wrong password or mode, lost address
     cause: FailureCause = "other"  # why the cluster was not found
 
     @property
@@ -177,6 +180,9 @@ async def _poll_health(
         views = await mark_stopped(deployment, views)
     # The status tolerates replicas that still copy data or that clients are not told of yet.
     status = make_status(deployment, state, views, health.refusals)
+    if deployment.lost_address and (status.unserved or not serving):
+        message = lost_address_message(deployment.lost_address)
+        return _HealthPoll(message, refusal=NotConverged(message, hint=restore_address_hint(deployment)))
     strict = checker.check_converged(views)
     report = status.agreement if strict.healthy else strict
 

@@ -93,12 +93,12 @@ class _ClusterSampler:
     views: dict[str, View]
 
     async def refresh_until_changed(self, find: Callable[[], Awaitable[Deployment]]) -> Deployment:
-        """Keep the state up to date until the nodes or credentials change, then return the new deployment."""
+        """Keep the state up to date until the `_connection_inputs` change, then return the new deployment."""
         while True:
             await anyio.sleep(LOOKUP_SECONDS)
             with suppress(NodeFailed, RuntimeUnavailable):
                 latest = await find()
-                if (latest.addresses, latest.access) != (self.cluster.addresses, self.cluster.access):
+                if _connection_inputs(latest) != _connection_inputs(self.cluster):
                     return latest
                 self.state = await read_state(latest)
 
@@ -135,6 +135,10 @@ class _ClusterSampler:
             versions = frozenset(view.server for view in nodes.values())
             on_sample(Sample(status, versions, loads, moving, self.history.incidents))
             await anyio.sleep(max(PAUSE_SECONDS, _PAUSE_ROUND_TRIPS * responding.round_trip))
+
+
+def _connection_inputs(cluster: Deployment) -> tuple[object, ...]:
+    return cluster.addresses, cluster.access, cluster.network_removed, cluster.lost_address
 
 
 @dataclass(slots=True)

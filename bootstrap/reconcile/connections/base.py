@@ -123,6 +123,9 @@ class StreamingClient(Protocol):
 class NodeClient(Protocol):
     """A connection to one node. The first command opens it. If it is lost, the next command opens it again."""
 
+    verify_route: Callable[[], Awaitable[None]] | None = None
+    """Called before each new connection. It raises `Unreachable` if the address must not be dialed."""
+
     verify_peer: Callable[[], Awaitable[None]] | None = None
     """Called for each new connection, before anything is sent. It raises `Unreachable` to refuse the connection."""
 

@@ -310,6 +310,8 @@ class NodeConnection(NodeClient, StreamingClient):
             raise
 
     async def _connect(self, seconds: float | None) -> _Stream:
+        if self.verify_route is not None:
+            await self.verify_route()
         try:
             with anyio.fail_after(self._timeout):
                 opened = await asyncio.open_connection(

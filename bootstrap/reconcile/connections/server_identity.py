@@ -3,6 +3,9 @@
 While a node is stopped, another server may take its port: after a reboot, the system's Redis often holds port 6379.
 Every new connection therefore checks with the runtime that the node is running, before it sends a password or a
 command. A refused connection needs no such query.
+
+An address is not dialed at all while its Docker network is removed, or this machine has lost it. The connection would
+take the default route, for example into a VPN.
 """
 
 from __future__ import annotations
@@ -15,7 +18,8 @@ from functools import partial
 import anyio
 
 from valkey_bootstrap.errors import RuntimeUnavailable
-from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.addressing import Address, lost_address_hint
+from valkey_bootstrap.planning.subnets import removed_network_message
 from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
 from valkey_bootstrap.reconcile.connections.base import Connect, ForeignServer, NodeClient, Unreachable
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, parse_info
@@ -50,7 +54,21 @@ class _PeerVerifier:
         client = await self._connect_unverified(address)
         if address in self._nodes:
             client.verify_peer = partial(self._verify, self._nodes[address], address)
+        if self._record.is_former_address(address.host):
+            client.verify_route = partial(self._verify_route, address)
         return client
+
+    async def _verify_route(self, address: Address) -> None:
+        """Refuse a former address, unless it is back: a command may recreate the network after opening its clients."""
+        if self._record.is_former_address(address.host):
+            with suppress(RuntimeUnavailable):
+                self._record = next(iter(await self._runtime.inventory(self._record.name)), self._record)
+        if address.host == self._record.lost_address:
+            message = f"{address} cannot be reached: this machine no longer has that address"
+            raise Unreachable(message, hint=lost_address_hint(address.host))
+        if self._record.is_former_address(address.host):
+            message = f"{address} cannot be reached: {removed_network_message(self._record.name)}"
+            raise Unreachable(message, hint=f"recreate it: `valkey-bootstrap start {self._record.name}`")
 
     async def _verify(self, node: str, address: Address) -> None:
         running = await self._is_running(node)

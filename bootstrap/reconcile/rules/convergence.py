@@ -34,6 +34,7 @@ from valkey_bootstrap.text import listing, plural
 HealthIssueKind = Literal[
     "silent", "mode", "identity", "unknown", "stranger", "flag", "link", "state",
     "belief", "coverage", "open", "replication", "hidden", "address", "refusal", "forbidden", "files", "sentinel",
+    "network",
 ]  # fmt: skip
 
 FORBIDDEN_STATE = "does not allow the user to run `CLUSTER INFO`"

@@ -5,9 +5,11 @@ The functions block.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from ipaddress import ip_network
 from typing import Any
 
 from docker import APIClient
@@ -22,12 +24,13 @@ from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine import labels
-from valkey_bootstrap.runtimes.engine.facts import detect_location, taken_ports
+from valkey_bootstrap.runtimes.engine.facts import describe_networks, detect_location, taken_ports
 from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import find_network, list_records
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors, engine_message, name_taken_error
 from valkey_bootstrap.runtimes.file_locks import cluster_deleted_error
 from valkey_bootstrap.runtimes.records import dump_amended_record, record_to_json, unrecorded_nodes
+from valkey_bootstrap.text import listing
 
 
 def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | None) -> SymbolValues:
@@ -139,6 +142,25 @@ def check_names_free(api: APIClient, plan: Plan) -> None:
         raise name_taken_error(kind, sorted(names))
 
 
+def check_subnet_free(api: APIClient, plan: Plan, *, next_step: str = "") -> None:
+    """Raise `Taken` if the cluster's network cannot be created, because other networks overlap its subnet."""
+    assert plan.network is not None
+    subnet = ip_network(plan.network.subnet)
+    with engine_errors("list containers and networks"):
+        networks = describe_networks(api.networks(), ())
+        names = sorted({network.name for network in networks if ip_network(network.subnet).overlaps(subnet)})
+        if not names or plan.network.name in names:
+            return
+        attached = sorted(entry["Names"][0].lstrip("/") for entry in api.containers(filters={"network": names}))
+    holders = f"the network {names[0]} has" if len(names) == 1 else f"the networks {listing(names)} have"
+    hint = f"free the subnet: `{shlex.join(['docker', 'network', 'rm', *names])}`"
+    if attached:
+        hint = f"stop the attached containers: `{shlex.join(['docker', 'stop', *attached])}`; then {hint}"
+    if next_step:
+        hint += f"; then {next_step}"
+    raise Taken(f'{holders} taken the subnet of "{plan.name}", {subnet}', code="subnet-taken", hint=hint)
+
+
 def _create_network(api: APIClient, network: Network, plan: Plan, created_at: str, owner: int | None) -> None:
     try:
         api.create_network(
@@ -153,10 +175,12 @@ def _create_network(api: APIClient, network: Network, plan: Plan, created_at: st
             check_duplicate=True,
         )
     except APIError as error:
+        check_subnet_free(api, plan, next_step=f"start the nodes: `valkey-bootstrap start {plan.name}`")
         if "overlap" in engine_message(error):
+            # The other network is still being created, or was removed again.
             raise Taken(
                 f"another network has just taken the subnet {network.subnet}",
                 code="subnet-taken",
-                hint="remove that network, and run the same command again",
+                hint="run the same command again",
             ) from error
         raise

@@ -16,6 +16,7 @@ from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_u
 from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, hello_message
 from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.reconcile.deployment import require_host_address
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.replication_views import SentinelView, sentinel_views
 from valkey_bootstrap.reconcile.rules.sentinel_state import are_sentinels_stable
@@ -113,8 +114,9 @@ async def announce_primary(ctx: ManagedContext, sentinels: Mapping[str, Sentinel
 
 
 async def kill_sentinels(ctx: ManagedContext, names: Collection[str]) -> None:
-    """Kill Sentinels in order to restart them. Raises `PortTaken` beforehand if they could not be restarted."""
+    """Kill Sentinels in order to restart them. Raises an error beforehand if they could not be restarted."""
     if names:
+        require_host_address(ctx.deployment)
         await check_target_ports(ctx, ctx.deployment.names, "the Sentinels")
     await run_concurrently(partial(ctx.deployment.runtime.control, ctx.plan.name, name, "kill") for name in names)
     ctx.running.difference_update(names)

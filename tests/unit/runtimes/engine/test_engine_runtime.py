@@ -8,6 +8,7 @@ import os
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,7 +21,7 @@ from docker.errors import NotFound
 
 from valkey_bootstrap.errors import Conflict, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.addressing import Address, Announcement
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import NODES_FILE
@@ -134,6 +135,18 @@ def test_a_new_network_for_an_old_cluster_says_when_the_cluster_was_created() ->
     api = cast("APIClient", engine)
     prepare_network(api, Images(lambda: api), plan, os.getpid())
     assert engine.network_labels == before
+
+
+@pytest.mark.parametrize("place", ["local", "desktop", "rootless", "remote", "dind", "nested"])
+async def test_an_address_is_lost_only_if_the_engine_publishes_on_this_machine(monkeypatch, place):
+    plan = replace(planned(), announcement=Announcement("client-address", "", address="192.0.2.5"))
+    labels = network_labels(plan, created_at="2026-01-02T03:04:05+00:00", owner={})
+    monkeypatch.setattr(EngineRuntime, "_api", PrunedEngine(node_labels(labels, plan.nodes[0])))
+    monkeypatch.setattr(runtime, "locate_engine", lambda _: place)
+    (record,) = await EngineRuntime().inventory("t")
+    assert record.is_former_address("192.0.2.5") == (place in ("local", "desktop", "rootless"))
+    assert record.is_former_address(plan.network.gateway)
+    assert not any(map(record.is_former_address, ("127.0.0.1", "localhost", "::1", "")))
 
 
 async def test_locks_are_in_the_state_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -300,7 +313,7 @@ def test_a_container_joins_the_network_that_replaces_a_pruned_one(reported: str,
 
 async def test_a_server_without_its_container_is_not_a_local_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EngineRuntime, "_api", None)
-    monkeypatch.setattr(runtime, "list_records", lambda *_: [planned()])
+    monkeypatch.setattr(runtime, "list_records", lambda *_: [SimpleNamespace(nodes=planned().nodes, lost_address="")])
     monkeypatch.setattr(runtime, "locate_engine", lambda _: "local")
     monkeypatch.setattr(runtime, "list_servers", lambda *_: {})
     assert await EngineRuntime().inspect("t") == {"t0": Server("missing", container="t0")}
@@ -347,7 +360,7 @@ async def test_a_cluster_does_not_get_the_secrets_of_an_earlier_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They remain if another user deleted the earlier one, or if it was removed with Docker's own commands."""
-    records = [SimpleNamespace(created_at="2000")]
+    records = [SimpleNamespace(created_at="2000", lost_address="")]
     monkeypatch.setattr(runtime, "engine_id", lambda _: "engine-x")
     monkeypatch.setattr(EngineRuntime, "_api", None)
     monkeypatch.setattr(runtime, "list_records", lambda *_: tuple(records))

@@ -1,0 +1,28 @@
+"""Reports changes around a managed cluster: its host has lost an address, or its Docker network was removed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from valkey_bootstrap.doctor.evidence import Evidence, Finding
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction
+from valkey_bootstrap.planning.addressing import lost_address_hint, lost_address_message
+from valkey_bootstrap.planning.subnets import removed_network_message
+
+
+def report_lost_address(evidence: Evidence) -> Finding:
+    """Return the only finding. Others would be symptoms, and a server that is restarted for one stays down."""
+    actions = [ManualAction(lost_address_hint(evidence.lost_address))]
+    if evidence.not_running:
+        actions.append(ManualAction(f"start the stopped nodes: {evidence.repair_command()}"))
+    return Finding("", "server-no-address", lost_address_message(evidence.lost_address), needs=tuple(actions))
+
+
+def check_removed_network(evidence: Evidence) -> Iterator[Finding]:
+    if not evidence.network_removed:
+        return
+    error = evidence.start_error
+    if error is not None and error.code == "subnet-taken":
+        yield Finding("", "subnet-taken", error.message, error.cli_hint)
+    message = removed_network_message(evidence.cluster)
+    yield Finding("", "network-missing", message, needs=(CompleteFormation("recreate the network"),))

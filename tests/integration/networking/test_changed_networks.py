@@ -1,0 +1,163 @@
+"""A pruned Docker network, and an address that the machine has lost. The namespaces have no default route."""
+
+import json
+import re
+from contextlib import contextmanager
+from dataclasses import replace
+
+import pytest
+
+from tests.support.commands.rigs import every_mode, open_rig
+from tests.support.commands.shell import run_line
+from tests.support.engine.containers import remove_container_rig
+from tests.support.engine.isolated_engine import NetnsCommand, isolated_engine, netns_prefix
+from tests.support.network.namespaces import isolated_network, run_in_netns
+
+pytestmark = [pytest.mark.servers, pytest.mark.root, pytest.mark.xdist_group("changed-networks")]
+
+WIFI = "192.0.2.5"
+PAIR = ("--nodes", 2, "--replicas", 1)
+
+
+@pytest.fixture(scope="module")
+def own_engine(engine):
+    with isolated_engine(engine) as own:
+        yield own
+
+
+@pytest.fixture
+def isolated_containers(own_engine, tmp_path, mode):
+    rig = own_engine.containers(tmp_path / "state")
+    yield rig.in_mode(mode)
+    remove_container_rig(rig)
+
+
+@pytest.fixture
+def isolated_processes(tmp_path, mode):
+    with isolated_network("") as pid, open_rig("process", tmp_path / "state", mode=mode) as rig:
+        yield replace(rig, command=NetnsCommand(rig.command.root, rig.command.environment, pid))
+
+
+def shell(rig, line):
+    command = rig.command
+    done = run_line(line, env=command.env(), cwd=command.root.parent, inside=netns_prefix(command.pid))
+    assert done.returncode == 0, done.stdout
+    return done.stdout.strip()
+
+
+def paste(rig, text):
+    for line in re.findall(r"`(?:sudo )?([^`]*)`", text):
+        shell(rig, line)
+
+
+@contextmanager
+def dialing_only_loopback(rig):
+    """Yield the rig in a new namespace, whose counters include no retransmissions of earlier connections."""
+    with isolated_network("") as pid:
+        yield replace(rig, command=replace(rig.command, pid=pid))
+        names, values, *_ = run_in_netns(pid, "cat", "/proc/net/snmp").splitlines()
+        assert values.split()[names.split().index("OutNoRoutes")] == "0"
+
+
+def diagnose(rig):
+    done = rig("doctor", "--json")
+    assert done.returncode == 7, done.stderr
+    return json.loads(done.stdout)
+
+
+def create_with_key(rig, *flags):
+    rig.ok(*PAIR, *flags)
+    rig.ok("cli", "SET", "order", "paid")
+
+
+def assert_works(rig):
+    rig.ok("wait")
+    assert rig.ok("cli", "GET", "order").strip() == "paid"
+
+
+@pytest.mark.docker
+@pytest.mark.slow
+@pytest.mark.sampled("cluster")
+@every_mode
+def test_a_pruned_network_is_not_dialed_and_its_successor_is_named(isolated_containers):
+    rig = isolated_containers
+    create_with_key(rig)
+    subnet = shell(rig, f"docker network inspect {rig.network_name} -f '{{{{(index .IPAM.Config 0).Subnet}}}}'")
+    address = rig.nodes()[0]["addresses"]["announced"]
+    rig.ok("stop")
+    shell(rig, "docker system prune --force")
+
+    with dialing_only_loopback(rig) as watched:
+        assert f"the Docker network {rig.network_name} was removed" in watched.ok("status")
+        assert {finding["cause"] for finding in diagnose(watched)["findings"]} == {"network-missing", "server-missing"}
+        for command in (("cli", "PING"), ("call", "PING"), ("wait", "--timeout", 1), ("restart",)):
+            assert watched(*command).returncode != 0
+        watched.ok("stop", address)
+
+    shell(rig, f"docker network create --subnet {subnet.partition('/')[0]}/27 webshop")
+    image = rig.spec()["image"]
+    shell(rig, f"docker run --detach --rm --network webshop --entrypoint valkey-server {image} --save ''")
+    assert "`docker network rm webshop`" in diagnose(rig)["steps"][0]["text"]
+    for command in (("create", "--dry-run", "--survey"), ("create",), ("start",)):
+        error = rig.error(4, "subnet-taken", *command)
+        assert "the network webshop has taken" in error
+    paste(rig, error)
+    assert_works(rig)
+
+
+def check_lost_address(rig, flags, exit_code, code):
+    shell(rig, f"ip address replace {WIFI}/32 dev lo")
+    create_with_key(rig, *flags, "--insecure")
+    running = rig.listed()["running"]
+    shell(rig, f"ip address delete {WIFI}/32 dev lo")
+
+    status = rig.json("status")
+    assert (status["health"], status["serving"]) == ("not ok", False)
+    assert f"ip address add {WIFI}" in status["doubts"][0]["text"]
+    assert f"ip address add {WIFI}" in rig.fails(6, "wait", "--timeout", 3)
+    for command in (("start",), ("create",), ("restart",), ("restart", "--node", 0)):
+        assert WIFI in rig.error(exit_code, code, *command)
+    assert rig("set", "tcp-backlog=100").returncode != 0
+    assert rig.listed()["running"] == running
+    (finding,) = diagnose(rig)["findings"]
+    assert finding["cause"] == "server-no-address"
+    assert "start" not in finding["repair"]
+    paste(rig, finding["repair"])
+    assert_works(rig)
+
+    shell(rig, f"ip address delete {WIFI}/32 dev lo")
+    assert "cannot start again" in rig.stderr("stop")
+    with dialing_only_loopback(rig) as watched:
+        assert WIFI in watched.ok("status")
+        assert len(diagnose(watched)["steps"]) == 2
+    paste(rig, rig.error(exit_code, code, "start"))
+    assert_works(rig)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled("cluster")
+@every_mode
+def test_a_lost_bind_address_is_named_and_stops_no_server(isolated_processes):
+    check_lost_address(isolated_processes, ("--bind", WIFI, "--announce-host", WIFI), 5, "server-no-address")
+
+
+@pytest.mark.docker
+@pytest.mark.slow
+@pytest.mark.sampled("standalone")
+@every_mode
+def test_a_lost_exposed_address_is_named_and_stops_no_server(isolated_containers):
+    check_lost_address(isolated_containers, ("--expose", WIFI), 3, "bad-publish")
+
+
+@pytest.mark.sampled("sentinel")
+@every_mode
+def test_processes_can_be_saved_without_their_bind_address(isolated_processes, tmp_path):
+    rig = isolated_processes
+    shell(rig, f"ip address add {WIFI}/32 dev lo")
+    create_with_key(rig, "--bind", WIFI, "--insecure")
+    shell(rig, f"ip address delete {WIFI}/32 dev lo")
+    assert rig.json("wait", "--serving")["health"] == "not ok"
+    rig.ok("save", tmp_path / "backup")
+    rig.ok("delete")
+    rig.ok(*PAIR, "--from", tmp_path / "backup")
+    assert_works(rig)
