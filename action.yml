@@ -30,7 +30,7 @@ inputs:
     description: Port of the first node, or auto. Defaults to 6379, or the next free ports.
     default: ""
   name:
-    description: Name of the cluster. Must be unique within the job.
+    description: Name of the cluster. Must be unique among the concurrent jobs on a runner, and within a job.
     default: valkey
   sentinels:
     description: Number of Sentinels. Defaults to 3.
