@@ -36,6 +36,8 @@ def check_not_running(evidence: Evidence, recovery_actions: RecoveryFactory) -> 
     for name, server in evidence.servers.items():
         if server.state == "missing" and name not in responding_nodes(evidence.views):
             message = f"the {evidence.node_kind(name)} no longer exists"
+            if server.container:
+                message = "its container was removed"
             yield Finding(name, "server-missing", message, needs=recovery_actions(name))
         elif server.state == "missing" and server.container:
             repair = f"replace NAME with its current name from `docker ps`: `docker rename NAME {name}`"

@@ -22,6 +22,9 @@ async def with_lost_files(cluster: ManagedDeployment, evidence: Evidence) -> Evi
     runtime, record = cluster.runtime, cluster.record
     states = {name: server.state for name, server in evidence.servers.items()}
     stopped = [name for name in cluster.addresses if states.get(name) in ("stopped", "missing")]
+    if record.network is not None:
+        # The files in a volume cannot be read without its container. `start` recreates that, and then checks them.
+        stopped = [name for name in stopped if states[name] == "stopped" or name in record.empty]
     lost = await _find_lost_files(cluster, stopped, evidence) if stopped else {}
     # Only servers without cluster mode report, while running, whether they are rewriting files after a full sync.
     non_cluster = server_views(evidence.views)
