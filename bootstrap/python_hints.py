@@ -6,8 +6,8 @@ import re
 
 _PHRASES = {
     # Flags that only translate together with their neighbors. They are replaced first, in this order.
+    "omit --generate-password, --password-file and VALKEY_BOOTSTRAP_PASSWORD": "omit the password",
     "--password-file or VALKEY_BOOTSTRAP_PASSWORD": "--password-file",
-    "omit the password (--generate-password, --password-file)": "omit the password",
     "use --password-file, --user or --acl-file": "pass password= or login=Login(...) when you create the cluster",
     "--user and --password-file": "login=Credentials(password, user)",
     "--from-password-file and --from-user": "from_login= (in `load`: login=)",

@@ -29,20 +29,20 @@ from valkey_bootstrap.operations.security.protection import load_secrets, valida
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, build_cluster_state, read_state
 from valkey_bootstrap.operations.state.data_loss_check import DataLossCheck
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
+from valkey_bootstrap.operations.state.lost_address import admit_without_address
 from valkey_bootstrap.operations.state.policy_table import (
     SKIP_DATA_LOSS_CHECK,
     Admission,
     Condition,
     Intent,
     admit_command,
-    needs_host_address,
     require_supported_mode,
 )
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import SpecFields
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_host_address, require_managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Secrets
@@ -288,10 +288,8 @@ class OperationContext(Generic[D]):
         """Read the state and apply the policy table (steps 2 and 3). Raises `Conflict` if the command may not run."""
         cluster = self.deployment
         require_supported_mode(intent.row, cluster.name, cluster.discovery.mode)
-        if isinstance(cluster, ManagedDeployment):
-            in_containers = cluster.record.network is not None
-            if needs_host_address(intent.row, containers=in_containers):
-                require_host_address(cluster)
+        if isinstance(cluster, ManagedDeployment) and cluster.lost_address:
+            admit_without_address(cluster, intent.row, self.reporter)
         self._shared.state = await read_state(cluster)
         self._shared.admission = admit_command(intent, self.state.pending)
         for warning in self.admission.warnings:

@@ -228,7 +228,7 @@ def lost_address_message(address: str) -> str:
 def lost_address_hint(address: str) -> str:
     """Return the hint for a machine that no longer has the IP address that a cluster uses."""
     command = f"sudo ip address add {address}/32 dev lo"
-    return f"if this machine used to have {address} and it is still free, add it back (on Linux with `{command}`)"
+    return f"if {address} is still free, add it back (on Linux with `{command}`)"
 
 
 def served_audiences(announcement: Announcement, mode: str = "cluster") -> frozenset[str]:

@@ -38,7 +38,10 @@ RESERVED_SETTINGS: Mapping[str, str] = {
     **dict.fromkeys(_TLS_SETTINGS, "use --tls"),
     CLIENT_AUTH_SETTING: f"set it when you create a cluster, with --tls and --set {CLIENT_AUTH_SETTING}=VALUE",
     "cluster-protocol": "valkey-bootstrap forms clusters by gossip, and other protocols join nodes differently",
-    "rename-command": "valkey-bootstrap needs the commands under their original names; forbid one with --acl-file",
+    "rename-command": (
+        "valkey-bootstrap needs the commands under their original names; "
+        "to forbid one, give your application its own user with --acl-file"
+    ),
 }
 """Server settings that this tool manages, each with the reason why users cannot change it."""
 

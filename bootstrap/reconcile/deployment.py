@@ -10,8 +10,8 @@ from functools import partial
 from typing import Self
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable, UsageError
-from valkey_bootstrap.planning.addressing import Address, lost_address_hint, lost_address_message
+from valkey_bootstrap.errors import NodeFailed, UsageError
+from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import Node, PlannedNode
 from valkey_bootstrap.planning.server_config import NODE_TIMEOUT, default_settings, persistence_disabled
@@ -305,25 +305,6 @@ def require_managed(deployment: Deployment, action: str = "stop or start them", 
     if not isinstance(deployment, ManagedDeployment):
         raise UsageError(f"this tool did not start these servers, so it cannot {action}", code="not-ours", hint=hint)
     return deployment
-
-
-def restore_address_hint(cluster: Deployment) -> str:
-    """Return the steps that make a cluster with a `lost_address` work again."""
-    hint = lost_address_hint(cluster.lost_address)
-    if cluster.running_nodes.issuperset(cluster.names):
-        return hint
-    return f"{hint}; then start the stopped nodes: `{cluster.finishing}`"
-
-
-def require_host_address(cluster: ManagedDeployment) -> None:
-    """If this machine has lost the cluster's address, raise an error with the code that a failed start would have."""
-    if not cluster.lost_address:
-        return
-    message = lost_address_message(cluster.lost_address)
-    hint = restore_address_hint(cluster)
-    if cluster.record.network is not None:
-        raise RuntimeUnavailable(message, code="bad-publish", hint=hint)
-    raise NodeFailed(message, code="server-no-address", hint=hint)
 
 
 async def find_record(name: str, runtime: Runtime) -> Record | None:

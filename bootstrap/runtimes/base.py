@@ -77,7 +77,7 @@ class Record:
         working_directory: where the cluster was created, which determines its project. "" if that is unknown.
         paused: the names of the `running` nodes whose process is suspended, or whose container is paused.
         network_removed: whether the engine no longer has the `network`, as after `docker system prune`.
-        lost_address: the `host_address` if this machine no longer has it, as after a change of Wi-Fi. Otherwise "".
+        lost_address: an address that the nodes bind, publish or announce, and that this machine no longer has, or "".
     """
 
     name: str

@@ -27,6 +27,7 @@ from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues
 from valkey_bootstrap.planning.ports import port_taken_error, without_time_wait
 from valkey_bootstrap.planning.server_config import (
@@ -78,6 +79,8 @@ from valkey_bootstrap.runtimes.server_state import Server, ServerState
 from valkey_bootstrap.runtimes.stored_state import StoredState
 
 RECORD_FILE = "cluster.json"
+OWN_ADDRESS_FILE = "own-address"
+"""Holds the announced IP address if this machine had it. Otherwise it may be that of a NAT gateway or a Docker host."""
 BINARY_INFO_FILE = "program.json"
 PORTS_LOCK = ".ports"
 FOLLOW_SECONDS = (0.2, 1.0)
@@ -211,6 +214,7 @@ class ProcessRuntime:
                 self._create_cluster_dir(cluster_dir, plan)
             for node in plan.nodes:
                 (cluster_dir / node.name).mkdir(mode=0o700, exist_ok=True)
+            _store_own_address(cluster_dir, plan)
         # Servers report their directory with symbolic links resolved.
         return SymbolValues({"folder": str(cluster_dir.resolve())})
 
@@ -455,7 +459,7 @@ class ProcessRuntime:
         node_dirs = {directory / node.name: node.name for node in record.nodes}
         pids = {node_dirs[node_dir]: pid for node_dir, pid in daemons.find_running(list(node_dirs)).items()}
         record = replace(
-            with_lost_address(record),
+            with_lost_address(record, record.host_address or _read_own_address(directory, record)),
             running=frozenset(pids),
             paused=frozenset(node for node, pid in pids.items() if daemons.is_paused(pid)),
             empty=frozenset(
@@ -491,6 +495,25 @@ class ProcessRuntime:
                 hint=f"start it: `valkey-bootstrap start {name}`",
             )
         return daemons.control_process(pid, action)
+
+
+def _store_own_address(cluster_dir: Path, plan: Plan) -> None:
+    announced = plan.nodes[0].addresses.host
+    if announced.loopback or not looks_like_ipv4(announced.host):
+        return
+    from valkey_bootstrap.runtimes.addresses import is_foreign_address
+
+    if not is_foreign_address(announced.host):
+        daemons.write_private(cluster_dir / OWN_ADDRESS_FILE, announced.host.encode())
+
+
+def _read_own_address(cluster_dir: Path, record: Record) -> str:
+    """Return the address in `OWN_ADDRESS_FILE` if the nodes still announce it, otherwise ""."""
+    try:
+        address = (cluster_dir / OWN_ADDRESS_FILE).read_text(errors="replace")
+    except OSError:
+        return ""
+    return address if any(node.addresses.host.host == address for node in record.nodes) else ""
 
 
 def _recorded_binary(node_dir: Path) -> ServerInfo | None:

@@ -229,13 +229,13 @@ def with_binaries(record: Record, binaries: Mapping[str, ServerInfo]) -> Record:
     return replace(record, server=str(used[0]), server_path=used[0].path)
 
 
-def with_lost_address(record: Record) -> Record:
-    """Return the record with its `lost_address`, assuming that its ports are on this machine."""
-    if not record.host_address:
+def with_lost_address(record: Record, address: str) -> Record:
+    """Return the record with this address as its `lost_address`, unless this machine still has it."""
+    if not address:
         return record
     from valkey_bootstrap.runtimes.addresses import is_foreign_address
 
-    return replace(record, lost_address=record.host_address if is_foreign_address(record.host_address) else "")
+    return replace(record, lost_address=address if is_foreign_address(address) else "")
 
 
 def dump_binary_info(binary: ServerInfo) -> str:

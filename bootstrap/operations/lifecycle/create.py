@@ -41,6 +41,7 @@ from valkey_bootstrap.operations.security.tls_files import (
     has_user_certificate,
 )
 from valkey_bootstrap.operations.state.cluster_state import loading_command
+from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
@@ -139,6 +140,8 @@ class _ClusterCreator:
                     formed = await driver.form(ctx)
                     views = await driver.verify(ctx, formed)
                     await verify_client_auth(ctx.deployment)
+            if ctx.deployment.lost_address:
+                require_host_address(await ctx.deployment.refreshed())
             await self._load(ctx, inputs)
             changed = started or formed.changed or inputs.data is not None
             # The observer may raise here, too. Then the rollback removes the cluster.

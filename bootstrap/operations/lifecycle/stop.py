@@ -11,7 +11,6 @@ from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.nodes.safeguards import rewrite_deleted_aof
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_changes
 from valkey_bootstrap.operations.state.policy_table import Intent
-from valkey_bootstrap.planning.addressing import lost_address_message
 from valkey_bootstrap.reconcile.deployment import Deployment, require_managed
 
 
@@ -27,7 +26,5 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
         await warn_of_unsaved_changes(ctx, ctx.clients.only(running), restarts=False)
         if running and deployment.saves_nothing:
             reporter.warn("persistence is disabled: keys are lost unless a running replica has them")
-        if running and record.lost_address:
-            reporter.warn(f"{lost_address_message(record.lost_address)}: they cannot start again until it is back")
         await stop_nodes(ctx, running)
         return tuple(running)

@@ -63,10 +63,10 @@ def _find_auth_problem(cluster: ManagedDeployment, user: str, rules: AclRules) -
             f"set this password on the cluster first: {change_password}",
         )
     if cluster.spec.user is not None and not rules.has_password(password or ""):
-        return (
-            "does not have the cluster's password",
-            f"omit {user} from the file; or set that password on the cluster first: {change_password}",
-        )
+        hint = f"omit {user} from the file"
+        if rules.needs_password:
+            hint += f"; or set that password on the cluster first: {change_password}"
+        return "does not have the cluster's password", hint
     return "", ""
 
 

@@ -27,13 +27,14 @@ from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_c
 from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import Status, make_status, not_healthy_error
+from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.planning.failure_domains import new_outages
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import NODES_FILE, persistence_disabled
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_host_address, require_managed
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes, node_domains

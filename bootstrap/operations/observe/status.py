@@ -16,6 +16,7 @@ from valkey_bootstrap.operations.observe.node_status import NodeStatus
 from valkey_bootstrap.operations.security.auth_check import find_open_nodes, open_warning
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
+from valkey_bootstrap.operations.state.lost_address import restore_address_hint
 from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.planning.addressing import lost_address_message
 from valkey_bootstrap.planning.modes import ModeInfo
@@ -29,12 +30,7 @@ from valkey_bootstrap.reconcile.connections._compat_credentials import (
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.urls import format_public_url
-from valkey_bootstrap.reconcile.deployment import (
-    Deployment,
-    ManagedDeployment,
-    find_interrupted_command,
-    restore_address_hint,
-)
+from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, find_interrupted_command
 from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
@@ -299,7 +295,7 @@ def make_status(
         refusals = {name: "out of memory" for name in primaries if state.is_memory_full(name)}
     full_report = checker.evaluate_health(views, refusals, before)
     # Drop the peer entries, so that `dataclasses.asdict` of a status can be serialized as JSON.
-    issues = (*_network_issues(deployment), *(replace(issue, peer=None) for issue in full_report.told))
+    issues = (*_network_issues(deployment, views), *(replace(issue, peer=None) for issue in full_report.told))
     report = HealthReport(full_report.layout, issues)
     unserved = checker.unserved_reason(views, refusals or {}, before)
     if deployment.lost_address and not all(node.addresses.host.loopback for node in deployment.nodes):
@@ -319,12 +315,13 @@ def make_status(
     )
 
 
-def _network_issues(deployment: Deployment) -> Iterator[HealthIssue]:
+def _network_issues(deployment: Deployment, views: Views) -> Iterator[HealthIssue]:
     """Yield what has changed around the cluster. The nodes cannot report that."""
     address = deployment.lost_address
     if address:
         yield HealthIssue("", "network", f"{lost_address_message(address)}; {restore_address_hint(deployment)}")
-    if deployment.network_removed:
+    # If a node responds, the command has recreated the network since it read the record.
+    if deployment.network_removed and not responding_nodes(views):
         message = removed_network_message(deployment.name)
         yield HealthIssue("", "network", f"{message}; `start` recreates it, and any removed containers")
 

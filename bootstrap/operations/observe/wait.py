@@ -14,9 +14,10 @@ from valkey_bootstrap.errors import BootstrapError, NotConverged, RuntimeUnavail
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped
 from valkey_bootstrap.operations.state.cluster_state import read_state
+from valkey_bootstrap.operations.state.lost_address import restore_address_hint
 from valkey_bootstrap.planning.addressing import lost_address_message
 from valkey_bootstrap.reconcile.connections.base import Unreachable
-from valkey_bootstrap.reconcile.deployment import Deployment, restore_address_hint
+from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import diagnosis_interval, poll_seconds
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.failure_causes import (

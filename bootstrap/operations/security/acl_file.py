@@ -102,8 +102,8 @@ def require_matching_password(text: str, own_user: str, password: str) -> None:
         raise Unreachable(
             "a password was specified, but the ACL file gives the user default `nopass`",
             code="login-failed",
-            hint=f"omit the password (--generate-password, --password-file or {PASSWORD_VARIABLE}); "
-            "or, to require it, remove the line for default from the ACL file",
+            hint="to require the password, remove the line for default from the ACL file; "
+            f"otherwise omit --generate-password, --password-file and {PASSWORD_VARIABLE}",
         )
     rules = parse_acl_users(text).get(own_user)
     if rules is None or not rules.needs_password or rules.has_password(password):

@@ -104,9 +104,6 @@ CLUSTER_ONLY_ROWS = frozenset({
 })  # fmt: skip
 """The rows that are refused in the modes ``standalone`` and ``sentinel``. All other rows apply in every mode."""
 
-_STARTING_ROWS = frozenset({"create", "start", "start --node", "serve", "restart", "upgrade", "add-node"})
-"""The rows whose commands exist to start servers."""
-
 _NEAREST_FAULT_HINTS = {
     **dict.fromkeys(("cut", "partition"), "use `freeze`, which also leaves clients and other nodes without a reply"),
     "hold-slot": "use `failover`, which also sends clients to another server",
@@ -194,16 +191,6 @@ def require_supported_mode(row: str, name: str, mode: Mode) -> None:
             code="only-for-clusters",
             hint=_NEAREST_FAULT_HINTS.get(row, ""),
         )
-
-
-def needs_host_address(row: str, *, containers: bool) -> bool:
-    """Return whether the command of a row is refused after this machine has lost the address of a cluster.
-
-    No server can start then. Running local processes are still reachable on the loopback interface; containers are not.
-    """
-    if containers:
-        return row not in ("stop", "set")
-    return row in _STARTING_ROWS
 
 
 def admit_command(intent: Intent, pending: Iterable[PendingState]) -> Admission:

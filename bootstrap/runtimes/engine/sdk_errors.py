@@ -294,7 +294,8 @@ def _publish_error(_node: PlannedNode, container: Container, message: str) -> Bo
     return RuntimeUnavailable(
         f"ports cannot be published on {host}: the Docker host does not have this address",
         code="bad-publish",
-        hint=f"{lost_address_hint(host)}; otherwise use another name with --announce-host",
+        hint=f"if this machine used to have it, and {lost_address_hint(host)}; "
+        "otherwise use another name with --announce-host",
     )
 
 

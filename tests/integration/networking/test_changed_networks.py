@@ -2,6 +2,8 @@
 
 import json
 import re
+import shlex
+import sys
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -12,6 +14,7 @@ from tests.support.commands.shell import run_line
 from tests.support.engine.containers import remove_container_rig
 from tests.support.engine.isolated_engine import NetnsCommand, isolated_engine, netns_prefix
 from tests.support.network.namespaces import isolated_network, run_in_netns
+from valkey_bootstrap.planning.addressing import ALL_INTERFACES
 
 pytestmark = [pytest.mark.servers, pytest.mark.root, pytest.mark.xdist_group("changed-networks")]
 
@@ -89,7 +92,9 @@ def test_a_pruned_network_is_not_dialed_and_its_successor_is_named(isolated_cont
 
     with dialing_only_loopback(rig) as watched:
         assert f"the Docker network {rig.network_name} was removed" in watched.ok("status")
-        assert {finding["cause"] for finding in diagnose(watched)["findings"]} == {"network-missing", "server-missing"}
+        diagnosis = diagnose(watched)
+        assert {finding["cause"] for finding in diagnosis["findings"]} == {"network-missing", "server-missing"}
+        assert "keys" not in str(diagnosis["steps"]), "the volumes still have them"
         for command in (("cli", "PING"), ("call", "PING"), ("wait", "--timeout", 1), ("restart",)):
             assert watched(*command).returncode != 0
         watched.ok("stop", address)
@@ -103,6 +108,30 @@ def test_a_pruned_network_is_not_dialed_and_its_successor_is_named(isolated_cont
         assert "the network webshop has taken" in error
     paste(rig, error)
     assert_works(rig)
+
+
+@pytest.mark.docker
+def test_a_command_that_recreates_the_network_reaches_its_nodes(isolated_containers):
+    rig = isolated_containers.in_mode("standalone")
+    rig.ok("--nodes", 1)
+    rig.ok("stop")
+    shell(rig, "docker system prune --force")
+    assert rig.json("start", "--node", 0)["health"] == "ok"
+
+
+@pytest.mark.docker
+def test_the_reset_of_a_handle_recreates_the_network(isolated_containers):
+    rig = isolated_containers
+    script = f"""
+import subprocess
+from valkey_bootstrap import blocking
+with blocking.cluster(**{rig.spec(mode="standalone")!r}) as server:
+    server.stop()
+    subprocess.run(["docker", "system", "prune", "--force"], check=True)
+    server.reset()
+    print("healthy:", server.status().healthy)
+"""
+    assert "healthy: True" in shell(rig, shlex.join([sys.executable, "-c", script]))
 
 
 def check_lost_address(rig, flags, exit_code, code):
@@ -126,7 +155,7 @@ def check_lost_address(rig, flags, exit_code, code):
     assert_works(rig)
 
     shell(rig, f"ip address delete {WIFI}/32 dev lo")
-    assert "cannot start again" in rig.stderr("stop")
+    assert WIFI in rig.stderr("stop")
     with dialing_only_loopback(rig) as watched:
         assert WIFI in watched.ok("status")
         assert len(diagnose(watched)["steps"]) == 2
@@ -135,10 +164,11 @@ def check_lost_address(rig, flags, exit_code, code):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled("cluster")
+@pytest.mark.sampled("cluster-wifi", "standalone-all")
+@pytest.mark.parametrize("bind", [WIFI, ALL_INTERFACES], ids=["wifi", "all"])
 @every_mode
-def test_a_lost_bind_address_is_named_and_stops_no_server(isolated_processes):
-    check_lost_address(isolated_processes, ("--bind", WIFI, "--announce-host", WIFI), 5, "server-no-address")
+def test_a_lost_address_of_processes_is_named_and_stops_no_server(isolated_processes, bind):
+    check_lost_address(isolated_processes, ("--bind", bind, "--announce-host", WIFI), 5, "server-no-address")
 
 
 @pytest.mark.docker
@@ -161,3 +191,8 @@ def test_processes_can_be_saved_without_their_bind_address(isolated_processes, t
     rig.ok("delete")
     rig.ok(*PAIR, "--from", tmp_path / "backup")
     assert_works(rig)
+
+
+def test_an_announced_address_that_the_machine_never_had_is_not_lost(isolated_processes):
+    isolated_processes.ok("--nodes", 1, "--bind", ALL_INTERFACES, "--announce-host", WIFI, "--insecure")
+    assert isolated_processes.json("status")["health"] == "ok"

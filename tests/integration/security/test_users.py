@@ -268,6 +268,11 @@ def test_a_file_that_leaves_default_open_needs_no_password(rig, acl):
     assert (count_accepting_nodes(rig, "app"), count_accepting_nodes(rig)) == (2, 0)
 
 
+def test_an_open_default_user_without_permissions_is_told_what_it_needs(processes, acl):
+    stderr = processes.error(5, "login-failed", *PAIR, "--acl-file", acl("user default on nopass"))
+    assert "grant user default `~* &* +@all` in the ACL file" in stderr
+
+
 @pytest.mark.parametrize("dry_run", [(), ("--dry-run", "--survey")], ids=["create", "survey"])
 def test_an_open_default_user_is_refused_with_a_password_or_open_ports(processes, acl, dry_run):
     flags = (*PAIR, "--acl-file", acl(OPEN_DEFAULT), *dry_run)

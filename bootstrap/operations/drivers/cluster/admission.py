@@ -8,6 +8,7 @@ from typing import NamedTuple
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.planning.plan import PlannedNode
+from valkey_bootstrap.planning.spec import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
 from valkey_bootstrap.reconcile.connections.base import Connect
 from valkey_bootstrap.reconcile.connections.urls import CERTIFICATE_HINT
@@ -19,6 +20,7 @@ from valkey_bootstrap.reconcile.rules.admission import (
     is_misrouted,
 )
 from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
+from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.reconcile.rules.views import Views, cluster_views
 
 
@@ -27,8 +29,13 @@ async def require_admissible_servers(ctx: OperationContext[D], views: Views, *, 
     plan = ctx.plan
     suspected = check_can_form(plan, views, managed=ctx.deployment.runtime is not None, by_shards=by_shards)
     rejections = await confirm_rejections(suspected, plan.nodes, views, ctx.deployment.access.connect)
-    if rejections:
-        raise rejection_error(rejections, plan.name if ctx.deployment.runtime else "")
+    if not rejections:
+        return
+    error = rejection_error(rejections, plan.name if ctx.deployment.runtime else "")
+    if ctx.fresh and error.code == "login-failed":
+        # New servers have accepted the credentials by now, so the ACL file forbids a command.
+        error.cli_hint = f"grant user {plan.spec.user or DEFAULT_USER} `{' '.join(ALL_PERMISSIONS)}` in the ACL file"
+    raise error
 
 
 async def confirm_rejections(

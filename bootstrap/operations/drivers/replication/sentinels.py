@@ -13,10 +13,10 @@ from valkey_bootstrap.operations.drivers.replication.primary_file import load_pr
 from valkey_bootstrap.operations.drivers.replication.unfreeze import frozen_nodes
 from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
+from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, hello_message
 from valkey_bootstrap.planning.spec import DEFAULT_USER
-from valkey_bootstrap.reconcile.deployment import require_host_address
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.replication_views import SentinelView, sentinel_views
 from valkey_bootstrap.reconcile.rules.sentinel_state import are_sentinels_stable
@@ -144,6 +144,7 @@ async def require_reachable_host(ctx: ManagedContext, primary: str) -> None:
     address = next(node.addresses.outward for node in ctx.plan.servers if node.name == primary)
     if address is None:
         return
+    require_host_address(ctx.deployment)
     probe = await LocalOrigin().dial(address.host, address.port, timeout=_PROBE_SECONDS)
     if probe.outcome == "open":
         return
