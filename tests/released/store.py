@@ -63,6 +63,7 @@ class Release:
 
     def __init__(self, checkout: Path, port: int) -> None:
         self.commit = subprocess.check_output(["git", "-C", checkout, "rev-parse", "--short=7", "HEAD"], text=True)[:7]
+        self.name = NAME
         self.prefix: tuple[str, ...] = ()
         """The words before each command line, such as `docker exec CONTAINER`."""
         self._program, self._port = checkout / ".venv/bin/valkey-bootstrap", port
@@ -88,6 +89,14 @@ class Release:
             yield map(json.loads, command.stderr)
             assert command.poll() is None, f"{line} has ended by itself"
             command.kill()
+
+    def run_tests(self, tests: str, *flags: str) -> None:
+        """Run a test file with the plugin, whose `valkey_cluster` has one node."""
+        spec = {"nodes": 1, "runtime": "process", "base_port": self._port, "state_root": str(ROOT)}
+        marker = f"import pytest\npytestmark = pytest.mark.valkey_cluster(**{spec!r})\n"
+        give(**{"test_it.py": marker + tests})
+        argv = [self._program.with_name("python"), "-m", "pytest", *flags]
+        subprocess.run(argv, cwd=ORIGINAL_ROOT, env=self._environment, check=True)
 
     def client(self, **login: Any) -> redis.RedisCluster:
         return redis.RedisCluster("127.0.0.1", self._port, **login)
@@ -296,6 +305,14 @@ def emptied(release: Release) -> None:
         release.run(line)
 
 
+def kept(release: Release) -> None:
+    """The name is generated, and the record has an owner that has released it. The checkout's `.venv` needs pytest."""
+    release.run_tests("def test_it(valkey_cluster): ...", "--valkey-reuse")
+    (directory,) = ROOT.glob("kept-*")
+    release.name = directory.name
+    release.write_keys()
+
+
 def dev_container(release: Release) -> None:
     """Record format 4: the cluster belongs to a dev container."""
     release.run(f"create {NAME} --nodes 2 --replicas 1")
@@ -342,6 +359,7 @@ KINDS: dict[str, tuple[Callable[[Release], None], int]] = {
     "sentinel-mtls": (sentinel_mtls, 19815),
     "sentinel-secret": (sentinel_secret, 19830),
     "emptied": (emptied, 19835),
+    "kept": (kept, 19808),
 }
 
 CONTAINER_KINDS = ("containers", "sentinel-docker", "sentinel-infra", "dev-container")
@@ -369,10 +387,10 @@ def store(checkout: Path, kind: str) -> None:
                     lzma.compress(json.dumps(_stopped_containers(engine.api)).encode())
                 )
             else:
-                _stop_processes()
-                shutil.make_archive(str(CLUSTERS_DIR / name), "xztar", ROOT, NAME)
+                _stop_processes(release.name)
+                shutil.make_archive(str(CLUSTERS_DIR / name), "xztar", ROOT, release.name)
         finally:
-            release.run(f"delete {NAME} --runtime auto")
+            release.run(f"delete {release.name} --runtime auto")
 
 
 @contextmanager
@@ -390,12 +408,12 @@ def _working_folder() -> Iterator[None]:
         shutil.rmtree(ORIGINAL_ROOT)
 
 
-def _stop_processes() -> None:
+def _stop_processes(name: str) -> None:
     servers = Command(ROOT).processes()
     for server in servers:
         server.send_signal(signal.SIGTERM)
     wait_for_exit(servers)
-    for log in (ROOT / NAME).glob("*/server.log"):
+    for log in (ROOT / name).glob("*/server.log"):
         log.unlink()
 
 

@@ -66,7 +66,7 @@ def unpack(archive: Path, directory: Path) -> None:
 
 def _restore_directory(stored: Path, root: Path, record_format: int) -> None:
     unpack(stored, root)
-    record = root / NAME / "cluster.json"
+    (record,) = root.glob("*/cluster.json")
     text = record.read_text().replace('version": 1', f'version": {record_format}')
     for version in UPGRADE:
         if (path := str(ORIGINAL_ROOT / version / "valkey-server")) in text:

@@ -284,6 +284,18 @@ def test_a_cluster_stays_in_the_project_in_which_it_was_created(cluster: Command
     assert without_name.json("delete")["deleted"] == [NAME]
 
 
+@stored("*-kept")
+def test_a_cluster_that_pytest_kept_opens_intact_and_is_still_an_orphan(cluster: Command) -> None:
+    (listed,) = cluster.json("list")["clusters"]
+    assert (listed["kept"], listed["orphan"]) == (True, True)
+    assert cluster.json("start", listed["name"])["health"] == "ok"
+    with blocking.attach(listed["name"], runtime="process", state_root=cluster.root).client() as client:
+        assert {key: client.get(key) for key in KEYS} == KEYS
+    without_name = replace(cluster, environment={})
+    assert without_name.json("delete", "--orphans")["deleted"] == [listed["name"]]
+    cluster.assert_nothing_left()
+
+
 @stored("*-sentinel-docker")
 def test_a_killed_primary_in_a_container_is_known_and_healed(cluster: ContainerRig) -> None:
     (fault,) = cluster.json("status")["faults"]

@@ -22,6 +22,7 @@ from . import (
     plugin,
     project,
     results,
+    reuse,
     selection,
     values,
 )
@@ -43,5 +44,6 @@ PARTS: dict[str, Callable[[Path], Iterator[Item]]] = {
     "project": lambda _: project.describe(),
     "selection": lambda _: selection.describe(),
     "plans": lambda _: plans.describe(),
+    "reuse": lambda _: reuse.describe(),
 }
 """Part of a surface -> the function that describes it. It gets the checkout of the version."""

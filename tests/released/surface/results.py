@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import shlex
 import shutil
 import socket
 import subprocess
@@ -47,6 +48,7 @@ def describe_processes() -> Iterator[Item]:
             session.note_json(f"delete {NAME}")
         _form(session)
         _run(session)
+        _leave_default_open(session)
         yield from session.results
         yield from session.events
         yield from default_plan(session)
@@ -129,7 +131,7 @@ def _configure(session: Session) -> None:
     rebuilt.write_text(f'#!/bin/sh\nexec "{server}" "$@"\n')
     rebuilt.chmod(0o755)
     session.note_json(f"upgrade {NAME} --server {rebuilt} --dry-run", case="dry run")
-    session.note_json(f"upgrade {NAME} --server {server}")
+    session.note_json(f"upgrade {NAME} --server {shlex.quote(server)}")
     session.note_json(f"set {NAME} maxmemory=64mb tcp-backlog=400 --dry-run", case="dry run")
     session.note_json(f"set {NAME} maxmemory=64mb")
     session.note_json(f"set {NAME} nonsense=1", case="refused")
@@ -254,6 +256,13 @@ def _await_port(port: int) -> None:
                 return
         assert time.monotonic() < deadline, f"no server listens at port {port}"
         time.sleep(0.05)
+
+
+def _leave_default_open(session: Session) -> None:
+    """Since 0875f195, an ACL file needs no password if it leaves `default` open."""
+    (session.folder / "open.acl").write_text("user default on nopass ~* &* +@all\nuser reader on >secret ~* +@read\n")
+    flags = f"--name surface-run --mode standalone --base-port {RUN_PORT} --acl-file open.acl"
+    session.note_output(f"run {flags} -- printenv VALKEY_URL", case="open default user")
 
 
 def _run(session: Session) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import shlex
+import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -27,6 +28,15 @@ def select(line, field):
     return json.loads(done.stdout or "{{}}").get(field)
 
 print(blocking.attach().name, select("call --json PING", "name"), select("delete --json --dry-run", "would_delete"))
+"""
+
+TEMPORARY_CLUSTER = f"""
+import sys
+from {PACKAGE} import blocking
+
+with blocking.cluster(name="tests", nodes=1, runtime="process", state_root=sys.argv[1], base_port="auto"):
+    print("ready", flush=True)
+    sys.stdin.read()
 """
 
 
@@ -52,6 +62,7 @@ def describe() -> Iterator[Item]:
             outside.run(f"{CREATE} shop").check_returncode()
             _select(shop, "the table's name", "status", "reset", "status -c blog")
             _select(with_variable, "environment variable")
+            _select_beside_temporary_cluster(shop, state)
             shop.run(f"{CREATE} ci").check_returncode()
             _select(shop, "several", "status")
             outside.run("delete shop").check_returncode()
@@ -73,6 +84,15 @@ def _select(session: Session, case: str, *lines: str) -> None:
         session.note_values(f"{case}, {line}", exit=done.returncode, cluster=json.loads(done.stdout or "{}").get(field))
     for line in lines:
         session.note_values(f"{case}, {line}", exit=session.run(line).returncode)
+
+
+def _select_beside_temporary_cluster(session: Session, state: Path) -> None:
+    """Note what commands choose while tests run in another terminal. This is pinned since 0875f195."""
+    argv = [sys.executable, "-c", TEMPORARY_CLUSTER, str(state)]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}  # the owner deletes its cluster when stdin closes
+    with subprocess.Popen(argv, cwd=session.folder, start_new_session=True, **pipes) as owner:
+        assert owner.stdout.readline() == b"ready\n"
+        _select(session, "beside a temporary cluster", "status")
 
 
 def _select_under_run(session: Session, case: str, flags: str = "") -> None:

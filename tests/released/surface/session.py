@@ -47,7 +47,9 @@ class Session:
         self.events: list[Item] = []
         """The fields of the events of all commands together: which events one has, depends on the servers' speed."""
         self._commands = flags.commands()
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("VALKEY_")}
+        # The commands stand for those of a user, also if a test runs them.
+        ignored = ("VALKEY_", "PYTEST_CURRENT_TEST")
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
         own = {"VALKEY_BOOTSTRAP_STATE_ROOT": str(folder / "state"), "XDG_STATE_HOME": str(folder)}
         self._environment = inherited | own | variables
 
