@@ -38,7 +38,7 @@ MAX_EVIDENCE_LINES = 3
 
 def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
     """Return all findings, errors first. Problems that the repair of another finding resolves are omitted."""
-    if evidence.lost_address:
+    if evidence.needs_lost_address:
         findings = [host_network.report_lost_address(evidence)]
     elif isinstance(evidence, ReplicationEvidence):
         findings = _replication_findings(evidence)
@@ -53,6 +53,7 @@ def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
 
 def _shared_findings(evidence: Evidence, findings: Sequence[Finding]) -> Iterator[Finding]:
     """Apply the rules that are common to all modes. `findings` holds the findings so far."""
+    yield from host_network.check_lost_bind_address(evidence)
     yield from host_network.check_removed_network(evidence)
     yield from check_server_binary(evidence)
     yield from server_health.check_repl_timeouts(evidence)

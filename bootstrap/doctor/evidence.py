@@ -131,8 +131,9 @@ class Evidence:
     start_error: BootstrapError | None = None  # the error with which `start` would reject the binary or the subnet
     recorded_settings: Mapping[str, str] = field(default_factory=dict, repr=False)  # from the cluster's record
     recorded_replicas: int | None = None  # the replicas per primary that the user asked for
-    network_removed: bool = False  # see `Record`, also for the next field
+    network_removed: bool = False  # see `Record`, also for the next two fields
     lost_address: str = ""
+    needs_lost_address: bool = False
 
     @property
     def user(self) -> str:

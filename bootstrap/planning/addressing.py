@@ -225,6 +225,13 @@ def lost_address_message(address: str) -> str:
     return f"the nodes use the address {address}, which this machine no longer has"
 
 
+def lost_bind_address_warning(address: str) -> str:
+    return (
+        f"this machine no longer has the bind address {address}: the nodes still serve {LOOPBACK}, but cannot start"
+        " again once they stop"
+    )
+
+
 def lost_address_hint(address: str) -> str:
     """Return the hint for a machine that no longer has the IP address that a cluster uses."""
     command = f"sudo ip address add {address}/32 dev lo"

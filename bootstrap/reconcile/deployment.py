@@ -137,6 +137,11 @@ class Deployment(LegacyCredentialFields):
         return ""
 
     @property
+    def needs_lost_address(self) -> bool:
+        """See `Record`. False for external servers."""
+        return False
+
+    @property
     def discovery(self) -> ModeInfo:
         """The mode of the servers, and how clients find them."""
         return ModeInfo()
@@ -251,6 +256,10 @@ class ManagedDeployment(Deployment):
     @property
     def lost_address(self) -> str:
         return self.record.lost_address
+
+    @property
+    def needs_lost_address(self) -> bool:
+        return self.record.needs_lost_address
 
     @property
     def running_servers(self) -> frozenset[str]:

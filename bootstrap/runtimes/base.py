@@ -141,6 +141,18 @@ class Record:
             return ""
         return address
 
+    @property
+    def needs_lost_address(self) -> bool:
+        """Whether clients are sent to the `lost_address`, or a stopped node cannot work without it.
+
+        Running processes that only bind it keep serving clients on the loopback interface.
+        """
+        if not self.lost_address:
+            return False
+        uses_loopback = all(node.addresses.host.loopback and node.addresses.handed_out.loopback for node in self.nodes)
+        are_running = all(node.name in self.running for node in self.nodes)
+        return not (uses_loopback and are_running)
+
     def is_former_address(self, host: str) -> bool:
         """Return whether an address is lost, or in the removed network. A connection would take the default route."""
         if self.lost_address and host == self.lost_address:

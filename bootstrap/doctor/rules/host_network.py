@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction
-from valkey_bootstrap.planning.addressing import lost_address_hint, lost_address_message
+from valkey_bootstrap.planning.addressing import lost_address_hint, lost_address_message, lost_bind_address_warning
 from valkey_bootstrap.planning.subnets import removed_network_message
 
 
@@ -16,6 +16,14 @@ def report_lost_address(evidence: Evidence) -> Finding:
     if evidence.not_running:
         actions.append(ManualAction(f"start the stopped nodes: {evidence.repair_command()}"))
     return Finding("", "server-no-address", lost_address_message(evidence.lost_address), needs=tuple(actions))
+
+
+def check_lost_bind_address(evidence: Evidence) -> Iterator[Finding]:
+    """Warn about a lost address that the running nodes do not need."""
+    address = evidence.lost_address
+    if address:
+        action = ManualAction(lost_address_hint(address))
+        yield Finding("", "server-no-address", lost_bind_address_warning(address), level="warning", needs=(action,))
 
 
 def check_removed_network(evidence: Evidence) -> Iterator[Finding]:

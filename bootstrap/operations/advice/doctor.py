@@ -116,7 +116,7 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
     # 2. Diagnose it. Injected faults replace the other findings, which may only be their symptoms. But they cannot
     #    be healed without the cluster's address.
     findings = _report_injected_faults(deployment, state.stored.faults)
-    if not findings or deployment.lost_address:
+    if not findings or deployment.needs_lost_address:
         findings = _with_pending_state(diagnose(evidence), state)
     if isinstance(deployment, ManagedDeployment) and deployment.record.blank and not evidence.cluster_mode:
         findings = _collapse_interrupted_creation(findings)

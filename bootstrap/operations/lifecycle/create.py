@@ -140,7 +140,7 @@ class _ClusterCreator:
                     formed = await driver.form(ctx)
                     views = await driver.verify(ctx, formed)
                     await verify_client_auth(ctx.deployment)
-            if ctx.deployment.lost_address:
+            if ctx.deployment.needs_lost_address:
                 require_host_address(await ctx.deployment.refreshed())
             await self._load(ctx, inputs)
             changed = started or formed.changed or inputs.data is not None

@@ -27,6 +27,7 @@ def initial_evidence(deployment: Deployment) -> Evidence:
         watcher=deployment.watcher,
         network_removed=deployment.network_removed,
         lost_address=deployment.lost_address,
+        needs_lost_address=deployment.needs_lost_address,
         persistence_disabled=deployment.saves_nothing,
         recorded_settings=deployment.spec.settings if isinstance(deployment, ManagedDeployment) else {},
         recorded_replicas=deployment.spec.replicas_each if isinstance(deployment, ManagedDeployment) else None,
@@ -45,7 +46,7 @@ def _initial_replication_evidence(deployment: Deployment) -> ReplicationEvidence
 async def with_runtime_facts(deployment: Deployment, initial: Evidence) -> tuple[Evidence, Sequence[ProbeOrigin]]:
     """Add the state of the processes or containers from the runtime. Also return the probe origins."""
     evidence, origins = await _query_runtime(deployment, initial)
-    if initial.network_removed or initial.lost_address:
+    if initial.network_removed or initial.needs_lost_address:
         # Probes would take the default route.
         return replace(initial, servers=evidence.servers), []
     if initial.cluster_mode:

@@ -16,7 +16,7 @@ from valkey_bootstrap.operations.observe.node_status import NodeStatus
 from valkey_bootstrap.operations.security.auth_check import find_open_nodes, open_warning
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
-from valkey_bootstrap.operations.state.lost_address import restore_address_hint
+from valkey_bootstrap.operations.state.lost_address import describe_lost_bind_address, restore_address_hint
 from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.planning.addressing import lost_address_message
 from valkey_bootstrap.planning.modes import ModeInfo
@@ -76,6 +76,7 @@ class Status(LegacyCredentialFields):
             do so on ports that are open to other machines. Otherwise "".
         unresolved: a warning that the announced hostname no longer resolves to the nodes. Otherwise "".
         discovery: the deployment mode, and the name under which Sentinels monitor the primary.
+        unbound: a warning that this machine has lost the bind address of nodes that still serve clients. Otherwise "".
     """
 
     name: str
@@ -91,6 +92,7 @@ class Status(LegacyCredentialFields):
     unprotected: str = ""
     discovery: ModeInfo = field(default_factory=ModeInfo, repr=False)
     unresolved: str = field(default="", repr=False)
+    unbound: str = field(default="", repr=False)
 
     @property
     def primary(self) -> NodeStatus | None:
@@ -119,8 +121,8 @@ class Status(LegacyCredentialFields):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The messages for `gaps`, `unprotected` and `unresolved`."""
-        return tuple(filter(None, (*map(str, self.gaps), self.unprotected, self.unresolved)))
+        """The messages for `gaps`, `unprotected`, `unresolved` and `unbound`."""
+        return tuple(filter(None, (*map(str, self.gaps), self.unprotected, self.unresolved, self.unbound)))
 
     @property
     def stopped(self) -> tuple[str, ...]:
@@ -312,14 +314,15 @@ def make_status(
         successors=dict(_successors(deployment, responding_servers(views))),
         faults=tuple(map(describe_fault, state.stored.faults)),
         discovery=deployment.discovery,
+        unbound=describe_lost_bind_address(deployment),
     )
 
 
 def _network_issues(deployment: Deployment, views: Views) -> Iterator[HealthIssue]:
     """Yield what has changed around the cluster. The nodes cannot report that."""
-    address = deployment.lost_address
-    if address:
-        yield HealthIssue("", "network", f"{lost_address_message(address)}; {restore_address_hint(deployment)}")
+    if deployment.needs_lost_address:
+        message = lost_address_message(deployment.lost_address)
+        yield HealthIssue("", "network", f"{message}; {restore_address_hint(deployment)}")
     # If a node responds, the command has recreated the network since it read the record.
     if deployment.network_removed and not responding_nodes(views):
         message = removed_network_message(deployment.name)

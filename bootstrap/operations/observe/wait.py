@@ -64,6 +64,8 @@ async def wait_healthy(
                 while True:
                     last = await _poll_health(find, nodes, monitor.stalls, serving=serving)
                     if last.status is not None and not last.missing:
+                        if last.status.unbound:
+                            reporter.warn(last.status.unbound)
                         return last.status
                     if last.refusal is not None:
                         monitor.warn(last.refusal.message, last.refusal.hint, cli_repair=last.refusal.cli_hint)
@@ -181,7 +183,7 @@ async def _poll_health(
         views = await mark_stopped(deployment, views)
     # The status tolerates replicas that still copy data or that clients are not told of yet.
     status = make_status(deployment, state, views, health.refusals)
-    if deployment.lost_address and (status.unserved or not serving):
+    if deployment.needs_lost_address and (status.unserved or not serving):
         message = lost_address_message(deployment.lost_address)
         return _HealthPoll(message, refusal=NotConverged(message, hint=restore_address_hint(deployment)))
     strict = checker.check_converged(views)

@@ -23,6 +23,7 @@ from valkey_bootstrap.operations.reshape.decision import ChangeInputs, Decision,
 from valkey_bootstrap.operations.reshape.requests import AddNodes, RemoveNodes, Request, Scale
 from valkey_bootstrap.operations.reshape.servers import REMOVE_SECONDS, ChangeOptions
 from valkey_bootstrap.operations.security.tls_files import check_user_certificate
+from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.planning.addressing import ports_used
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.build_common import domain_for_index
@@ -56,6 +57,8 @@ async def managed_servers(ctx: ManagedContext, request: Request, options: Change
     record = cluster.record
     spec = cluster.spec
     count = _count_new_servers(request, spec.nodes, record.underway)
+    if count and record.host_address:
+        require_host_address(cluster)  # a new server could not bind it
     # Starting also checks the password against the stored one.
     starts_servers = count or record.underway or len(record.running) < spec.nodes or spec.user
     site = None

@@ -4,30 +4,39 @@ from __future__ import annotations
 
 from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.addressing import lost_address_hint, lost_address_message
+from valkey_bootstrap.planning.addressing import lost_address_hint, lost_address_message, lost_bind_address_warning
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.runtimes.base import Record
 
 _RESTARTING_ROWS = frozenset({"restart", "upgrade"})
-_STARTING_ROWS = frozenset({"create", "start", "start --node", "serve", "add-node"})
+_STARTING_ROWS = frozenset({"create", "start", "start --node", "serve"})
+"""The commands that start stopped nodes. Those that add nodes check the address once they know that they need any."""
 
 
 def admit_without_address(cluster: ManagedDeployment, row: str, reporter: Reporter) -> None:
     """Refuse the command of a row in `POLICY_TABLE` if it needs the lost address. Otherwise warn."""
     if _needs_address(row, cluster.record):
         require_host_address(cluster)
-    reporter.warn(lost_address_message(cluster.lost_address))
+    reporter.warn(describe_lost_bind_address(cluster) or lost_address_message(cluster.lost_address))
 
 
 def _needs_address(row: str, record: Record) -> bool:
     # 1. Containers can be neither reached nor started.
     if record.network is not None:
         return row not in ("stop", "set")
-    # 2. Processes that bind the address are reachable on the loopback interface, but cannot start.
-    if record.host_address:
-        return row in _STARTING_ROWS | _RESTARTING_ROWS
+    # 2. Processes that bind the address cannot start. If all run and serve clients, these commands only verify them.
+    if record.host_address and row in _STARTING_ROWS:
+        return record.needs_lost_address
     # 3. Processes that only announce it may start, so that their data can be saved. They fail the readiness check.
+    #    In neither case may a running server be restarted.
     return row in _RESTARTING_ROWS
+
+
+def describe_lost_bind_address(cluster: Deployment) -> str:
+    """Return the warning for a cluster that works without its `lost_address`, otherwise ""."""
+    if not cluster.lost_address or cluster.needs_lost_address:
+        return ""
+    return f"{lost_bind_address_warning(cluster.lost_address)}; {lost_address_hint(cluster.lost_address)}"
 
 
 def restore_address_hint(cluster: Deployment) -> str:

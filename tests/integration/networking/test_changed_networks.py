@@ -179,15 +179,27 @@ def test_a_lost_exposed_address_is_named_and_stops_no_server(isolated_containers
     check_lost_address(isolated_containers, ("--expose", WIFI), 3, "bad-publish")
 
 
-@pytest.mark.sampled("sentinel")
+@pytest.mark.sampled("cluster", "sentinel")
 @every_mode
-def test_processes_can_be_saved_without_their_bind_address(isolated_processes, tmp_path):
+def test_processes_serve_and_can_be_saved_without_their_bind_address(isolated_processes, tmp_path):
     rig = isolated_processes
     shell(rig, f"ip address add {WIFI}/32 dev lo")
     create_with_key(rig, "--bind", WIFI, "--insecure")
     shell(rig, f"ip address delete {WIFI}/32 dev lo")
-    assert rig.json("wait", "--serving")["health"] == "not ok"
+    for command in (("start",), ("create",), ("wait",), ("run", "--name", rig.name, "--", "true")):
+        assert rig.stderr(*command).count(f"warning: this machine no longer has the bind address {WIFI}") == 1
+    assert any(WIFI in warning for warning in rig.json("status", "--exit-code")["warnings"])
+    levels = {finding["cause"]: finding["level"] for finding in rig.json("doctor")["findings"]}
+    assert levels["server-no-address"] == "warning"
+    rig.error(5, "server-no-address", "restart")
+    if rig.mode == "cluster":
+        rig.error(5, "server-no-address", "add-node")
+        rig.error(5, "server-no-address", "scale", "--nodes", 4)
+    assert_works(rig)
+
     rig.ok("save", tmp_path / "backup")
+    rig.ok("stop", "--node", 1)
+    rig.error(5, "server-no-address", "start")
     rig.ok("delete")
     rig.ok(*PAIR, "--from", tmp_path / "backup")
     assert_works(rig)
