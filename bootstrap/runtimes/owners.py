@@ -18,7 +18,8 @@ STALE_SECONDS = 24 * 3600
 """Seconds after which a process on another machine may be presumed dead. Migrating many slots can take hours."""
 
 _MACHINE_ID = Path("/etc/machine-id")
-_INIT_PID = 1
+_SYSTEM_PIDS = frozenset({0, 1})
+"""The ancestors of every process: init, and on macOS the kernel. To `os.getpgid`, 0 means the calling process."""
 
 KEPT_PREFIX = "kept-"
 """The name prefix of the clusters of ``pytest --valkey-reuse``. Older versions delete every orphan named pytest-*."""
@@ -121,7 +122,7 @@ def may_have_started_this_process(owner: Mapping[str, Any]) -> bool:
         if not platforms.is_in_process_group(owner["pid"]):
             return False
         common_ancestors = ancestors.intersection(parent.pid for parent in psutil.Process(owner["pid"]).parents())
-        return not any(map(platforms.is_in_process_group, common_ancestors - {_INIT_PID}))
+        return not any(map(platforms.is_in_process_group, common_ancestors - _SYSTEM_PIDS))
     except (psutil.Error, OSError):
         return True
 

@@ -44,8 +44,11 @@ def test_a_session_in_another_container_has_ended_only_if_it_says_so():
 
 
 ASK = """
-import json, os, sys, time
+import json, os, sys, time, types, psutil
 from valkey_bootstrap.runtimes import owners
+if os.environ["PLATFORM"] == "macOS":
+    parents = psutil.Process.parents
+    psutil.Process.parents = lambda process: [*parents(process), types.SimpleNamespace(pid=0)]
 owner, shell = map(int, sys.argv[1:])
 deadline = time.monotonic() + 60
 while os.getppid() == shell and time.monotonic() < deadline:
@@ -64,7 +67,9 @@ print(json.dumps(owners.may_have_started_this_process(owners.owner_info(owner)))
     ],
     ids=["child", "background job", "sibling"],
 )
-def test_which_commands_an_owner_may_have_started(script, expected):
+@pytest.mark.parametrize("system", ["Linux", "macOS"])
+def test_which_commands_an_owner_may_have_started(script, expected, system, monkeypatch):
+    monkeypatch.setenv("PLATFORM", system)  # on macOS, psutil lists the kernel among the ancestors
     line = ["sh", "-c", script, sys.executable, ASK]
     done = subprocess.run(line, stdout=subprocess.PIPE, start_new_session=True, timeout=120, check=True)
     assert json.loads(done.stdout) == expected
