@@ -141,6 +141,17 @@ def test_a_password_for_an_open_cluster_is_refused(command: InMemoryCli, flag: s
     assert f'error: the cluster "valkey" exists {reason} (login-differs)' in stderr
 
 
+@pytest.mark.parametrize("mode", ["cluster", "standalone", "sentinel"])
+@pytest.mark.parametrize("flags", [(), ("--dry-run", "--survey")], ids=["create", "survey"])
+def test_an_acl_file_that_disables_default_leads_to_another_user(command, tmp_path, mode, flags):
+    users = tmp_path / "users"
+    users.write_text("user default off\nuser admin on >secret ~* &* +@all\n")
+    stderr = command.fails(2, "create", "--mode", mode, "--acl-file", users, *flags)
+    assert "the ACL file disables the user default" in stderr
+    assert "(password-missing)" in stderr
+    assert "choose one of its enabled users (admin) with --user" in stderr
+
+
 def test_an_open_cluster_can_be_used_while_the_password_of_another_one_is_in_the_environment(
     command: InMemoryCli, monkeypatch: pytest.MonkeyPatch
 ) -> None:

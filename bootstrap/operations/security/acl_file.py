@@ -81,16 +81,27 @@ def leaves_default_open(text: str) -> bool:
 
 def require_enabled_user(text: str, own_user: str) -> None:
     """Raise `Unreachable` if the file disables the user with which this tool and the replicas authenticate."""
-    users = parse_acl_users(text)
-    if own_user not in users or users[own_user].enabled:
-        return
-    enabled = [name for name, rules in users.items() if rules.enabled]
+    if disables_user(text, own_user):
+        # Scripts get the same error code and exit code as when a server rejects the user.
+        raise Unreachable(disabled_user_message(own_user), code="login-failed", hint=other_user_hint(text))
+
+
+def disables_user(text: str, user: str) -> bool:
+    rules = parse_acl_users(text).get(user)
+    return rules is not None and not rules.enabled
+
+
+def disabled_user_message(own_user: str) -> str:
+    return f"the ACL file disables the user {own_user}, which this tool and the replicas authenticate as"
+
+
+def other_user_hint(text: str) -> str:
+    """Return how to authenticate as a user that the file does not disable."""
+    enabled = [name for name, rules in parse_acl_users(text).items() if rules.enabled]
     hint = "pass --user NAME with a new name, which adds a user with all permissions"
     if enabled:
         hint = f"choose one of its enabled users ({listing(enabled)}) with --user, and pass its password; or {hint}"
-    message = f"the ACL file disables the user {own_user}, which this tool and the replicas authenticate as"
-    # Scripts get the same error code and exit code as when a server rejects the user.
-    raise Unreachable(message, code="login-failed", hint=hint)
+    return hint
 
 
 def require_matching_password(text: str, own_user: str, password: str) -> None:

@@ -18,7 +18,10 @@ from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.errors import Conflict, Problem, SpecError, UsageError
 from valkey_bootstrap.operations.security.acl_file import (
     complete_acl_file,
+    disabled_user_message,
+    disables_user,
     leaves_default_open,
+    other_user_hint,
     parse_acl_users,
     require_enabled_user,
     require_matching_password,
@@ -395,13 +398,19 @@ def _auth_mismatch_error(cluster: str, kind: str, flag: str, stored: Secrets) ->
 
 
 def _password_missing_error(spec: ClusterSpec, login: Login, *, exists: bool) -> UsageError:
+    user = spec.user or DEFAULT_USER
+    acl = login.acl or ""
     hint = f"pass one with --password-file or {PASSWORD_VARIABLE}"
     if exists:
-        user = f'the user {spec.user} of the {spec.discovery.noun} "{spec.name}"'
-        message = f"{user} needs a password, but none was specified or stored on this machine"
+        subject = f'the user {user} of the {spec.discovery.noun} "{spec.name}"'
+        message = f"{subject} needs a password, but none was specified or stored on this machine"
+    elif disables_user(acl, user):
+        # No password would help.
+        message = disabled_user_message(user)
+        hint = other_user_hint(acl)
     else:
-        message = f"the user {spec.user} needs a password, but none was specified"
-        if spec.user not in parse_acl_users(login.acl or ""):
+        message = f"the user {user} needs a password, but none was specified"
+        if user not in parse_acl_users(acl):
             hint += ", or use --generate-password"
     return UsageError(message, code="password-missing", hint=hint)
 
