@@ -95,6 +95,8 @@ class Pool:
     swept_runtimes: set[RuntimeKind] = field(default_factory=set)
     """The runtimes that were searched for orphans."""
     state_roots: dict[str, StateRoot] = field(default_factory=dict)  # of the `clusters`, by name
+    creator_pids: dict[str, int] = field(default_factory=dict)
+    """The process that created or adopted each cluster, by name. A forked child inherits its parent's clusters."""
     reuses: bool = False
     """Whether the session has ``--valkey-reuse``."""
     requesting_fixture: str = ""
@@ -215,6 +217,7 @@ class Pool:
             raise
         self.deployments[result.plan.name] = result.deployment
         self.state_roots[result.plan.name] = spec.state_root
+        self.creator_pids[result.plan.name] = os.getpid()
         make_handle = SharedHandle if shared else api.make_handle
         return blocking.wrap_handle(make_handle(result.deployment, result))
 
@@ -273,6 +276,8 @@ class Pool:
 
         errors: list[BootstrapError] = []
         for key, cluster in list(self.owned.items()):
+            if self.creator_pids[cluster.name] != os.getpid():
+                continue  # pytest-forked tears down the session's fixtures in each child
             deployment = self.deployments[cluster.name]
             try:
                 if is_kept(cluster.name):

@@ -95,13 +95,16 @@ class _KeptCluster:
         name = self.spec.name
         async with AsyncExitStack() as stack:
             try:
+                # While this session holds the lock, the commands of a test that uses the cluster would fail as busy.
+                if _is_in_use(await find_record(name, self.runtime)):
+                    return None
                 await stack.enter_async_context(self.runtime.claim(name))
                 record = await find_record(name, self.runtime)
             except Conflict:
                 return None
             if record is None:
                 return await self._create()
-            if not record.orphan:
+            if _is_in_use(record):
                 return None
             await self.runtime.store_owner(name, self._owner())
         await self.runtime.fetch(None, self.reporter)
@@ -183,6 +186,10 @@ class _KeptCluster:
             sources=sources,
             unprotected=await warn_if_open(deployment, views, self.reporter),
         )
+
+
+def _is_in_use(record: Record | None) -> bool:
+    return record is not None and not record.orphan
 
 
 def _is_running_undisturbed(record: Record) -> bool:

@@ -15,6 +15,7 @@ import pytest
 from filelock import FileLock, Timeout
 
 from tests.support.commands.in_memory import InMemoryCli
+from tests.support.plugin_config import make_config
 from valkey_bootstrap import BootstrapError, ClusterSpec, Login, NodeFailed, RuntimeUnavailable, blocking
 from valkey_bootstrap.errors import SpecError
 from valkey_bootstrap.pytest_plugin import pytest_sessionfinish
@@ -32,13 +33,7 @@ def warned() -> list[str]:
 @pytest.fixture
 def pool(command: InMemoryCli, warned: list[str], tmp_path: Path) -> Pool:
     """The clusters of a worker, on servers in memory."""
-
-    def record(kwargs: dict[str, Any]) -> None:
-        warned.append(str(kwargs["warning_message"].message))
-
-    hook = SimpleNamespace(pytest_warning_recorded=SimpleNamespace(call_historic=record))
-    config = SimpleNamespace(getini={"valkey_timeout": "60"}.__getitem__, hook=hook, stash={}, rootpath=tmp_path)
-    return Pool(cast(pytest.Config, config), Run("a-run", os.getpid(), "gw0"))
+    return Pool(make_config(tmp_path, warned), Run("a-run", os.getpid(), "gw0"))
 
 
 def test_a_worker_sets_up_the_shared_cluster_only_in_its_turn(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:

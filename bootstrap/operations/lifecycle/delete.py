@@ -29,8 +29,15 @@ async def delete(runtime: Runtime, name: str, observer: Observer | None = None) 
 
 async def delete_orphan(runtime: Runtime, name: str, observer: Observer | None = None) -> bool:
     """Delete a cluster that was listed as an orphan, unless a command has since adopted or replaced it."""
+
+    async def is_orphan() -> bool:
+        return any(record.orphan for record in await runtime.inventory(name))
+
+    # Ask before locking too: while the lock is held, the commands of a new owner would fail as busy.
+    if not await is_orphan():
+        return False
     async with runtime.claim(name):
-        if not any(record.orphan for record in await runtime.inventory(name)):
+        if not await is_orphan():
             return False
         return await delete_locked(runtime, name, Reporter(name, observer))
 

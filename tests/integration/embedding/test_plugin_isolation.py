@@ -109,3 +109,31 @@ def test_a_session_with_local_processes_contacts_no_engine(suite, option, worker
         assert "1 failed, 1 passed" in suite(f"--valkey-{option}={value}", "--valkey-shared", "-n", workers, code=1)
         with pytest.raises(BlockingIOError):
             engine.accept()
+
+
+FORKED = """
+import os
+from _pytest.runner import runtestprotocol
+
+def pytest_runtest_protocol(item):
+    if item.name != "test_in_a_child":
+        return None
+    if os.fork() == 0:  # as in pytest-forked, the child tears down the fixtures of the session
+        os._exit(any(report.failed for report in runtestprotocol(item, log=False)))
+    assert os.wait()[1] == 0
+    return True
+"""
+
+
+def test_a_forked_test_deletes_its_own_clusters_and_spares_those_of_its_parent(suite, command):
+    suite.write("forked.py", FORKED)
+    tests = f"""
+        def test_before(valkey_cluster_client): ...
+
+        def test_in_a_child(valkey_cluster_factory):
+            valkey_cluster_factory(nodes=1, runtime="process", state_root={str(command.root)!r})
+
+        def test_after(valkey_cluster_client): assert valkey_cluster_client.ping()
+        """
+    suite.write("test_it.py", tests)
+    assert "2 passed" in suite("-p", "forked")

@@ -29,7 +29,7 @@ from valkey_bootstrap.planning.site import Engine as EngineFacts
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import exit_wait
-from valkey_bootstrap.runtimes.engine import images, locks, runtime
+from valkey_bootstrap.runtimes.engine import deferred, images, locks, runtime
 from valkey_bootstrap.runtimes.engine.archives import pack_files
 from valkey_bootstrap.runtimes.engine.containers import start_node
 from valkey_bootstrap.runtimes.engine.images import Images
@@ -138,12 +138,16 @@ def test_a_new_network_for_an_old_cluster_says_when_the_cluster_was_created() ->
 
 
 @pytest.mark.parametrize("place", ["local", "desktop", "rootless", "remote", "dind", "nested"])
-async def test_an_address_is_lost_only_if_the_engine_publishes_on_this_machine(monkeypatch, place):
+@pytest.mark.parametrize("has_sdk", [True, False], ids=["sdk", "deferred"])
+async def test_an_address_is_lost_only_if_the_engine_publishes_on_this_machine(monkeypatch, place, has_sdk):
     plan = replace(planned(), announcement=Announcement("client-address", "", address="192.0.2.5"))
     labels = network_labels(plan, created_at="2026-01-02T03:04:05+00:00", owner={})
-    monkeypatch.setattr(EngineRuntime, "_api", PrunedEngine(node_labels(labels, plan.nodes[0])))
+    api = PrunedEngine(node_labels(labels, plan.nodes[0]))
+    monkeypatch.setattr(EngineRuntime, "_api", api)
+    monkeypatch.setattr(deferred, "_list_labelled", lambda *_: [api.networks(), api.containers(), api.volumes()])
     monkeypatch.setattr(runtime, "locate_engine", lambda _: place)
-    (record,) = await EngineRuntime().inventory("t")
+    engine = EngineRuntime() if has_sdk else deferred.DeferredEngine(ClusterSpec())
+    (record,) = await engine.inventory("t")
     assert record.is_former_address("192.0.2.5") == (place in ("local", "desktop", "rootless"))
     assert record.is_former_address(plan.network.gateway)
     assert not any(map(record.is_former_address, ("127.0.0.1", "localhost", "::1", "")))
