@@ -32,10 +32,27 @@ from valkey_bootstrap.reconcile.rules.views import (
 from valkey_bootstrap.text import listing, plural
 
 HealthIssueKind = Literal[
-    "silent", "mode", "identity", "unknown", "stranger", "flag", "link", "state",
-    "belief", "coverage", "open", "replication", "hidden", "address", "refusal", "forbidden", "files", "sentinel",
-    "network",
-]  # fmt: skip
+    "silent",  # the node is stopped, still loading, or unresponsive
+    "mode",  # it is not in cluster mode
+    "identity",  # it has the same node ID as another node
+    "unknown",  # it does not know a member yet
+    "stranger",  # it lists a node that is not a member
+    "flag",  # it reports another node as failing
+    "link",  # its cluster bus link to a member is down, or their handshake is pending
+    "state",  # its `cluster_state` is not ok
+    "belief",  # it disagrees with another node about a role, a primary or slots
+    "coverage",  # slots have no owner or two, or no server is a primary
+    "open",  # it has slots that are importing or migrating
+    "replication",  # its link to its primary is down
+    "hidden",  # its `CLUSTER SLOTS` omits a replica, or it is a Sentinel that still waits for a pong
+    "address",  # it redirects clients to the wrong address
+    "refusal",  # it is a primary, but rejects writes
+    "forbidden",  # it does not allow the user to run `CLUSTER INFO`
+    "files",  # it is still rewriting its AOF
+    "sentinel",  # it is a Sentinel, and is in TILT mode, misses a node or reports one as down
+    "network",  # the host has lost the cluster's address, or its Docker network was removed
+]
+"""The values are part of the JSON output."""
 
 FORBIDDEN_STATE = "does not allow the user to run `CLUSTER INFO`"
 

@@ -5,6 +5,9 @@
 3. Every replica is attached to its primary: `CLUSTER REPLICATE`.
 4. Every node is polled until gossip has converged.
 
+`create` does not wait for all servers before step 1. It sends ADDSLOTSRANGE to each one as soon as that responds, from
+`_assign_epoch_and_slots` in `start.py`. `bootstrap_cluster` sends it to those that still lack it, as for `form`.
+
 The plan already contains all decisions: the slot ranges (`planning/slots.py`), the primary of each replica, on another
 host if possible (`planning/placement.py`), and the addresses (`planning/addressing.py`).
 """
@@ -28,7 +31,7 @@ async def bootstrap_cluster(loop: ReconcileLoop, goal: Goal, views: Views) -> No
     """Form the cluster, and wait for convergence. `views` are from a poll of all servers."""
     nodes = goal.members
     if _are_new(nodes, views):
-        # 1. Epochs and slots.
+        # 1. Epochs and slots. Under `create`, `start.py` has usually sent them all.
         loop.report_progress(views)
         steps = missing_epochs_and_slots(nodes, views)
         if steps:
@@ -68,8 +71,8 @@ def epoch_and_slot_commands(nodes: Sequence[PlannedNode], reset: Collection[str]
 def missing_epochs_and_slots(nodes: Sequence[PlannedNode], views: Views) -> list[Step]:
     """Return the commands of step 1 for the servers that still need them.
 
-    `create` sends them to each server as soon as it responds. Its primaries need the reset: they start as replicas of a
-    placeholder, which saves two seconds (`startup_delay.py`).
+    The primaries of `create` need the reset: they start as replicas of a placeholder, which saves two seconds
+    (`startup_delay.py`).
     """
     servers = responding_servers(views)
     unused = [node for node in nodes if node.name in servers and _is_unused(servers[node.name])]
