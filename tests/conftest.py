@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import gc
+import os
+import re
 import signal
+import tempfile
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Generator, Iterable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -29,6 +33,9 @@ signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 # By default, the garbage collector runs after every 700 allocations, which takes a tenth of a worker's time.
 gc.set_threshold(10_000)
+
+_USER_VARIABLE = re.compile(r"DOCKER_|XDG_|VALKEY_(?!BOOTSTRAP_(TESTS_|WRITE_DOCS))")
+"""Matches the environment variables by which a user configures the package, but not those that configure the tests."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -118,11 +125,45 @@ def _weight(item: pytest.Item) -> int:
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Generator[None]:
     """Summarize skipped tests by reason. pytest's own summary has a line for each source location."""
     yield
-    skipped = Counter(report.longrepr[2] for report in terminalreporter.stats.get("skipped", ()))
+    reports = terminalreporter.stats.get("skipped", ())
+    _store_skipped_ids(terminalreporter.config, reports)
+    skipped = Counter(report.longrepr[2] for report in reports)
     if skipped:
         terminalreporter.section("skipped on this machine", yellow=True)
     for reason, number in skipped.most_common():
         terminalreporter.write_line(f"{number:5} {reason.removeprefix('Skipped: ')}", yellow=True)
+
+
+def _store_skipped_ids(config: pytest.Config, reports: Iterable[pytest.TestReport]) -> None:
+    """Write a file of arguments for pytest, with which `.ci/run` runs these tests as root."""
+    if not hasattr(config, "cache"):
+        return  # -p no:cacheprovider
+    # pytest-xdist appends @GROUP to the id of a test in a group.
+    ids = sorted(re.sub(r"@[\w-]+$", "", report.nodeid) for report in reports)
+    (config.cache.mkdir("skipped") / "ids").write_text("".join(f"{each}\n" for each in ids))
+
+
+@pytest.fixture(autouse=True)
+def _isolated_from_the_machine(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory):
+    """Give a test without servers its own home and temporary directory, no engine, and none of the user's settings."""
+    # Not the fixture `monkeypatch`: it would then be undone only after the teardown of a test's other fixtures.
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.get_closest_marker("servers"):
+            for name in filter(_USER_VARIABLE.match, list(os.environ)):
+                patch.delenv(name)
+            home = str(tmp_path_factory.mktemp("home"))
+            patch.setenv("HOME", home)
+            patch.setenv("TMPDIR", home)
+            patch.setattr(tempfile, "tempdir", home)
+            patch.setenv("DOCKER_HOST", "unix:///nonexistent")
+        yield
+
+
+@pytest.fixture
+def short_dir() -> Iterator[Path]:
+    """A directory for Unix sockets. Their paths are limited to about 100 bytes, which `tmp_path` may exceed."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        yield Path(directory)
 
 
 @pytest.fixture(scope="session")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -17,16 +16,11 @@ from valkey_bootstrap.testing import FAKE_SERVER, FakeServers
 @pytest.fixture
 def in_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[ServerInfo], InMemoryCli]:
     """Return a factory for a CLI whose in-memory servers report the given server software."""
-    for name in list(os.environ):
-        if name.startswith("VALKEY_"):
-            monkeypatch.delenv(name)
     monkeypatch.setenv("VALKEY_BOOTSTRAP_RUNTIME", "process")
-    monkeypatch.setenv("DOCKER_HOST", "unix:///nonexistent")
     monkeypatch.setenv("NO_COLOR", "1")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))  # the settings of external servers
     monkeypatch.setattr("valkey_bootstrap.cli.dry_run_check.CHECK_SECONDS", 60)  # the machine may be busy
     monkeypatch.setattr(sys, "argv", ["valkey-bootstrap"])
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # logs that are kept before a rollback
 
     def make(server: ServerInfo) -> InMemoryCli:
         cli = InMemoryCli(FakeServers(server))

@@ -58,12 +58,12 @@ def test_printed_commands_repeat_the_state_directory(command: InMemoryCli) -> No
     assert stderr.endswith("Create one: `valkey-bootstrap --state-root /data/v --nodes 6 --replicas 1`\n")
 
 
-def test_a_survey_says_that_a_cluster_exists(command: InMemoryCli) -> None:
+def test_a_survey_says_that_a_cluster_exists(command: InMemoryCli, tmp_path: Path) -> None:
     command.ok("create", "shop", "--nodes", 2)
     survey = ("create", "shop", "--dry-run", "--survey")
-    text = command.ok(*survey, "-v", "--state-root", "/data/v")
+    text = command.ok(*survey, "-v", "--state-root", tmp_path)
     assert text.endswith("\n\nPlan: the cluster exists. Nothing was changed.\n")
-    assert "use `valkey-bootstrap scale --state-root /data/v shop --nodes 6 --replicas 1`" in text
+    assert f"use `valkey-bootstrap scale --state-root {shlex.quote(str(tmp_path))} shop --nodes 6 --replicas 1`" in text
     assert "\n + " not in text
     assert "CLUSTER" not in text, "no command would create it"
     assert command.json(*survey)["creates"] == []

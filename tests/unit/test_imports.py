@@ -13,7 +13,6 @@ from http.server import BaseHTTPRequestHandler
 from importlib.util import find_spec
 from pathlib import Path
 from socketserver import ThreadingUnixStreamServer
-from tempfile import TemporaryDirectory
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -36,11 +35,10 @@ NOT_NEEDED = {
 
 
 @pytest.fixture
-def path(monkeypatch):
-    """The socket of the engine. Its path has to be shorter than those of `tmp_path`."""
-    with TemporaryDirectory() as directory:
-        monkeypatch.setenv("DOCKER_HOST", f"unix://{directory}/engine")
-        yield f"{directory}/engine"
+def path(monkeypatch, short_dir):
+    """The socket of the engine."""
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{short_dir}/engine")
+    return f"{short_dir}/engine"
 
 
 @contextmanager

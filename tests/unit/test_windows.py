@@ -38,7 +38,6 @@ assert main(["serve"]) == 3
 def windows(monkeypatch, tmp_path):
     """Windows without an engine, and with `npm` and `npm.cmd` on the PATH."""
     monkeypatch.setattr(platforms, "sys", SimpleNamespace(platform="win32", modules={}))
-    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/engine")
     monkeypatch.setenv("PATH", str(tmp_path))
     for name in ("npm", "npm.cmd"):
         (tmp_path / name).touch(0o755)

@@ -30,7 +30,7 @@ class ServerBinary:
         """Install a script that calls itself `name`, and runs a real server after some lines of shell."""
         self.path.unlink(missing_ok=True)
         lines = ("#!/bin/sh", f'[ "$1" != --version ] || exec echo "{name} sha=0:0 build=1"', before_start)
-        self.path.write_text("\n".join([*lines, f'exec {find_server(version)} "$@"', ""]))
+        self.path.write_text("\n".join([*lines, f'exec "{find_server(version)}" "$@"', ""]))
         self.path.chmod(0o755)
         return self.path
 

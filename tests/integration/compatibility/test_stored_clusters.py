@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -176,7 +177,7 @@ def test_a_lasting_fault_is_known_and_healed(cluster: Command) -> None:
 
 @stored("*-interrupted-upgrade")
 def test_an_interrupted_upgrade_is_finished_by_the_printed_command(cluster: Command) -> None:
-    finishing = f"upgrade --server {find_server(UPGRADE[1])} -c {NAME}"
+    finishing = f"upgrade --server {shlex.quote(find_server(UPGRADE[1]))} -c {NAME}"
     assert finishing in cluster.json("status")["unfinished"]
     assert finishing in cluster.fails(4, "start")
     done = cluster.json(*finishing.split())

@@ -217,7 +217,7 @@ def test_clients_lose_nothing_also_if_the_command_is_killed(runtime, turn, tmp_p
 def broken_server(rig, directory):
     """Flags for a Valkey 9.1 that cannot replicate, or for an image whose server only root can start."""
     if rig.runtime == "process":
-        (directory / "server").write_text(f'#!/bin/sh\nexec {find_server("valkey-9.1")} "$@" --masterauth wrong\n')
+        (directory / "server").write_text(f'#!/bin/sh\nexec "{find_server("valkey-9.1")}" "$@" --masterauth wrong\n')
         (directory / "server").chmod(0o755)
         yield "--server", directory / "server", "--timeout", 10
         return

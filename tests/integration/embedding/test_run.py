@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import shlex
 import signal
 import subprocess
 import sys
@@ -136,7 +137,7 @@ def test_a_command_with_a_cluster_of_its_own(command: Command, tmp_path: Path) -
     lines = done.stderr.splitlines()
     assert lines[0].startswith(f'Creating cluster "{name}": 3 nodes')
     assert lines[-2].startswith(f'Cluster "{name}" is ready (')
-    assert f": running {sys.executable} " in lines[-2]
+    assert f": running {shlex.quote(sys.executable)} " in lines[-2]
     assert lines[-1] == f'Deleted cluster "{name}"'
     command.assert_nothing_left()
 

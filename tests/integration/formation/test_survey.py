@@ -104,7 +104,7 @@ def assumptions(rig, *args):
 
 def wrapper(directory, first_line):
     script = directory / "server"
-    script.write_text(f'#!/bin/sh\n[ "$1" = --version ] || {first_line}\nexec {find_server("valkey-9.1")} "$@"\n')
+    script.write_text(f'#!/bin/sh\n[ "$1" = --version ] || {first_line}\nexec "{find_server("valkey-9.1")}" "$@"\n')
     script.chmod(0o755)
     return script
 

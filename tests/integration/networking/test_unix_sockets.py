@@ -1,20 +1,11 @@
 """Which local process listens on a Unix socket."""
 
-from tempfile import TemporaryDirectory
-
 import pytest
 import redis
 
 from tests.support.commands.rigs import every_mode
 
 pytestmark = pytest.mark.servers
-
-
-@pytest.fixture
-def short_dir():
-    """The path of a socket is limited to about 100 bytes."""
-    with TemporaryDirectory() as directory:
-        yield directory
 
 
 def sockets(rig):

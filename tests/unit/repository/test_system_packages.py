@@ -52,7 +52,7 @@ def machine(tmp_path):
 
 
 def run_tests(machine, stdin=subprocess.DEVNULL, part="processes"):
-    env = {"PATH": str(machine / "bin"), "DPKG_ROOT": str(machine)}
+    env = {"PATH": str(machine / "bin"), "DPKG_ROOT": str(machine), "DOCKER_HOST": os.environ["DOCKER_HOST"]}
     subprocess.run(["scripts/test", *part.split()], cwd=machine, env=env, stdin=stdin, timeout=60, check=True)
 
 

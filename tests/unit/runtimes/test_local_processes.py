@@ -266,9 +266,13 @@ def test_a_server_does_not_get_the_variable_with_the_password(tmp_path: Path, mo
     assert "needle" not in log
 
 
-def test_a_server_gets_signals_that_its_creator_blocks(tmp_path: Path) -> None:
+def test_a_server_gets_signals_that_its_creator_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     server = tmp_path / "server"
-    server.write_text(f"#!{sys.executable}\nimport signal; print(signal.pthread_sigmask(signal.SIG_BLOCK, ()))\n")
+    # A shell would unblock the signals itself, and a shebang cannot have a path with a space.
+    python = Path(sys.executable)
+    monkeypatch.setenv("PATH", str(python.parent))
+    code = "import signal; print(signal.pthread_sigmask(signal.SIG_BLOCK, ()))"
+    server.write_text(f"#!/usr/bin/env {python.name}\n{code}\n")
     server.chmod(0o700)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:

@@ -56,6 +56,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
         return "an engine"
 
     monkeypatch.setattr(runtimes, "runtime_for", fake.runtime_for)
+    monkeypatch.setattr("valkey_bootstrap.runtimes.engine.deferred.require_socket", lambda: None)
     monkeypatch.setattr(EngineRuntime, "describe", describe)
     return fake
 

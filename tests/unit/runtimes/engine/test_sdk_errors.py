@@ -317,8 +317,8 @@ def failed_to_reach(host: str, monkeypatch: pytest.MonkeyPatch) -> RuntimeUnavai
 
 
 @with_sdk
-async def test_no_engine_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/nope.sock")
+async def test_no_engine_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch, short_dir: Path) -> None:
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{short_dir}/nope.sock")
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
         for _ in range(2):
@@ -331,8 +331,8 @@ async def test_no_engine_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch, tm
 
 
 @with_sdk
-def test_no_engine_at_a_socket_that_is_not_there(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    error = failed_to_reach(f"unix://{tmp_path}/nope.sock", monkeypatch)
+def test_no_engine_at_a_socket_that_is_not_there(monkeypatch: pytest.MonkeyPatch, short_dir: Path) -> None:
+    error = failed_to_reach(f"unix://{short_dir}/nope.sock", monkeypatch)
     assert error.code == "no-engine"
     assert "cannot connect to the Docker Engine" in error.message
     assert "DOCKER_HOST" in error.cli_hint
@@ -348,9 +348,9 @@ def test_the_hint_names_docker_host_only_if_it_is_set(monkeypatch: pytest.Monkey
 
 
 @pytest.fixture
-def unix_socket(tmp_path: Path) -> Iterator[socket.socket]:
+def unix_socket(short_dir: Path) -> Iterator[socket.socket]:
     with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(str(tmp_path / "docker.sock"))
+        listener.bind(str(short_dir / "docker.sock"))
         yield listener
 
 
@@ -381,15 +381,15 @@ def unprivileged() -> Iterator[None]:
 
 @with_sdk
 def test_an_engine_that_denies_access(
-    unix_socket: socket.socket, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    unix_socket: socket.socket, monkeypatch: pytest.MonkeyPatch, short_dir: Path
 ) -> None:
     unix_socket.listen()
-    tmp_path.chmod(0)
+    short_dir.chmod(0)
     try:
         with unprivileged():
             error = failed_to_reach(f"unix://{unix_socket.getsockname()}", monkeypatch)
     finally:
-        tmp_path.chmod(0o700)
+        short_dir.chmod(0o700)
     assert error.code == "engine-permission"
     assert "usermod -aG docker" in error.cli_hint
 

@@ -3,7 +3,6 @@
 import socket
 import threading
 from contextlib import suppress
-from tempfile import TemporaryDirectory
 
 import anyio
 import pytest
@@ -20,17 +19,17 @@ LONG, SHORT = 0.02, 0.01
 
 
 @pytest.fixture(autouse=True)
-def engine(monkeypatch):
+def engine(monkeypatch, short_dir):
     """The engine's socket. One cluster of local processes exists."""
 
     async def inventory(_runtime, name=None):
         return [Record("local", "process", {}, 6379, (), "", "")] if name in (None, "local") else []
 
     monkeypatch.setattr(ProcessRuntime, "inventory", inventory)
-    with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(f"{directory}/engine")
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"{short_dir}/engine")
         listener.listen()
-        monkeypatch.setenv("DOCKER_HOST", f"unix://{directory}/engine")
+        monkeypatch.setenv("DOCKER_HOST", f"unix://{short_dir}/engine")
         yield listener
 
 

@@ -1,7 +1,6 @@
 """Requests to an engine's Unix socket. The tests with containers send the same ones to a real engine."""
 
 import socket
-import tempfile
 import threading
 from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler
@@ -36,12 +35,10 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def engine(monkeypatch):
-    # On macOS, `tmp_path` is too long for a socket.
-    with tempfile.TemporaryDirectory(dir="/tmp") as root, ThreadingUnixStreamServer(f"{root}/s", Handler) as server:
+def engine(monkeypatch, short_dir):
+    with ThreadingUnixStreamServer(f"{short_dir}/s", Handler) as server:
         vars(server).update(connections=[], paths=[], replies=[], hangs_up=False, daemon_threads=True)
-        monkeypatch.setenv("DOCKER_HOST", f"unix://{root}/s")
-        monkeypatch.setenv("DOCKER_CONFIG", root)
+        monkeypatch.setenv("DOCKER_HOST", f"unix://{short_dir}/s")
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
         server.shutdown()
