@@ -1,6 +1,7 @@
 """What `scripts/test` and `.ci/run` run, and when they succeed. The executables that they call are stubs here."""
 
 import itertools
+import os
 import re
 import shutil
 import subprocess
@@ -31,13 +32,17 @@ def run_script(tmp_path):
     stubs = {name: f'echo {name} "$@" >>calls' for name in ("lint", "programs", "engine")}
     for name in stubs:
         (scripts / name).symlink_to(programs / name)
+    stubs |= {"id": "echo 1000", "pytest": 'echo pytest "$@"', "test-as-user": "scripts/test"}
+    (tmp_path / ".ci" / "test-as-user").unlink()
+    (tmp_path / ".ci" / "test-as-user").symlink_to(programs / "test-as-user")
+    env = os.environ | {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"}
 
     def run(part="quick", script="scripts/test", **codes):
-        for name, code in {**stubs, "pytest": 'echo pytest "$@"', **codes}.items():
+        for name, code in (stubs | codes).items():
             (programs / name).write_text(f"#!/bin/sh\n{code}\n")
             (programs / name).chmod(0o755)
         command = ["bash", script, *part.split()]
-        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+        return subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60, check=False)
 
     return run
 
@@ -104,8 +109,9 @@ def selections(done):
     return re.findall(r" -m (.*) tests", done.stdout)
 
 
-def test_ci_runs_each_check_and_each_test_once(run_script, tmp_path):
-    done = run_script("", ".ci/run")
+@pytest.mark.parametrize("uid", [0, 1000])
+def test_ci_runs_each_check_and_each_test_once(run_script, tmp_path, uid):
+    done = run_script("", ".ci/run", id=f"echo {uid}")
     assert done.returncode == 0
     assert (tmp_path / "calls").read_text().count("lint") == 1
     default, rest = selections(done)
@@ -124,10 +130,37 @@ def test_ci_runs_each_check_and_each_test_once(run_script, tmp_path):
         pytest.param({"pytest": 'echo pytest "$@"; mkdir ran'}, id="second part"),
     ],
 )
-def test_ci_runs_both_parts_and_fails_if_one_does(run_script, codes):
-    done = run_script("", ".ci/run", **codes)
+@pytest.mark.parametrize("uid", [0, 1000])
+def test_ci_runs_both_parts_and_fails_if_one_does(run_script, codes, uid):
+    done = run_script("", ".ci/run", id=f"echo {uid}", **codes)
     assert done.returncode == 1
     assert len(selections(done)) == 2
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+def test_as_root_ci_runs_the_tests_that_were_skipped_for_the_user(run_script, exit_code):
+    codes = {
+        "test-as-user": 'echo needs-docker >"$1"',
+        "pytest": f'for word; do case $word in @*) cat "${{word#@}}"; exit {exit_code} ;; esac; done',
+    }
+    done = run_script("", ".ci/run", id="echo 0", **codes)
+    assert (done.returncode, done.stdout) == (exit_code, "needs-docker\n")
+
+
+def test_a_skipped_check_is_reported(run_script):
+    done = run_script(lint="echo 0 errors; echo Skipped the check")
+    assert "The checks passed\nSkipped the check\n" in done.stderr
+
+
+@pytest.mark.parametrize(("required", "exit_code"), [("", 0), ("servers,clients", 1)])
+def test_pyright_does_not_run_without_nodejs_which_it_would_download(tmp_path, required, exit_code):
+    script = (PROJECT / "scripts" / "lint").read_text()
+    [function] = re.findall(r"^check_users\(\).*?^}$", script, re.MULTILINE | re.DOTALL)
+    env = {"PATH": str(tmp_path), "VALKEY_BOOTSTRAP_TESTS_REQUIRE": required}
+    argv = [shutil.which("bash"), "-uc", f"{function}\ncheck_users"]
+    done = subprocess.run(argv, env=env, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (exit_code, "")
+    assert "pyright needs Node.js" in done.stdout
 
 
 def test_ci_runs_only_the_part_that_is_named(run_script):
