@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import re
+import shlex
 import signal
 import tempfile
 from collections import Counter
@@ -33,6 +34,10 @@ signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 # By default, the garbage collector runs after every 700 allocations, which takes a tenth of a worker's time.
 gc.set_threshold(10_000)
+
+# Many tests look for their temporary paths in hints, which would quote a path with a space.
+if shlex.quote(tempfile.gettempdir()) != tempfile.gettempdir():
+    os.environ["TMPDIR"] = tempfile.tempdir = "/tmp"
 
 _USER_VARIABLE = re.compile(r"DOCKER_|XDG_|VALKEY_(?!BOOTSTRAP_(TESTS_|WRITE_DOCS))")
 """Matches the environment variables by which a user configures the package, but not those that configure the tests."""
