@@ -40,8 +40,10 @@ def beside_other_workers() -> Iterator[None]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark every test in this directory for `scripts/test processes`: all of them start servers or other processes."""
+    """Mark the tests in this directory for `scripts/test processes`, or `containers` if a fixture needs the engine."""
     item.add_marker(pytest.mark.servers)
+    if not {"containers", "engine"}.isdisjoint(item.fixturenames):
+        item.add_marker(pytest.mark.docker)
 
 
 @pytest.fixture

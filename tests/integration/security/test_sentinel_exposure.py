@@ -7,10 +7,10 @@ import pytest
 import redis
 
 from tests.support.commands.rigs import phase_reached, port_of
-from tests.support.prerequisites import require_binary, require_root
+from tests.support.prerequisites import require_binary
 from valkey_bootstrap import blocking
 
-pytestmark = [pytest.mark.servers, pytest.mark.root, pytest.mark.xdist_group("firewall")]
+pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("firewall")]
 
 SMALL = ("--mode", "sentinel", "--replicas", 0, "--sentinels", 1)
 WARNING = "the Sentinels have no password"
@@ -19,7 +19,6 @@ WARNING = "the Sentinels have no password"
 @pytest.fixture
 def address():
     """An address of this machine outside 127.0.0.0/8, to which other machines have no route."""
-    require_root()
     ip = require_binary("ip", "root")
     host = "198.51.100.77"
     subprocess.run([ip, "address", "replace", f"{host}/32", "dev", "lo"], check=True)
@@ -36,6 +35,7 @@ def sentinel_is_open(rig, host="127.0.0.1"):
 
 
 @pytest.mark.sampled("process")
+@pytest.mark.root
 def test_they_are_reported_until_the_advice_is_followed(address, rig):
     flags = (*SMALL, "--generate-password", "--bind" if rig.runtime == "process" else "--expose", address)
     assert WARNING in rig.ok(*flags, "--dry-run")
@@ -55,6 +55,7 @@ def test_they_are_reported_until_the_advice_is_followed(address, rig):
     assert WARNING not in rig.stderr(*flags) + rig.ok("status", "--exit-code") + rig.ok("doctor")
 
 
+@pytest.mark.root
 def test_a_first_password_leaves_them_open_and_says_so(address, processes):
     assert WARNING not in processes.stderr(*SMALL, "--bind", address, "--insecure")
     assert "--generate-password" in processes.fails(2, "set", "--sentinel-auth")
@@ -65,11 +66,13 @@ def test_a_first_password_leaves_them_open_and_says_so(address, processes):
 
 
 @pytest.mark.thorough
+@pytest.mark.root
 def test_run_warns(address, processes):
     assert WARNING in processes.stderr("run", *SMALL, "--bind", address, "--generate-password", "--tls", "--", "true")
 
 
 @pytest.mark.thorough
+@pytest.mark.root
 def test_they_stay_closed_after_a_reset_and_fail_over(address, processes):
     with blocking.cluster(**processes.spec(mode="sentinel", bind=address, user="app"), login="secret") as cluster:
         assert WARNING in cluster.status().unprotected
