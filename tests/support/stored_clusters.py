@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import lzma
+import shlex
 import tarfile
 from contextlib import suppress
 from pathlib import Path
@@ -70,7 +71,8 @@ def _restore_directory(stored: Path, root: Path, record_format: int) -> None:
     text = record.read_text().replace('version": 1', f'version": {record_format}')
     for version in UPGRADE:
         if (path := str(ORIGINAL_ROOT / version / "valkey-server")) in text:
-            text = text.replace(path, find_server(version))
+            server = find_server(version)
+            text = text.replace(f"--server {path}", f"--server {shlex.quote(server)}").replace(path, server)
     seed = root.parent / "seed"
     seed.write_text(SEED)
     record.write_text(_move_project(text, root.parent).replace(str(ORIGINAL_ROOT / "seed"), str(seed)))

@@ -172,14 +172,15 @@ def test_the_prompt_survives_ctrl_c_and_a_failover(rig):
 @every_mode
 def test_the_printed_commands_work_without_valkey_cli(processes, tmp_path):
     rig = processes
-    env = rig.command.env() | {"PATH": str(tmp_path), "VALKEY_BOOTSTRAP_PROGRAM": " ".join(rig.command.argv())}
+    program = shlex.join(rig.command.argv())
+    env = rig.command.env() | {"PATH": str(tmp_path), "VALKEY_BOOTSTRAP_PROGRAM": program}
 
     def run(line):
         return subprocess.run(
             line, shell=True, env=env, input="PING", capture_output=True, text=True, check=True
         ).stdout
 
-    _, _, table = run("$VALKEY_BOOTSTRAP_PROGRAM --nodes 2 --replicas 1 --generate-password").partition("\n\n")
+    _, _, table = run(f"{program} --nodes 2 --replicas 1 --generate-password").partition("\n\n")
     commands = dict(line.split(maxsplit=1) for line in table.splitlines())
     assert commands["url"] == f"redis://127.0.0.1:{rig.ports()[0]}"
     assert run(commands["shell"]) == "PONG\n"

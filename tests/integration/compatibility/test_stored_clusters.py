@@ -180,7 +180,7 @@ def test_an_interrupted_upgrade_is_finished_by_the_printed_command(cluster: Comm
     finishing = f"upgrade --server {shlex.quote(find_server(UPGRADE[1]))} -c {NAME}"
     assert finishing in cluster.json("status")["unfinished"]
     assert finishing in cluster.fails(4, "start")
-    done = cluster.json(*finishing.split())
+    done = cluster.json(*shlex.split(finishing))
     assert (done["health"], done["unfinished"]) == ("ok", None)
     assert cluster.ok("call", "INFO", "server").count("valkey_version:9.1") == 2
     assert keys_of(cluster) == KEYS

@@ -1,6 +1,7 @@
 """The `console` blocks of a page form one session. Its commands run on real servers, and print what is shown."""
 
 import re
+import shlex
 
 import pytest
 
@@ -38,7 +39,7 @@ def without_varying_parts(text):
 def test_the_session_prints_what_is_shown(reader, page):
     for example in re.split(r"^\$ ", "".join(BLOCK.findall(page.read_text())), flags=re.MULTILINE)[1:]:
         line, _, shown = example.partition("\n")
-        line = re.sub(r"/opt/(valkey-\d\.\d)/bin/valkey-server", lambda match: find_server(match[1]), line)
+        line = re.sub(r"/opt/(valkey-\d\.\d)/bin/valkey-server", lambda match: shlex.quote(find_server(match[1])), line)
         line = re.sub(r"(?<=cluster-node-timeout=)\d+", str(FAILOVER_TIMEOUT), line)
         more = {f"VALKEY_BOOTSTRAP_{name}": value for name, value in VARIABLES.items()}
         printed = HEARTBEAT.sub("", run_line(line, env=reader.env(more), cwd=reader.directory).stdout)
