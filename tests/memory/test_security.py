@@ -149,7 +149,7 @@ def test_an_acl_file_that_disables_default_leads_to_another_user(command, tmp_pa
     stderr = command.fails(2, "create", "--mode", mode, "--acl-file", users, *flags)
     assert "the ACL file disables the user default" in stderr
     assert "(password-missing)" in stderr
-    assert "choose one of its enabled users (admin) with --user" in stderr
+    assert "enabled users (admin) has all permissions, choose it with --user" in stderr
 
 
 def test_an_open_cluster_can_be_used_while_the_password_of_another_one_is_in_the_environment(

@@ -98,9 +98,10 @@ def disabled_user_message(own_user: str) -> str:
 def other_user_hint(text: str) -> str:
     """Return how to authenticate as a user that the file does not disable."""
     enabled = [name for name, rules in parse_acl_users(text).items() if rules.enabled]
-    hint = "pass --user NAME with a new name, which adds a user with all permissions"
+    hint = "pass --user NAME with a new name and a password, which adds a user with all permissions"
     if enabled:
-        hint = f"choose one of its enabled users ({listing(enabled)}) with --user, and pass its password; or {hint}"
+        choice = f"if one of its enabled users ({listing(enabled)}) has all permissions, choose it with --user"
+        hint = f"{choice}, and pass its password; or {hint}"
     return hint
 
 
