@@ -47,13 +47,14 @@ def diagnose(evidence: Evidence) -> tuple[Finding, ...]:
         findings = single_container.with_common_cause(symptoms, evidence)
     else:
         findings = _cluster_findings(evidence)
+    if evidence.lost_address and not evidence.needs_lost_address:
+        findings = [host_network.report_lost_bind_address(evidence, findings), *findings]
     with_repairs = [with_repair_plan(finding, evidence) for finding in _merge_duplicates(findings)]
     return tuple(sorted(with_repairs, key=lambda finding: (finding.level == "warning", finding.turn)))
 
 
 def _shared_findings(evidence: Evidence, findings: Sequence[Finding]) -> Iterator[Finding]:
     """Apply the rules that are common to all modes. `findings` holds the findings so far."""
-    yield from host_network.check_lost_bind_address(evidence)
     yield from host_network.check_removed_network(evidence)
     yield from check_server_binary(evidence)
     yield from server_health.check_repl_timeouts(evidence)

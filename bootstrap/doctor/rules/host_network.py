@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction
@@ -18,12 +18,19 @@ def report_lost_address(evidence: Evidence) -> Finding:
     return Finding("", "server-no-address", lost_address_message(evidence.lost_address), needs=tuple(actions))
 
 
-def check_lost_bind_address(evidence: Evidence) -> Iterator[Finding]:
-    """Warn about a lost address that the running nodes do not need."""
-    address = evidence.lost_address
-    if address:
-        action = ManualAction(lost_address_hint(address))
-        yield Finding("", "server-no-address", lost_bind_address_warning(address), level="warning", needs=(action,))
+def report_lost_bind_address(evidence: Evidence, others: Sequence[Finding]) -> Finding:
+    """Warn about a lost address that the running nodes do not need. It is an error if other errors need repairs.
+
+    These may restart a server, so the address has to be restored first.
+    """
+    has_errors = any(finding.level == "error" for finding in others)
+    return Finding(
+        "",
+        "server-no-address",
+        lost_bind_address_warning(evidence.lost_address),
+        level="error" if has_errors else "warning",
+        needs=(ManualAction(lost_address_hint(evidence.lost_address)),),
+    )
 
 
 def check_removed_network(evidence: Evidence) -> Iterator[Finding]:

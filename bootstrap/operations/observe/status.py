@@ -176,7 +176,12 @@ async def read_status(deployment: Deployment) -> Status:
     status = make_status(deployment, state, await mark_stopped(deployment, views), health.refusals, before)
     open_nodes = await find_open_nodes(deployment, views)
     stale_host = await check_announced_host(deployment)
-    return replace(status, unprotected=open_warning(deployment, open_nodes), unresolved=str(stale_host or ""))
+    return replace(
+        status,
+        unprotected=open_warning(deployment, open_nodes),
+        unresolved=str(stale_host or ""),
+        unbound=describe_lost_bind_address(deployment),
+    )
 
 
 async def check_route(deployment: Deployment, views: Views) -> None:
@@ -314,7 +319,6 @@ def make_status(
         successors=dict(_successors(deployment, responding_servers(views))),
         faults=tuple(map(describe_fault, state.stored.faults)),
         discovery=deployment.discovery,
-        unbound=describe_lost_bind_address(deployment),
     )
 
 

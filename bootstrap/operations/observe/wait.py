@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NoReturn
 
 import anyio
@@ -14,7 +14,7 @@ from valkey_bootstrap.errors import BootstrapError, NotConverged, RuntimeUnavail
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped
 from valkey_bootstrap.operations.state.cluster_state import read_state
-from valkey_bootstrap.operations.state.lost_address import restore_address_hint
+from valkey_bootstrap.operations.state.lost_address import describe_lost_bind_address, restore_address_hint
 from valkey_bootstrap.planning.addressing import lost_address_message
 from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.deployment import Deployment
@@ -186,6 +186,7 @@ async def _poll_health(
     if deployment.needs_lost_address and (status.unserved or not serving):
         message = lost_address_message(deployment.lost_address)
         return _HealthPoll(message, refusal=NotConverged(message, hint=restore_address_hint(deployment)))
+    status = replace(status, unbound=describe_lost_bind_address(deployment))
     strict = checker.check_converged(views)
     report = status.agreement if strict.healthy else strict
 

@@ -6,29 +6,39 @@ from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.addressing import lost_address_hint, lost_address_message, lost_bind_address_warning
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
-from valkey_bootstrap.runtimes.base import Record
+
+_STARTING_ROWS = frozenset({"create", "start", "start --node", "serve", "heal", "reset", "reset after attach"})
+"""The commands that start stopped nodes. Those that add nodes check the address once they know that they need any."""
 
 _RESTARTING_ROWS = frozenset({"restart", "upgrade"})
-_STARTING_ROWS = frozenset({"create", "start", "start --node", "serve"})
-"""The commands that start stopped nodes. Those that add nodes check the address once they know that they need any."""
+
+_CREDENTIAL_ROWS = frozenset({
+    "set --password-file", "set --generate-password", "set --retire-old", "set --sentinel-auth", "set --acl-file",
+})  # fmt: skip
+"""The commands that restart the running Sentinels, after they have stored new credentials."""
 
 
 def admit_without_address(cluster: ManagedDeployment, row: str, reporter: Reporter) -> None:
     """Refuse the command of a row in `POLICY_TABLE` if it needs the lost address. Otherwise warn."""
-    if _needs_address(row, cluster.record):
+    if _needs_address(row, cluster):
         require_host_address(cluster)
-    reporter.warn(describe_lost_bind_address(cluster) or lost_address_message(cluster.lost_address))
+    warning = lost_address_message(cluster.lost_address)
+    if cluster.record.host_address:
+        warning += ": a node that stops cannot start again"
+    reporter.warn(describe_lost_bind_address(cluster) or warning)
 
 
-def _needs_address(row: str, record: Record) -> bool:
+def _needs_address(row: str, cluster: ManagedDeployment) -> bool:
+    record = cluster.record
     # 1. Containers can be neither reached nor started.
     if record.network is not None:
         return row not in ("stop", "set")
-    # 2. Processes that bind the address cannot start. If all run and serve clients, these commands only verify them.
-    if record.host_address and row in _STARTING_ROWS:
-        return record.needs_lost_address
-    # 3. Processes that only announce it may start, so that their data can be saved. They fail the readiness check.
-    #    In neither case may a running server be restarted.
+    # 2. Processes that bind the address cannot start. Those that only announce it may, so that their data can be saved.
+    if row in _STARTING_ROWS:
+        return bool(record.host_address) and not record.running.issuperset(cluster.names)
+    # 3. No running node is restarted.
+    if row in _CREDENTIAL_ROWS:
+        return not record.running.isdisjoint(cluster.sentinels)
     return row in _RESTARTING_ROWS
 
 

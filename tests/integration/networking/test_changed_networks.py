@@ -187,7 +187,9 @@ def test_processes_serve_and_can_be_saved_without_their_bind_address(isolated_pr
     create_with_key(rig, "--bind", WIFI, "--insecure")
     shell(rig, f"ip address delete {WIFI}/32 dev lo")
     for command in (("start",), ("create",), ("wait",), ("run", "--name", rig.name, "--", "true")):
-        assert rig.stderr(*command).count(f"warning: this machine no longer has the bind address {WIFI}") == 1
+        done = rig(*command)
+        assert done.returncode == 0, done.stderr
+        assert (done.stdout + done.stderr).count(f"this machine no longer has the bind address {WIFI}") == 1
     assert any(WIFI in warning for warning in rig.json("status", "--exit-code")["warnings"])
     levels = {finding["cause"]: finding["level"] for finding in rig.json("doctor")["findings"]}
     assert levels["server-no-address"] == "warning"
@@ -195,11 +197,19 @@ def test_processes_serve_and_can_be_saved_without_their_bind_address(isolated_pr
     if rig.mode == "cluster":
         rig.error(5, "server-no-address", "add-node")
         rig.error(5, "server-no-address", "scale", "--nodes", 4)
+    if rig.mode == "sentinel":
+        rig.error(5, "server-no-address", "set", "--generate-password")
+        assert rig.json("status")["login"] is None
     assert_works(rig)
 
     rig.ok("save", tmp_path / "backup")
+    rig.ok("call", "--node", 0, "CONFIG", "SET", "min-replicas-to-write", 9)
+    first, *others = diagnose(rig)["steps"]
+    assert "ip address add" in first["text"], "the other repairs may restart a server"
+    assert others
     rig.ok("stop", "--node", 1)
-    rig.error(5, "server-no-address", "start")
+    for command in (("start",), ("heal",), ("reset", rig.name)):
+        assert "which this machine no longer has" in rig.error(5, "server-no-address", *command)
     rig.ok("delete")
     rig.ok(*PAIR, "--from", tmp_path / "backup")
     assert_works(rig)
