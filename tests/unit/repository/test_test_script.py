@@ -160,7 +160,7 @@ def test_pyright_does_not_run_without_nodejs_which_it_would_download(tmp_path, r
     argv = [shutil.which("bash"), "-uc", f"{function}\ncheck_users"]
     done = subprocess.run(argv, env=env, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (exit_code, "")
-    assert "pyright needs Node.js" in done.stdout
+    assert "it needs Node.js" in done.stdout
 
 
 def test_ci_runs_only_the_part_that_is_named(run_script):
