@@ -33,7 +33,7 @@ from tests.support.engine.containers import (
     slots_listed,
 )
 from tests.support.network.free_ports import free_block
-from tests.support.prerequisites import VERSIONS, find_server
+from tests.support.prerequisites import VERSIONS, cli_path, find_server
 from tests.support.raw_client import ask, nodes_known_to, setting
 from tests.support.server_logs import FORBIDDEN_LOG_PATTERN
 from tests.support.waiting import until
@@ -99,15 +99,16 @@ class NewCluster:
         "cluster", processes=VERSIONS, containers=VERSIONS, strategies=(*STRATEGIES, "client-address")
     ),
 )
-def made(request, tmp_path_factory, valkey_cli):
+def made(request, tmp_path_factory):
     """Six processes in three zones, or four containers. The key `key`, of the last primary, has the value `there`."""
     runtime, version, strategy = request.param
     announced, directory = announce_setup(strategy, request), tmp_path_factory.mktemp("cluster")
     size = ("--nodes", 6, "--zones", ",".join(ZONES)) if runtime == "process" else ("--nodes", 4)
     # A user's shell has none of our environment variables except the state directory. The Redis client is a copy of
     # Valkey's.
-    for name in ("valkey-cli", "redis-cli"):
-        (directory / name).symlink_to(valkey_cli)
+    if cli := cli_path():
+        for name in ("valkey-cli", "redis-cli"):
+            (directory / name).symlink_to(cli)
     path = os.pathsep.join([str(directory), str(Path(sys.executable).parent), os.environ["PATH"]])
     env = Command(directory / "state", {"PATH": path, "TERM": "xterm", "HOME": str(directory)}).env()
     del env["VALKEY_BOOTSTRAP_RUNTIME"]
@@ -208,7 +209,7 @@ def planned_host(cluster, index):
 
 @core_in_each_runtime
 @pytest.mark.sampled("process", "fixed-address-valkey-9.1")
-def test_valkey_cli_finds_nothing_wrong(made):
+def test_valkey_cli_finds_nothing_wrong(made, valkey_cli):
     checks = [made.shell("valkey-cli --cluster check {}:{} 2>&1".format(*made.address(0)))]
     if made.announced.strategy in STRATEGIES:
         checks.append(made.cli_inside(0, "--cluster", "check", "{}:{}".format(*made.address(0, "network"))))
@@ -271,7 +272,7 @@ def test_the_table_of_containers(made):
 
 @core_in_each_runtime
 @pytest.mark.sampled("process-valkey-9.1", "fixed-address-valkey-9.1")
-def test_the_lines_to_copy_work(made):
+def test_the_lines_to_copy_work(made, valkey_cli):
     lines, strategy = made.lines, made.announced.strategy
     containers = ["exec", "network"] if strategy else []
     assert list(lines) == ["url", "python", "shell", *containers, "status", "delete"]
@@ -290,7 +291,7 @@ def test_the_lines_to_copy_work(made):
 
 @pytest.mark.sampled("fixed-address-valkey-9.1")
 @pytest.mark.only("docker")
-def test_the_lines_for_a_terminal_work(made):
+def test_the_lines_for_a_terminal_work(made, valkey_cli):
     if made.announced.strategy == "client-address":
         # Clients in the container cannot follow redirections. The node replies MOVED for keys of other nodes.
         typed = (("> ", "SET {06S} 1\r"), ("OK", ""), ("> ", "GET key\r"), ("MOVED 12539", ""), ("> ", "exit\r"))
@@ -335,7 +336,7 @@ def test_keys_from_a_container(made, library):
 
 @pytest.mark.sampled("fixed-address-valkey-9.1")
 @reachable_from_containers
-def test_the_client_of_the_image_reads_from_a_replica_and_follows_redirections(made):
+def test_the_client_of_the_image_reads_from_a_replica_and_follows_redirections(made, valkey_cli):
     until(lambda: made.cli_inside(2, "-c", lines="READONLY\nGET key\n").split() == ["OK", "there"])
     output = made.cli_inside(2, "-c", lines="READONLY\nGET key\nSET b 3\nSET key there\nGET b\n").splitlines()
     assert [line[:13] for line in output] == ["OK", "there", *("-> Redirected", "OK") * 2, "-> Redirected", "3"]
