@@ -32,7 +32,7 @@ def test_an_acl_file_that_disables_the_default_user(processes, tmp_path):
     (tmp_path / "acl").write_text("user default off\nuser admin on >secret ~* &* +@all\n")
     (tmp_path / "password").write_text("secret")
     create = ("create", "--nodes", 1, "--acl-file", tmp_path / "acl", "--password-file", tmp_path / "password")
-    assert "(admin) with --user" in processes.error(5, "login-failed", *create)
+    assert "(admin) has all permissions, choose it with --user" in processes.error(5, "login-failed", *create)
     processes.ok(*create, "--user", "admin")
 
 
