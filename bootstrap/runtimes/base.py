@@ -142,6 +142,10 @@ class Record:
         return address
 
     @property
+    def has_stopped_nodes(self) -> bool:
+        return any(node.name not in self.running for node in self.nodes)
+
+    @property
     def needs_lost_address(self) -> bool:
         """Whether clients are sent to the `lost_address`, or a stopped node cannot work without it.
 
@@ -150,8 +154,7 @@ class Record:
         if not self.lost_address:
             return False
         uses_loopback = all(node.addresses.host.loopback and node.addresses.handed_out.loopback for node in self.nodes)
-        are_running = all(node.name in self.running for node in self.nodes)
-        return not (uses_loopback and are_running)
+        return self.has_stopped_nodes or not uses_loopback
 
     def is_former_address(self, host: str) -> bool:
         """Return whether an address is lost, or in the removed network. A connection would take the default route."""

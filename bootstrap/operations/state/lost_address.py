@@ -35,7 +35,7 @@ def _needs_address(row: str, cluster: ManagedDeployment) -> bool:
         return row not in ("stop", "set")
     # 2. Processes that bind the address cannot start. Those that only announce it may, so that their data can be saved.
     if row in _STARTING_ROWS:
-        return bool(record.host_address) and not record.running.issuperset(cluster.names)
+        return bool(record.host_address) and record.has_stopped_nodes
     # 3. No running node is restarted.
     if row in _CREDENTIAL_ROWS:
         return not record.running.isdisjoint(cluster.sentinels)
