@@ -30,6 +30,7 @@ from valkey_bootstrap.operations.security.protection import (
     with_stored_credentials,
     write_configuration,
 )
+from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
 from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
@@ -120,6 +121,8 @@ async def retire_old_password(
         if new is None:
             reporter.warn(f'"{name}" has no old password')
             return ctx.deployment
+        if ctx.running.intersection(ctx.deployment.sentinels):
+            require_host_address(ctx.deployment)  # they are restarted below
         old = hash_password(stored.files[OLD_PASSWORD_FILE].decode())
         has_acl_file = ACL_FILE in stored.files
         cluster = await with_stored_credentials(ctx.deployment)

@@ -12,10 +12,13 @@ _STARTING_ROWS = frozenset({"create", "start", "start --node", "serve", "heal", 
 
 _RESTARTING_ROWS = frozenset({"restart", "upgrade"})
 
-_CREDENTIAL_ROWS = frozenset({
-    "set --password-file", "set --generate-password", "set --retire-old", "set --sentinel-auth", "set --acl-file",
-})  # fmt: skip
-"""The commands that restart the running Sentinels, after they have stored new credentials."""
+_CREDENTIAL_ROWS = frozenset(
+    {"set --password-file", "set --generate-password", "set --sentinel-auth", "set --acl-file"}
+)
+"""The commands that restart the running Sentinels, after they have stored new credentials.
+
+`set --retire-old` checks the address itself, once it knows that there is an old password.
+"""
 
 
 def admit_without_address(cluster: ManagedDeployment, row: str, reporter: Reporter) -> None:

@@ -215,6 +215,23 @@ def test_processes_serve_and_can_be_saved_without_their_bind_address(isolated_pr
     assert_works(rig)
 
 
+def test_retiring_a_password_needs_the_address_only_if_there_is_an_old_one(isolated_processes):
+    rig = isolated_processes.in_mode("sentinel")
+    add, delete = (f"ip address {verb} {WIFI}/32 dev lo" for verb in ("add", "delete"))
+    shell(rig, add)
+    create_with_key(rig, "--bind", WIFI, "--generate-password")
+    shell(rig, delete)
+    assert "has no old password" in rig.stderr("set", "--retire-old")
+
+    shell(rig, add)
+    rig.ok("set", "--generate-password")
+    users = rig.ok("call", "ACL", "LIST")
+    shell(rig, delete)
+    rig.error(5, "server-no-address", "set", "--retire-old")
+    assert rig.ok("call", "ACL", "LIST") == users
+    assert_works(rig)
+
+
 def test_an_announced_address_that_the_machine_never_had_is_not_lost(isolated_processes):
     isolated_processes.ok("--nodes", 1, "--bind", ALL_INTERFACES, "--announce-host", WIFI, "--insecure")
     assert isolated_processes.json("status")["health"] == "ok"
