@@ -1,7 +1,6 @@
 """The pytest plugin calls no mock of a passing test, and contacts no engine for local processes."""
 
 import socket
-import tempfile
 from dataclasses import replace
 
 import pytest
@@ -97,15 +96,15 @@ def test_fails(valkey_cluster):
 @pytest.mark.sampled("alone")
 @pytest.mark.parametrize("workers", ["0", "2"], ids=["alone", "xdist"])
 @pytest.mark.parametrize("option", ["runtime", "server"])
-def test_a_session_with_local_processes_contacts_no_engine(suite, option, workers):
+def test_a_session_with_local_processes_contacts_no_engine(suite, option, workers, short_dir):
     value = {"runtime": "process", "server": find_server("valkey-9.1")}[option]
     suite.spec(runtime="auto")
     suite.write("test_it.py", FIXTURES)
-    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as engine:
-        engine.bind(f"{directory}/engine")
+    with socket.socket(socket.AF_UNIX) as engine:
+        engine.bind(f"{short_dir}/engine")
         engine.listen()
         engine.setblocking(False)
-        suite = replace(suite, environment={**suite.environment, "DOCKER_HOST": f"unix://{directory}/engine"})
+        suite = replace(suite, environment={**suite.environment, "DOCKER_HOST": f"unix://{short_dir}/engine"})
         assert "1 failed, 1 passed" in suite(f"--valkey-{option}={value}", "--valkey-shared", "-n", workers, code=1)
         with pytest.raises(BlockingIOError):
             engine.accept()

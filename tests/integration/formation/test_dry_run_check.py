@@ -3,7 +3,6 @@
 import socket
 import subprocess
 import sys
-import tempfile
 from dataclasses import replace
 
 import pytest
@@ -122,11 +121,11 @@ def test_no_container_is_run(containers, tmp_path):
         docker_cli("rmi", image)
 
 
-def test_a_slow_engine_is_not_reported_as_absent(command):
-    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as engine:
-        engine.bind(f"{directory}/socket")
+def test_a_slow_engine_is_not_reported_as_absent(command, short_dir):
+    with socket.socket(socket.AF_UNIX) as engine:
+        engine.bind(f"{short_dir}/socket")
         engine.listen()
-        slow = replace(command, environment={"DOCKER_HOST": f"unix://{directory}/socket"})
+        slow = replace(command, environment={"DOCKER_HOST": f"unix://{short_dir}/socket"})
         done = slow("--dry-run", "--runtime", "auto")
     assert done.returncode == 0
     (line,) = done.stderr.splitlines()

@@ -2,8 +2,6 @@
 
 import json
 import socket
-import tempfile
-from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -109,11 +107,11 @@ def wrapper(directory, first_line):
     return script
 
 
-def test_the_probe_gets_no_path_secret_or_module(processes, tmp_path):
+def test_the_probe_gets_no_path_secret_or_module(processes, tmp_path, short_dir):
     server = wrapper(tmp_path, f"cat ./* >>{tmp_path}/seen")
     write_inputs(tmp_path)
-    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as other_server:
-        path = Path(directory, "socket")
+    with socket.socket(socket.AF_UNIX) as other_server:
+        path = short_dir / "socket"
         other_server.bind(str(path))
         before = path.stat()
         flags = ("--server", server, "--set", f"unixsocket={path}", "--set", "tls-key-file-pass=needle")
