@@ -231,7 +231,7 @@ class Pool:
     def _get_kept(
         self, spec: ClusterSpec, options: CreateOptions, inherited: Mapping[str, Any], *, shared: bool
     ) -> CreateResult | None:
-        from valkey_bootstrap.pytest_plugin.keep import get_kept_cluster
+        from valkey_bootstrap.pytest_plugin.kept_clusters import get_kept_cluster
 
         test = self.config.stash.get(TEST_KEY, None)
         requester = self.requesting_fixture or (test.nodeid if test else "")
@@ -252,7 +252,7 @@ class Pool:
 
     def _delete_orphans(self, spec: ClusterSpec) -> None:
         """Delete what earlier sessions have left in the runtimes that a specification may use, once for each."""
-        from valkey_bootstrap.pytest_plugin.cleanup import delete_leftovers, possible_runtimes
+        from valkey_bootstrap.pytest_plugin.earlier_sessions import delete_leftovers, possible_runtimes
 
         runtimes = possible_runtimes(spec) - self.swept_runtimes
         if runtimes:
@@ -295,7 +295,7 @@ class Pool:
 
 
 def _keep(config: pytest.Config, run: Run, deployment: Deployment, state_root: StateRoot) -> None:
-    from valkey_bootstrap.pytest_plugin.keep import keep_cluster
+    from valkey_bootstrap.pytest_plugin.kept_clusters import keep_cluster
 
     keep_cluster(config, deployment, state_root, run.owner)
 
@@ -359,6 +359,15 @@ def _cluster_name(suffix: str) -> str:
 
 
 def find_deployment(name: str, runtime: RuntimeKind, state_root: StateRoot) -> Deployment:
-    from valkey_bootstrap import blocking
+    from valkey_bootstrap import api, blocking
+    from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
+    from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, open_cluster_or_seeds
+    from valkey_bootstrap.runtimes import connect_now
 
-    return blocking.attach(name, runtime=runtime, state_root=state_root)._deployment  # noqa: SLF001 - this package's handle
+    async def find() -> Deployment:
+        listed = await find_cluster_or_seeds(ClusterQuery((name,)), runtime, state_root=state_root)
+        deployment = await open_cluster_or_seeds(listed, api.make_access())
+        await connect_now(deployment.runtime)
+        return deployment
+
+    return blocking.run(find)

@@ -8,7 +8,6 @@ import pytest
 
 from tests.support.plugin_config import make_config
 from valkey_bootstrap import ClusterSpec, Login, blocking
-from valkey_bootstrap.pytest_plugin import cleanup
 from valkey_bootstrap.pytest_plugin.pool import Pool, Run
 from valkey_bootstrap.runtimes.owners import is_kept, owner_info
 
@@ -16,9 +15,8 @@ SPEC = ClusterSpec(nodes=2, replicas=1, runtime="process")
 
 
 @pytest.fixture
-def session(command, tmp_path, monkeypatch):
+def session(command, tmp_path):
     """Return a function that starts a session of one project."""
-    monkeypatch.setattr(cleanup, "runtime_for", lambda *_: command.runtime)
 
     def start(*, reuses=True):
         return Pool(make_config(tmp_path, []), Run("a-run", os.getpid()), reuses=reuses)

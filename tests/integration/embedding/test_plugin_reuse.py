@@ -16,7 +16,7 @@ from tests.support.prerequisites import find_server
 from tests.support.suites import Suite
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
-from valkey_bootstrap.pytest_plugin.leftovers import project_prefix
+from valkey_bootstrap.operations.reuse.request import project_prefix
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 

@@ -1,20 +1,20 @@
-"""The session's side of ``--valkey-reuse``: what it asks for, and what it tells the user. `reuse` does the work."""
+"""The session's side of ``--valkey-reuse``: what it asks for, and what it tells the user."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import asdict, replace
-from hashlib import sha256
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
-from valkey_bootstrap import blocking
+from valkey_bootstrap import api, blocking
 from valkey_bootstrap.errors import BootstrapError
-from valkey_bootstrap.pytest_plugin.cleanup import delete_replaced
-from valkey_bootstrap.pytest_plugin.leftovers import ReuseRequest, project_prefix
+from valkey_bootstrap.operations.reuse.acquire import release, reuse_or_create
+from valkey_bootstrap.operations.reuse.prune import Pruner
+from valkey_bootstrap.operations.reuse.request import ReuseRequest, make_key, project_prefix
 from valkey_bootstrap.pytest_plugin.options import get_project_directory
 from valkey_bootstrap.pytest_plugin.reports import format_cli_command
-from valkey_bootstrap.pytest_plugin.reuse import release, reuse_or_create
-from valkey_bootstrap.pytest_plugin.summary import add_note
+from valkey_bootstrap.pytest_plugin.summary import add_note, warn
 from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 
 if TYPE_CHECKING:
@@ -44,11 +44,12 @@ def get_kept_cluster(
         return None
     project = project_prefix(config.rootpath)
     copies = 1 if shared else getattr(config, "workerinput", {}).get("workercount", 1)
-    request = ReuseRequest(project, _make_key(spec, options, inherited), requester, copies)
-    delete_replaced(config, spec, request)
+    key = make_key(spec, options, options.sources.places if options.sources else (), inherited)
+    request = ReuseRequest(project, key, requester, copies)
+    pruner = Pruner(spec.state_root, partial(warn, config))
     # A test may have changed the current directory.
     options = replace(options, working_directory=str(get_project_directory(config).resolve()))
-    result = blocking.run(lambda: reuse_or_create(spec, options, request))
+    result = blocking.run(lambda: reuse_or_create(spec, api.make_access(), options, request, pruner))
     if result is None:
         add_note(config, "used a temporary cluster, because the kept one is in use")
     return result
@@ -60,18 +61,6 @@ def keep_cluster(config: pytest.Config, deployment: Deployment, state_root: Stat
         if blocking.run(lambda: release(deployment, owner_pid)):
             command = format_cli_command(deployment.name, state_root)
             add_note(config, f"kept {_NOUNS[deployment.discovery.mode]}; look inside: {command}")
-
-
-def _make_key(spec: ClusterSpec, options: CreateOptions, inherited: Mapping[str, object]) -> str:
-    # `asdict` includes the secrets, which a `repr` omits.
-    parts = (
-        asdict(replace(spec, name="")),
-        asdict(options.login),
-        asdict(options.certificates) if options.certificates else None,
-        options.sources.places if options.sources else (),
-        inherited,
-    )
-    return sha256(ascii(parts).encode()).hexdigest()
 
 
 def _is_in_temporary_directory(state_root: StateRoot, config: pytest.Config) -> bool:

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 import anyio
 
 from valkey_bootstrap import clock
-from valkey_bootstrap.api import make_access
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Reporter
@@ -21,15 +20,16 @@ from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.lifecycle.reset import are_all_running, reset
 from valkey_bootstrap.operations.plan_inputs import prepare_resources, survey
+from valkey_bootstrap.operations.reuse.fingerprint import compute_fingerprint
+from valkey_bootstrap.operations.reuse.prune import Pruner
+from valkey_bootstrap.operations.reuse.request import ReuseRequest
 from valkey_bootstrap.operations.security.auth_check import warn_if_open
 from valkey_bootstrap.operations.security.protection import open_deployment, with_default_user
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.pytest_plugin.fingerprint import compute_fingerprint
-from valkey_bootstrap.pytest_plugin.leftovers import ReuseRequest
-from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, find_record, require_managed
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, find_record, require_managed
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.owners import owner_info
@@ -47,7 +47,9 @@ _CLEAR_STATISTICS = (
 """Errors are ignored, since only Valkey 8.1 and newer has `COMMANDLOG`."""
 
 
-async def reuse_or_create(spec: ClusterSpec, options: CreateOptions, request: ReuseRequest) -> CreateResult | None:
+async def reuse_or_create(
+    spec: ClusterSpec, access: Access, options: CreateOptions, request: ReuseRequest, pruner: Pruner
+) -> CreateResult | None:
     """Return a kept cluster that equals a new one. Return None if all its copies are in use."""
     spec = with_default_user(spec, options.login)
     spec.check()
@@ -56,8 +58,9 @@ async def reuse_or_create(spec: ClusterSpec, options: CreateOptions, request: Re
     if options.sources is not None:
         # A missing file fails here, and costs no cluster.
         data = await options.sources.read(Reporter(spec.name, None), options.timeout)
+    await pruner.make_room(spec, request, runtime.kind)
     for name in request.names(runtime.kind):
-        kept = _KeptCluster(replace(spec, name=name), options, request, runtime, data, Reporter(name, None))
+        kept = _KeptCluster(replace(spec, name=name), access, options, request, runtime, data, Reporter(name, None))
         result = await kept.acquire()
         if result is not None:
             return result
@@ -84,6 +87,7 @@ class _KeptCluster:
     """One copy of a kept cluster, which need not exist yet."""
 
     spec: ClusterSpec
+    access: Access
     options: CreateOptions
     request: ReuseRequest
     runtime: Runtime
@@ -131,7 +135,7 @@ class _KeptCluster:
         """Create the cluster, and store its fingerprint. The caller holds the lock."""
         from valkey_bootstrap.operations.lifecycle.create import create_locked
 
-        result = await create_locked(self.spec, make_access(), self.runtime, self.reporter, self.options)
+        result = await create_locked(self.spec, self.access, self.runtime, self.reporter, self.options)
         await self.runtime.store_owner(self.spec.name, self._owner())
         async with result.deployment.all_clients() as clients:
             fingerprint = await compute_fingerprint(
@@ -152,7 +156,7 @@ class _KeptCluster:
     async def _reset_if_unchanged(self, record: Record) -> CreateResult | None:
         if not _is_running_undisturbed(record):
             return None
-        cluster = await open_deployment(record, self.runtime, make_access())
+        cluster = await open_deployment(record, self.runtime, self.access)
         plan = await self._plan_with_current_server(cluster)
         secrets = await self.runtime.stored_secrets(record.name)
         async with cluster.all_clients() as clients:

@@ -6,14 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from valkey_bootstrap.operations.reuse.request import ReuseRequest, project_prefix
+from valkey_bootstrap.operations.reuse.retention import choose_replaced, is_new_request, is_unwanted
 from valkey_bootstrap.planning.field_values import is_cluster_name
-from valkey_bootstrap.pytest_plugin.leftovers import (
-    ReuseRequest,
-    choose_replaced,
-    is_new_request,
-    is_unwanted,
-    project_prefix,
-)
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.owners import is_kept, owner_info
 

@@ -1,0 +1,63 @@
+"""Deletes what earlier sessions have left: the temporary clusters of killed ones, and unwanted kept clusters."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+from typing import TYPE_CHECKING
+
+from valkey_bootstrap import blocking
+from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable
+from valkey_bootstrap.operations.reuse import retention
+from valkey_bootstrap.operations.reuse.prune import Pruner
+from valkey_bootstrap.operations.reuse.request import project_prefix
+from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind
+from valkey_bootstrap.pytest_plugin.summary import warn
+from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.runtimes.owners import is_kept
+
+if TYPE_CHECKING:
+    import pytest
+
+_RUNTIMES: frozenset[RuntimeKind] = frozenset({"docker", "process"})
+
+
+def possible_runtimes(spec: ClusterSpec) -> set[RuntimeKind]:
+    return {kind for kind in _RUNTIMES if spec.runtime in (kind, "auto")}
+
+
+def delete_leftovers(
+    config: pytest.Config, spec: ClusterSpec, runtimes: Collection[RuntimeKind], prefix: str, *, reuses: bool
+) -> None:
+    """Delete the clusters of killed sessions, whose names have this prefix, and the kept ones that are unwanted."""
+    records = _list_records(spec, runtimes)
+    for record in records:
+        if record.name.startswith(prefix) and retention.is_abandoned(record):
+            _delete_temporary(config, spec, record)
+    project = project_prefix(config.rootpath)
+    pruner = Pruner(spec.state_root, partial(warn, config))
+    kept = [record for record in records if is_kept(record.name)]
+    elsewhere = pruner.find_runtimes(project) - possible_runtimes(spec)
+    if elsewhere and not reuses:
+        kept += blocking.run(partial(pruner.list_kept, elsewhere))
+    unwanted = [record for record in kept if retention.is_unwanted(record, project, reuses=reuses)]
+    if unwanted:
+        blocking.run(partial(pruner.delete, unwanted))
+
+
+def _list_records(spec: ClusterSpec, runtimes: Collection[RuntimeKind]) -> list[Record]:
+    runtime = "auto" if len(runtimes) > 1 else next(iter(runtimes))
+    try:
+        return list(blocking.clusters(runtime=runtime, state_root=spec.state_root))
+    except RuntimeUnavailable:
+        return []  # `create` reports this if it needs that runtime
+
+
+def _delete_temporary(config: pytest.Config, spec: ClusterSpec, record: Record) -> None:
+    kind: RuntimeKind = "docker" if record.runtime == "docker" else "process"
+    try:
+        blocking.delete(record.name, runtime=kind, state_root=spec.state_root)
+    except Conflict:
+        pass  # Another session is deleting the same cluster.
+    except BootstrapError as error:
+        warn(config, f"a cluster from an earlier run was not deleted: {error.message}; {error.cli_hint}")
