@@ -52,8 +52,18 @@ async def plan_existing(cluster: ManagedDeployment, **changes: Unpack[SpecFields
     return build_plan(spec, site, retained=cluster.record.kept)
 
 
+async def plan_with_current_server(cluster: ManagedDeployment) -> Plan:
+    """Return the plan of the recorded nodes, with the binary or image that a new cluster would get."""
+    site = await cluster.runtime.survey(None, names=_host_names(cluster.spec), ports=False)
+    return build_plan(cluster.spec, site, retained=cluster.record.kept)
+
+
+def _host_names(spec: ClusterSpec) -> list[str]:
+    return [name for name in (spec.announce_host, spec.expose) if name]
+
+
 async def survey(spec: ClusterSpec, runtime: Runtime, record: Record | None) -> Site:
-    site = await runtime.survey(record, names=[name for name in (spec.announce_host, spec.expose) if name])
+    site = await runtime.survey(record, names=_host_names(spec))
     # Resolving the machine's own name takes seconds on some Macs, so it is done only to choose the announcement.
     is_chosen = record is not None and record.announcement is not None
     if is_chosen or site.engine is None or not may_announce_machine_name(spec, site.engine):

@@ -62,7 +62,7 @@ class Record:
         server_modules: the paths of the modules that the image loads automatically.
         folder: the cluster's directory, or "" for containers.
         owner: the process that owns the cluster. Empty if there is no owner.
-        orphan: whether the owning process has exited, or pytest has kept the cluster and no session is using it.
+        orphan: whether the owning process has exited, or the cluster was kept for reuse and no test run is using it.
         announcement: how the containers announce themselves to clients, or None for local processes.
         network: the container network, or None for local processes.
         underway: an unfinished change to the cluster's nodes or slots, if any.
@@ -237,10 +237,12 @@ class Runtime(Protocol):
     async def fetch(self, record: Record | None, reporter: Reporter) -> None:
         """Pull the image if it is missing or the user requested a pull. Only an actual pull is reported as a phase."""
 
-    async def survey(self, record: Record | None = None, *, names: Collection[str] = ()) -> Site:
+    async def survey(self, record: Record | None = None, *, names: Collection[str] = (), ports: bool = True) -> Site:
         """Collect the facts about this machine that planning needs, and resolve the host names in `names`.
 
         An existing cluster (`record`) keeps its server binary or image, unless this runtime came from `with_server`.
+
+        Without `ports`, the search for taken and reserved ports may be skipped, since the plan adds no node.
         """
 
     async def ask_format(self, server: ServerInfo) -> int:

@@ -136,17 +136,17 @@ class ProcessRuntime:
         """Do nothing, since server binaries are not downloaded."""
 
     @_threaded
-    def survey(self, record: Record | None = None, *, names: Collection[str] = ()) -> Site:
+    def survey(self, record: Record | None = None, *, names: Collection[str] = (), ports: bool = True) -> Site:
+        del names  # local processes announce no names
+        self._server = self._find_server(record)
+        site = Site(runtime=self.kind, hosts=(Host(platform.node() or "localhost"),), server=self._server)
+        if not ports:
+            return site
         from valkey_bootstrap.runtimes import local_ports
 
-        del names  # local processes announce no names
-        server = self._find_server(record)
-        self._server = server
         records = self._list_records(None)
-        return Site(
-            runtime=self.kind,
-            hosts=(Host(platform.node() or "localhost"),),
-            server=server,
+        return replace(
+            site,
             taken_ports=_with_cluster_names(local_ports.taken_ports(), records),
             reserved_ports=reserved_ports(records),
             ephemeral_ports=local_ports.ephemeral_ports(),

@@ -129,15 +129,15 @@ class FakeRuntime:
     async def fetch(self, record: Record | None, reporter: Reporter) -> None:
         """Do nothing: fake servers need no download."""
 
-    async def survey(self, record: Record | None = None, *, names: Collection[str] = ()) -> Site:
+    async def survey(self, record: Record | None = None, *, names: Collection[str] = (), ports: bool = True) -> Site:
         await anyio.lowlevel.checkpoint()
         site = Site(
             runtime=self.kind,
             hosts=self.hosts,
             seed=self.seed,
             server=self.servers.server,
-            taken_ports=self._ports_in_use(),
-            reserved_ports=self._reserved_ports(),
+            taken_ports=self._ports_in_use() if ports else {},
+            reserved_ports=self._reserved_ports() if ports else {},
         )
         self.taken_ports |= self.taken_after_survey
         self.taken_after_survey.clear()

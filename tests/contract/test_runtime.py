@@ -57,6 +57,10 @@ async def test_fetch_reports_nothing_if_nothing_is_missing(world: ContractWorld)
     assert not events
 
 
+async def test_a_survey_without_ports_finds_the_same_server(world: ContractWorld) -> None:
+    assert (await world.runtime.survey(ports=False)).server == (await world.runtime.survey()).server
+
+
 async def test_the_survey_can_be_planned_for(world: ContractWorld) -> None:
     site = await world.runtime.survey()
     assert site.runtime == world.runtime.kind

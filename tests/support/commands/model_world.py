@@ -126,9 +126,9 @@ class VersionedRuntime(KillableRuntime):
         other._chosen = path
         return other
 
-    async def survey(self, record=None, *, names=()):
+    async def survey(self, record=None, *, names=(), ports=True):
         self._surveyed = SERVERS[self._chosen or (record.server_path if record else OLD.path)]
-        return replace(await super().survey(record, names=names), server=self._surveyed)
+        return replace(await super().survey(record, names=names, ports=ports), server=self._surveyed)
 
     async def start(self, name, node, files, *, first=None):
         if self.servers.running(node.name):
