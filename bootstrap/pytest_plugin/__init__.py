@@ -37,7 +37,7 @@ from valkey_bootstrap.pytest_plugin.fixtures import (
     valkey_standalone_client,
 )
 from valkey_bootstrap.pytest_plugin.markers import marker_fields, warn_of_ignored_marker
-from valkey_bootstrap.pytest_plugin.options import get_spec_options, pytest_addoption
+from valkey_bootstrap.pytest_plugin.options import get_option, get_spec_options, pytest_addoption
 from valkey_bootstrap.pytest_plugin.pool import (
     POOL_KEY,
     PREFIX,
@@ -48,7 +48,13 @@ from valkey_bootstrap.pytest_plugin.pool import (
     delete_remaining_clusters,
     get_run,
 )
-from valkey_bootstrap.pytest_plugin.summary import flush_warnings, pytest_terminal_summary, pytest_testnodedown, warn
+from valkey_bootstrap.pytest_plugin.summary import (
+    add_note,
+    flush_warnings,
+    pytest_terminal_summary,
+    pytest_testnodedown,
+    warn,
+)
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -100,15 +106,23 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker, and the warning for tests under `valkey-bootstrap run`."""
+    """Register the marker, and the messages for tests under `valkey-bootstrap run`."""
     config.addinivalue_line("markers", "valkey_cluster(**fields): configure `valkey_cluster` for this test")
-    _warn_of_other_clusters(config)
+    if "VALKEY_BOOTSTRAP_RUN" in os.environ:
+        _warn_of_other_clusters(config)
+        _note_temporary_run_cluster(config)
+
+
+def _note_temporary_run_cluster(config: pytest.Config) -> None:
+    from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
+
+    run_ref = current_run_cluster()
+    if get_option(config, "reuse") and run_ref is not None and run_ref.temporary and not run_ref.is_kept:
+        add_note(config, "--valkey-reuse does not keep `valkey_run_cluster`, but `valkey-bootstrap run --reuse` does")
 
 
 def _warn_of_other_clusters(config: pytest.Config) -> None:
-    """Under `valkey-bootstrap run`, warn if a test disrupts a different cluster: the application would not notice."""
-    if "VALKEY_BOOTSTRAP_RUN" not in os.environ:
-        return
+    """Warn if a test disrupts another cluster than that of `run`: the application would not notice."""
     from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster, disruption_callbacks
 
     run_ref = current_run_cluster()

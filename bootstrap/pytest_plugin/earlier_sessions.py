@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -11,8 +11,8 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable
 from valkey_bootstrap.operations.reuse import retention
 from valkey_bootstrap.operations.reuse.prune import Pruner
 from valkey_bootstrap.operations.reuse.request import project_prefix
-from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind
-from valkey_bootstrap.pytest_plugin.summary import warn
+from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind, StateRoot
+from valkey_bootstrap.pytest_plugin.summary import add_note, warn
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.owners import is_kept
 
@@ -28,21 +28,36 @@ def possible_runtimes(spec: ClusterSpec) -> set[RuntimeKind]:
 
 def delete_leftovers(
     config: pytest.Config, spec: ClusterSpec, runtimes: Collection[RuntimeKind], prefix: str, *, reuses: bool
-) -> None:
-    """Delete the clusters of killed sessions, whose names have this prefix, and the kept ones that are unwanted."""
+) -> Pruner:
+    """Delete the clusters of killed sessions, whose names have this prefix, and the kept ones that are unwanted.
+
+    With reuse, the project's own expired clusters are postponed: a later test may ask for one of them.
+    """
     records = _list_records(spec, runtimes)
     for record in records:
-        if record.name.startswith(prefix) and retention.is_abandoned(record):
+        if record.name.startswith(prefix) and (record.orphan or retention.has_stale_owner(record)):
             _delete_temporary(config, spec, record)
-    project = project_prefix(config.rootpath)
-    pruner = Pruner(spec.state_root, partial(warn, config))
+    pruner = make_pruner(config, spec.state_root)
     kept = [record for record in records if is_kept(record.name)]
-    elsewhere = pruner.find_runtimes(project) - possible_runtimes(spec)
-    if elsewhere and not reuses:
-        kept += blocking.run(partial(pruner.list_kept, elsewhere))
-    unwanted = [record for record in kept if retention.is_unwanted(record, project, reuses=reuses)]
-    if unwanted:
-        blocking.run(partial(pruner.delete, unwanted))
+    other_runtimes = pruner.find_runtimes() - possible_runtimes(spec)
+    if other_runtimes:
+        kept += blocking.run(partial(pruner.list_kept, other_runtimes))
+    if kept:
+        blocking.run(partial(_delete_kept, pruner, kept, project_prefix(config.rootpath), reuses=reuses))
+    return pruner
+
+
+def make_pruner(config: pytest.Config, state_root: StateRoot) -> Pruner:
+    return Pruner(state_root, note=partial(add_note, config), warn=partial(warn, config))
+
+
+async def _delete_kept(pruner: Pruner, kept: Sequence[Record], project: str, *, reuses: bool) -> None:
+    if reuses:
+        await pruner.delete_expired(kept, wanted=project)
+        return
+    own = retention.select_idle(kept, project)
+    await pruner.delete(own, "this session has no --valkey-reuse")
+    await pruner.delete_expired([record for record in kept if record not in own])
 
 
 def _list_records(spec: ClusterSpec, runtimes: Collection[RuntimeKind]) -> list[Record]:

@@ -235,7 +235,7 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
     """The cluster of ``valkey-bootstrap run -- pytest``, which the application reaches through VALKEY_URL.
 
     It is never reset automatically. Call its `reset` method to restore the seed data, but check `created_by_run` first:
-    `run` may have reused your development cluster.
+    `run` may have selected your development cluster.
     """
     from valkey_bootstrap import UsageError, blocking
     from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap import api, blocking
-from valkey_bootstrap.errors import BootstrapError
-from valkey_bootstrap.operations.reuse.acquire import release, reuse_or_create
-from valkey_bootstrap.operations.reuse.prune import Pruner
+from valkey_bootstrap.operations.reuse.acquire import InUse, acquire, release
 from valkey_bootstrap.operations.reuse.request import ReuseRequest, make_key, project_prefix
+from valkey_bootstrap.pytest_plugin.earlier_sessions import make_pruner
 from valkey_bootstrap.pytest_plugin.options import get_project_directory
-from valkey_bootstrap.pytest_plugin.reports import format_cli_command
-from valkey_bootstrap.pytest_plugin.summary import add_note, warn
+from valkey_bootstrap.pytest_plugin.reports import format_command, format_state_root
+from valkey_bootstrap.pytest_plugin.summary import add_note, get_kept_entry
+from valkey_bootstrap.reconcile.deployment import require_managed
+from valkey_bootstrap.redaction import redact
 from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 
 if TYPE_CHECKING:
@@ -26,8 +25,6 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
     from valkey_bootstrap.planning.spec import ClusterSpec, StateRoot
     from valkey_bootstrap.reconcile.deployment import Deployment
-
-_NOUNS = {"cluster": "cluster", "standalone": "standalone server", "sentinel": "Sentinel group"}
 
 
 def get_kept_cluster(
@@ -46,21 +43,24 @@ def get_kept_cluster(
     copies = 1 if shared else getattr(config, "workerinput", {}).get("workercount", 1)
     key = make_key(spec, options, options.sources.places if options.sources else (), inherited)
     request = ReuseRequest(project, key, requester, copies)
-    pruner = Pruner(spec.state_root, partial(warn, config))
+    pruner = make_pruner(config, spec.state_root)
     # A test may have changed the current directory.
     options = replace(options, working_directory=str(get_project_directory(config).resolve()))
-    result = blocking.run(lambda: reuse_or_create(spec, api.make_access(), options, request, pruner))
-    if result is None:
-        add_note(config, "used a temporary cluster, because the kept one is in use")
-    return result
+    outcome = blocking.run(lambda: acquire(spec, api.make_access(), options, request, pruner))
+    if isinstance(outcome, InUse):
+        add_note(config, outcome.describe(format_command(spec.state_root, "delete", outcome.name)))
+        return None
+    get_kept_entry(config, outcome.result.plan.name)["outcome"] = redact(outcome.describe())
+    return outcome.result
 
 
 def keep_cluster(config: pytest.Config, deployment: Deployment, state_root: StateRoot, owner_pid: int) -> None:
-    """Release a kept cluster, and name it in the summary unless a test has deleted it."""
-    with suppress(BootstrapError):  # it also becomes idle when its owner exits
-        if blocking.run(lambda: release(deployment, owner_pid)):
-            command = format_cli_command(deployment.name, state_root)
-            add_note(config, f"kept {_NOUNS[deployment.discovery.mode]}; look inside: {command}")
+    """Release a kept cluster. The summary says how to look inside and delete it, unless a test has deleted it."""
+    name = deployment.name
+    if blocking.run(lambda: release(require_managed(deployment).runtime, name, owner_pid)):
+        entry = get_kept_entry(config, name)
+        entry["cli_command"] = format_command(state_root, "cli", "-c", name)
+        entry["state_root_flag"] = format_state_root(state_root)
 
 
 def _is_in_temporary_directory(state_root: StateRoot, config: pytest.Config) -> bool:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.blocking import Cluster
     from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
+    from valkey_bootstrap.operations.reuse.prune import Pruner
     from valkey_bootstrap.planning.plan import Plan
     from valkey_bootstrap.planning.spec import RuntimeKind, StateRoot
     from valkey_bootstrap.reconcile.deployment import Deployment
@@ -94,6 +95,8 @@ class Pool:
     deployments: dict[str, Deployment] = field(default_factory=dict)  # of the `clusters`, by name
     swept_runtimes: set[RuntimeKind] = field(default_factory=set)
     """The runtimes that were searched for orphans."""
+    pruners: list[Pruner] = field(default_factory=list)
+    """One for each of those searches, with the expired kept clusters that it has postponed."""
     state_roots: dict[str, StateRoot] = field(default_factory=dict)  # of the `clusters`, by name
     creator_pids: dict[str, int] = field(default_factory=dict)
     """The process that created or adopted each cluster, by name. A forked child inherits its parent's clusters."""
@@ -257,7 +260,7 @@ class Pool:
         runtimes = possible_runtimes(spec) - self.swept_runtimes
         if runtimes:
             self.swept_runtimes |= runtimes
-            delete_leftovers(self.config, spec, runtimes, PREFIX, reuses=self.reuses)
+            self.pruners.append(delete_leftovers(self.config, spec, runtimes, PREFIX, reuses=self.reuses))
 
     @contextmanager
     def lock_if_shared(self, cluster: Cluster) -> Iterator[None]:
@@ -290,6 +293,9 @@ class Pool:
                 self._record_file(cluster.name).unlink(missing_ok=True)
             except BootstrapError as error:
                 errors.append(error)
+        for pruner in self.pruners:
+            if pruner.postponed:
+                blocking.run(pruner.delete_postponed)
         if errors:
             raise errors[0]
 

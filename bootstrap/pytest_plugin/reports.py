@@ -72,17 +72,21 @@ def recommend_state_home(error: BootstrapError) -> None:
 def describe_access(name: str, state_root: StateRoot) -> str:
     """Say how to look inside the cluster of a failed test. The report may be read after the session."""
     when = "" if is_kept(name) else " at --pdb"
-    return f"look inside{when}: {format_cli_command(name, state_root)}"
+    return f"look inside{when}: {format_command(state_root, 'cli', '-c', name)}"
 
 
-def format_cli_command(name: str, state_root: StateRoot) -> str:
-    """Return the command that opens a prompt on a cluster."""
-    args = ["valkey-bootstrap", "cli", "-c", name]
+def format_command(state_root: StateRoot, *args: str) -> str:
+    """Return a command that finds the clusters of this state directory."""
+    return shlex.join(["valkey-bootstrap", *args]) + format_state_root(state_root)
+
+
+def format_state_root(state_root: StateRoot) -> str:
+    """Return ``--state-root`` with a leading space, or "" if a command does not need it."""
     root = resolve_state_root(state_root)
-    # Unlike the plugin, the command reads this environment variable.
-    if root != resolve_state_root(os.environ.get("VALKEY_BOOTSTRAP_STATE_ROOT") or None):
-        args += ["--state-root", str(root)]
-    return shlex.join(args)
+    # Unlike the plugin, a command reads this environment variable.
+    if root == resolve_state_root(os.environ.get("VALKEY_BOOTSTRAP_STATE_ROOT") or None):
+        return ""
+    return f" --state-root {shlex.quote(str(root))}"
 
 
 def hide_internal_frames(error: BaseException) -> bool:

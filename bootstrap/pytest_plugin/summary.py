@@ -3,13 +3,28 @@
 from __future__ import annotations
 
 import warnings
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, TypedDict
 
 import pytest
 
 CONFIG_LABEL_KEY = pytest.StashKey[str]()
 _NOTES_KEY = pytest.StashKey[list[str]]()
 _WARNINGS_KEY = pytest.StashKey[list[tuple[str, str]]]()
+_KEPT_KEY = pytest.StashKey[dict[str, "KeptEntry"]]()
+
+
+class KeptEntry(TypedDict, total=False):
+    """What the summary says about a kept cluster. pytest-xdist can send only built-in types to its main process.
+
+    Args:
+        outcome: whether the cluster was reused, new or replaced. It is lost if its worker crashes.
+        cli_command, state_root_flag: how to reach the cluster. They are set once it was released.
+    """
+
+    outcome: str
+    cli_command: str
+    state_root_flag: str
 
 
 def warn(config: pytest.Config, message: str, test: str = "") -> None:
@@ -34,12 +49,23 @@ def add_note(config: pytest.Config, line: str) -> None:
     getattr(config, "workeroutput", {})["valkey_notes"] = notes
 
 
+def get_kept_entry(config: pytest.Config, name: str) -> KeptEntry:
+    """Return the summary's entry for a kept cluster, for the caller to fill in."""
+    entries = config.stash.setdefault(_KEPT_KEY, {})
+    getattr(config, "workeroutput", {})["valkey_kept"] = entries
+    return entries.setdefault(name, {})
+
+
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """Record which configuration file a pytest-xdist worker has used, and its notes."""
+    """Record which configuration file a pytest-xdist worker has used, its notes and its kept clusters."""
     output = getattr(node, "workeroutput", {})
     for line in output.get("valkey_notes", ()):
         add_note(node.config, line)
+    for name, entry in output.get("valkey_kept", {}).items():
+        # A slow worker may have reused the cluster that a quick one had released. The first outcome counts.
+        known = get_kept_entry(node.config, name)
+        known.update(entry | known)
     label = output.get("valkey_config")
     if label:
         node.config.stash[CONFIG_LABEL_KEY] = label
@@ -49,5 +75,22 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     """Name the configuration file, if a test has used one, and the kept clusters."""
     if CONFIG_LABEL_KEY in config.stash:
         terminalreporter.write_line(f"valkey_cluster: using {config.stash[CONFIG_LABEL_KEY]}")
-    for line in sorted(set(config.stash.get(_NOTES_KEY, ()))):
+    for line in list_summary_lines(config):
         terminalreporter.write_line(line)
+
+
+def list_summary_lines(config: pytest.Config) -> list[str]:
+    notes = sorted(set(config.stash.get(_NOTES_KEY, ())))
+    return [*notes, *_describe_kept(config.stash.get(_KEPT_KEY, {}))]
+
+
+def _describe_kept(entries: Mapping[str, KeptEntry]) -> Iterator[str]:
+    names_by_flag: dict[str, list[str]] = {}
+    for name, entry in sorted(entries.items()):
+        line = entry.get("outcome", f'kept cluster "{name}"')
+        if "cli_command" in entry:
+            line += f"; look inside: {entry['cli_command']}"
+            names_by_flag.setdefault(entry["state_root_flag"], []).append(name)
+        yield line
+    for flag, names in names_by_flag.items():
+        yield f"kept servers keep running; delete them: valkey-bootstrap delete {' '.join(names)}{flag}"

@@ -22,18 +22,18 @@ _SYSTEM_PIDS = frozenset({0, 1})
 """The ancestors of every process: init, and on macOS the kernel. To `os.getpgid`, 0 means the calling process."""
 
 KEPT_PREFIX = "kept-"
-"""The name prefix of the clusters of ``pytest --valkey-reuse``. Older versions delete every orphan named pytest-*."""
+"""The name prefix of the clusters that are kept for reuse. Older versions delete every orphan named pytest-*."""
 
 _KEPT_NAME = re.compile(rf"{KEPT_PREFIX}[0-9a-f]{{10}}[dp](-\d+x)?")
 
 
 def is_kept(name: str) -> bool:
-    """Return whether ``pytest --valkey-reuse`` generated this name. A user's own name may also have the prefix."""
+    """Return whether this name was generated for a kept cluster. A user's own name may also have the prefix."""
     return _KEPT_NAME.fullmatch(name) is not None
 
 
 def is_orphan(name: str, owner: Mapping[str, Any], *, is_remote: Callable[[], bool] = lambda: False) -> bool:
-    """Return whether a temporary cluster's owner has exited, or whether no pytest session is using a kept cluster.
+    """Return whether a temporary cluster's owner has exited, or whether no test run is using a kept cluster.
 
     Args:
         is_remote: returns whether the cluster is on a remote engine, which other machines may use too.

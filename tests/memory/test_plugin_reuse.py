@@ -6,10 +6,12 @@ from unittest.mock import patch
 
 import pytest
 
+from tests.support.kept_clusters import kept_names, set_idle_hours
 from tests.support.plugin_config import make_config
 from valkey_bootstrap import ClusterSpec, Login, blocking
 from valkey_bootstrap.pytest_plugin.pool import Pool, Run
-from valkey_bootstrap.runtimes.owners import is_kept, owner_info
+from valkey_bootstrap.pytest_plugin.summary import list_summary_lines
+from valkey_bootstrap.runtimes.owners import owner_info
 
 SPEC = ClusterSpec(nodes=2, replicas=1, runtime="process")
 
@@ -18,8 +20,8 @@ SPEC = ClusterSpec(nodes=2, replicas=1, runtime="process")
 def session(command, tmp_path):
     """Return a function that starts a session of one project."""
 
-    def start(*, reuses=True):
-        return Pool(make_config(tmp_path, []), Run("a-run", os.getpid()), reuses=reuses)
+    def start(*, reuses=True, project=tmp_path):
+        return Pool(make_config(project, []), Run("a-run", os.getpid()), reuses=reuses)
 
     return start
 
@@ -37,8 +39,17 @@ def keep(session):
     return run
 
 
-def kept_names():
-    return [record.name for record in blocking.clusters(runtime="process") if is_kept(record.name)]
+@pytest.fixture
+def summary(session):
+    """Return a function that runs a whole session, and returns the lines of its summary."""
+
+    def run(spec=SPEC, password=None, **options):
+        pool = session(**options)
+        pool.get(spec, Login(password))
+        pool.close()
+        return list_summary_lines(pool.config)
+
+    return run
 
 
 def locked_names(claim):
@@ -54,21 +65,82 @@ def test_an_unchanged_cluster_keeps_its_data_until_the_next_session_reuses_it(co
     assert command.kept(0)
 
 
+def test_the_summary_says_what_happened_and_how_to_delete_the_cluster(command, summary):
+    first, second = summary(), summary()
+    (name,) = kept_names()
+    look_inside = f"look inside: valkey-bootstrap cli -c {name}"
+    delete = f"kept servers keep running; delete them: valkey-bootstrap delete {name}"
+    assert first == [f'created new cluster "{name}"; {look_inside}', delete]
+    assert second == [f'reused cluster "{name}"; {look_inside}', delete]
+    assert summary(reuses=False) == [f"deleted 1 kept cluster ({name}): this session has no --valkey-reuse"]
+
+
 @pytest.mark.parametrize(
-    "change",
+    ("change", "reason"),
     [
-        lambda cluster: cluster.call("ACL", "SETUSER", "intruder"),
-        lambda cluster: cluster.stop(1),
-        lambda cluster: cluster.fill_memory(0),
+        (lambda cluster: cluster.call("ACL", "SETUSER", "intruder"), "its users were changed"),
+        (lambda cluster: cluster.stop(1), "it had stopped or frozen nodes"),
+        (lambda cluster: cluster.fill_memory(0), "a fault was still active (fill-memory)"),
     ],
     ids=["user", "stopped node", "fault"],
 )
-def test_a_changed_cluster_is_replaced(keep, change):
+def test_a_changed_cluster_is_replaced(keep, summary, change, reason):
     change(keep())
-    replacement = keep()
-    assert replacement.created.made
-    assert replacement.status().healthy
-    assert kept_names() == [replacement.name]
+    outcome, _delete = summary()
+    (name,) = kept_names()
+    assert outcome.startswith(f'replaced cluster "{name}", because {reason}')
+    assert blocking.attach(name, runtime="process").status().healthy
+
+
+def test_the_summary_names_a_changed_option_but_no_secret(summary):
+    lines = summary(password="first-secret") + summary(password="second-secret")
+    assert "because its options have changed (login);" in lines[2]
+    assert "secret" not in " ".join(lines)
+
+
+def test_the_summary_names_the_cluster_in_use(session, summary):
+    name = session().get(SPEC, Login()).name
+    (line,) = summary()
+    assert line.startswith(f'using a temporary cluster, because "{name}" is in use;')
+    assert line.endswith(f"delete it: valkey-bootstrap delete {name}")
+
+
+@pytest.mark.parametrize("reuses", [False, True], ids=["plain", "reuse"])
+def test_any_projects_session_deletes_a_cluster_after_a_day(command, keep, summary, tmp_path, reuses):
+    name = keep().name
+    (tmp_path / "blog").mkdir()
+    set_idle_hours(command.runtime, name, 23)
+    summary(project=tmp_path / "blog", reuses=reuses)
+    assert name in kept_names()
+    set_idle_hours(command.runtime, name, 25)
+    assert f"deleted 1 kept cluster ({name}): idle for over a day" in summary(project=tmp_path / "blog", reuses=reuses)
+    assert name not in kept_names()
+
+
+def test_an_expired_cluster_stays_only_if_a_test_of_the_session_asks_for_it(command, session):
+    specs = [replace(SPEC, nodes=nodes) for nodes in (2, 4, 6)]
+    pool = session()
+    names = [pool.get(spec, Login()).name for spec in specs]
+    pool.close()
+    for name in names:
+        set_idle_hours(command.runtime, name, 25)
+    pool = session()
+    assert [pool.get(spec, Login()).created.made for spec in specs[:2]] == [False, False]
+    pool.close()
+    assert set(kept_names()) == set(names[:2])
+
+
+def test_the_copies_of_workers_expire(command, session, keep):
+    workers = [session(), session()]
+    for pool in workers:
+        pool.config.workerinput = {"workercount": 2}
+    names = [pool.get(SPEC, Login()).name for pool in workers]
+    for pool, name in zip(workers, names, strict=True):
+        pool.close()
+        set_idle_hours(command.runtime, name, 25)
+    assert kept_names() == names
+    assert not keep().created.made
+    assert kept_names() == names[:1]
 
 
 def test_another_password_gets_another_cluster(keep):

@@ -25,7 +25,7 @@ class RunCluster(NamedTuple):
     """The cluster that `run` provides, with everything needed to find it.
 
     Args:
-        temporary: whether `run` created the cluster.
+        temporary: whether `run` created the cluster, or an earlier ``run --reuse`` did. Its data is disposable.
         named_by_flag: whether the name was on the command line of `run`.
         run_started_at: when `run` started, in the format of `Record.created_at`. "" if an older version runs it.
         run_pid: the process id of `run`.
@@ -44,6 +44,17 @@ class RunCluster(NamedTuple):
 
     def as_env(self) -> dict[str, str]:
         return {RUN_ENV_VAR: json.dumps(self._asdict())}
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the cluster is from ``run --reuse``."""
+        from valkey_bootstrap.runtimes.owners import is_kept
+
+        return self.temporary and is_kept(self.name)
+
+    def was_taken_over(self, record: Record) -> bool:
+        """Return whether a later `run` has reused or replaced this kept cluster. A command may outlive its `run`."""
+        return record.name == self.name and self.is_kept and record.owner.get("pid", self.run_pid) != self.run_pid
 
     def is_same(self, other: Deployment) -> bool:
         from valkey_bootstrap.reconcile.deployment import ManagedDeployment

@@ -2,40 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable
-from valkey_bootstrap.operations.reuse import retention
-from valkey_bootstrap.operations.reuse.request import ReuseRequest
-from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind, StateRoot, explicit_ports
-from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.operations.reuse.retention import describe_expiry
+from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind, StateRoot
+from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.file_locks import resolve_state_root
-from valkey_bootstrap.runtimes.owners import is_kept
+from valkey_bootstrap.runtimes.owners import KEPT_PREFIX, is_kept
 from valkey_bootstrap.runtimes.secret_files import has_container_secrets
+from valkey_bootstrap.text import listing, plural
+
+NEEDS_PORTS = "a new cluster needs the same ports"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Pruner:
-    """Deletes kept clusters. A failure is only a warning, since the tests may not be affected."""
+    """Deletes kept clusters, and tells the user. A failure is only a warning, since the tests may not be affected."""
 
     state_root: StateRoot
+    note: Callable[[str], None]
     warn: Callable[[str], None]
+    postponed: list[Record] = field(default_factory=list)
+    """The expired clusters that this test run may still ask for."""
 
-    def find_runtimes(self, prefix: str) -> set[RuntimeKind]:
-        """Return which runtimes have kept clusters with this prefix, according to the state directory alone."""
+    def find_runtimes(self) -> set[RuntimeKind]:
+        """Return which runtimes have kept clusters. This reads only the state directory, and asks no engine."""
         kinds: set[RuntimeKind] = set()
-        if has_container_secrets(self.state_root, f"{prefix}*"):
+        if has_container_secrets(self.state_root, f"{KEPT_PREFIX}*"):
             kinds.add("docker")
         with suppress(OSError):  # `create` reports it
-            if any(resolve_state_root(self.state_root).glob(f"{prefix}*")):
+            if any(resolve_state_root(self.state_root).glob(f"{KEPT_PREFIX}*")):
                 kinds.add("process")
         return kinds
 
     async def list_kept(self, kinds: Collection[str]) -> list[Record]:
-        """Return the kept clusters of those runtimes that respond."""
+        """Return the kept clusters of those runtimes that can be queried."""
         records: list[Record] = []
         for kind in sorted(kinds):
             with suppress(RuntimeUnavailable):  # `create` reports this if it needs that runtime
@@ -43,21 +49,44 @@ class Pruner:
                 records += [listed.record for listed in inventory.clusters]
         return [record for record in records if is_kept(record.name) and not record.error]
 
-    async def make_room(self, spec: ClusterSpec, request: ReuseRequest, runtime: str) -> None:
-        """Delete the clusters that a kept cluster with new options replaces."""
-        records = await self.list_kept({runtime, *self.find_runtimes(request.project)})
-        if retention.is_new_request(request, records):
-            await self.delete(retention.choose_replaced(request, records, has_fixed_ports=bool(explicit_ports(spec))))
+    async def delete_expired(self, kept: Sequence[Record], *, wanted: str = "") -> None:
+        """Delete those that have expired. Idle ones with the name prefix `wanted` are left to `delete_postponed`."""
+        by_reason: dict[str, list[Record]] = defaultdict(list)
+        for record in kept:
+            reason = describe_expiry(record)
+            if not reason:
+                continue
+            if wanted and record.orphan and record.name.startswith(wanted):
+                self.postponed.append(record)
+            else:
+                by_reason[reason].append(record)
+        for reason, records in by_reason.items():
+            await self.delete(records, reason)
 
-    async def delete(self, records: Iterable[Record]) -> None:
+    async def delete_postponed(self) -> None:
+        """Delete the `postponed` clusters that have not been used since."""
+        owners = {record.name: record.owner for record in self.postponed}
+        kept = await self.list_kept({record.runtime for record in self.postponed})
+        self.postponed.clear()
+        await self.delete_expired([record for record in kept if owners.get(record.name) == record.owner])
+
+    async def delete(self, records: Sequence[Record], reason: str) -> None:
+        deleted = [record.name for record in records if await self.delete_silently(record)]
+        if deleted:
+            self.note(f"deleted {plural(len(deleted), 'kept cluster')} ({listing(deleted)}): {reason}")
+
+    async def delete_silently(self, record: Record) -> bool:
+        """Delete a cluster, and return whether this call did. An idle one is spared if it has since been adopted."""
         from valkey_bootstrap.operations.lifecycle.delete import delete, delete_orphan
 
-        for record in records:
-            runtime = runtimes.runtime_for(ClusterSpec(state_root=self.state_root), record.runtime)
-            delete_one = delete_orphan if record.orphan else delete
-            try:
-                await delete_one(runtime, record.name)
-            except Conflict:
-                pass  # Another session is deleting or adopting the same cluster.
-            except BootstrapError as error:
-                self.warn(f"a cluster from an earlier run was not deleted: {error.message}; {error.cli_hint}")
+        delete_cluster = delete_orphan if record.orphan else delete
+        try:
+            return await delete_cluster(self.runtime_of(record), record.name)
+        except Conflict:
+            pass  # Another test run is deleting or adopting the same cluster.
+        except BootstrapError as error:
+            self.warn(f'the kept cluster "{record.name}" was not deleted: {error.message}; {error.cli_hint}')
+        return False
+
+    def runtime_of(self, record: Record) -> Runtime:
+        return runtimes.runtime_for(ClusterSpec(state_root=self.state_root), record.runtime)

@@ -18,17 +18,20 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
     from valkey_bootstrap.planning.spec import ClusterSpec
 
+RUN_REQUESTER = "run"
+
 _DIGEST_LENGTH = 5
 
 
 @dataclass(frozen=True, slots=True)
 class ReuseRequest:
-    """A session's request for a kept cluster.
+    """The request of a pytest session or of `run` for a kept cluster.
 
     Args:
         project: see `project_prefix`.
         key: see `make_key`.
-        requester: the test that needs the cluster, or `valkey_cluster` if it has the project's configuration.
+        requester: the test that needs the cluster, `valkey_cluster` if it has the project's configuration, or
+            `RUN_REQUESTER`.
         copies: how many equal clusters the project may keep.
     """
 
@@ -47,9 +50,12 @@ class ReuseRequest:
         return [first, *(f"{first}-{number}x" for number in range(1, self.copies))]
 
 
-def project_prefix(rootdir: Path) -> str:
-    """Return how the names of a project's kept clusters begin."""
-    return KEPT_PREFIX + sha256(os.fsencode(rootdir.resolve())).hexdigest()[:_DIGEST_LENGTH]
+def project_prefix(directory: Path, *, for_run: bool = False) -> str:
+    """Return how the names of a project's kept clusters begin. pytest and `run` have separate ones."""
+    identity = os.fsencode(directory.resolve())
+    if for_run:
+        identity += b"\0run"
+    return KEPT_PREFIX + sha256(identity).hexdigest()[:_DIGEST_LENGTH]
 
 
 def request_prefix(name: str) -> str:

@@ -2,69 +2,106 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Sequence
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
 
-from valkey_bootstrap.operations.reuse.request import ReuseRequest, request_prefix
-from valkey_bootstrap.runtimes.owners import is_kept, is_on_this_machine, is_stale
+from valkey_bootstrap import clock
+from valkey_bootstrap.operations.reuse.request import RUN_REQUESTER, ReuseRequest, request_prefix
+from valkey_bootstrap.runtimes.owners import is_on_this_machine, is_stale
 
 if TYPE_CHECKING:
     from valkey_bootstrap.runtimes.base import Record
+
+MAX_IDLE_TIME = timedelta(days=1)
 
 SPARE_CLUSTERS = 2
 """How many idle clusters, with their copies, stay beside an additional one. A user may alternate between tests."""
 
 
-def is_abandoned(record: Record) -> bool:
-    """Return whether a temporary cluster is an orphan, or a session in another container has had it for over a day."""
-    return record.orphan or _is_stale(record)
-
-
-def is_unwanted(record: Record, project: str, *, reuses: bool) -> bool:
-    """Return whether a session deletes a kept cluster. `reuses` is whether that session has ``--valkey-reuse``."""
-    # Case 1: a session is using it. In another container, that session may have been killed unnoticed.
+def describe_expiry(record: Record) -> str:
+    """Return why any test run deletes a kept cluster, or "" if it stays."""
+    # Case 1: it is in use. In another container, its owner may have been killed unnoticed.
     if not record.orphan:
-        return _is_stale(record)
-    # Case 2: it belongs to this project.
-    if record.name.startswith(project):
-        return not reuses
-    # Case 3: it belongs to a project in another container, whose directory is not visible here.
-    if not is_on_this_machine(record.owner):
-        return _is_stale(record)
-    # Case 4: it belongs to another project, which may have been deleted.
-    return not os.path.lexists(record.working_directory)
+        return "in use in another container for over a day" if has_stale_owner(record) else ""
+
+    # Case 2: another machine shares this state directory. Its local processes can only be stopped there.
+    is_local = is_on_this_machine(record.owner)
+    if not is_local and record.runtime != "docker":
+        return ""
+
+    # Case 3: it was not used for a long time.
+    if clock.now() - datetime.fromisoformat(_last_used(record)) > MAX_IDLE_TIME:
+        return "idle for over a day"
+
+    # Case 4: its project is gone. The directories of another container are not visible here.
+    if is_local and _is_deleted(record.working_directory):
+        return "the project's directory no longer exists"
+    return ""
 
 
-def _is_stale(record: Record) -> bool:
-    # Another machine may share this state directory, but its local processes can only be stopped there.
+def has_stale_owner(record: Record) -> bool:
+    """Return whether a process in another container has owned a cluster of containers for over a day."""
     return record.runtime == "docker" and is_stale(record.owner, _last_used(record))
 
 
-def is_new_request(request: ReuseRequest, records: Sequence[Record]) -> bool:
-    return not any(record.name.startswith(request.prefix) for record in records)
+def _is_deleted(directory: str) -> bool:
+    try:
+        Path(directory).lstat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)  # it may belong to another user
+    return False
 
 
-def choose_replaced(request: ReuseRequest, records: Sequence[Record], *, has_fixed_ports: bool) -> list[Record]:
-    """Return the idle kept clusters that the cluster for a new request replaces."""
-    idle = [
-        record
-        for record in records
-        if record.orphan and is_kept(record.name) and record.name.startswith(request.project)
-    ]
-    # Case 1: they may hold the ports of the new cluster.
-    if has_fixed_ports:
-        return idle
-    # Case 2: the same test or fixture used to ask for other options.
-    outdated = {request_prefix(record.name) for record in idle if record.owner.get("requester") == request.requester}
-    if outdated:
-        return [record for record in idle if request_prefix(record.name) in outdated]
+class Replaced(NamedTuple):
+    """The idle clusters of a project that make room for a new one.
+
+    Args:
+        outdated: those that the same test or fixture asked for, with other options.
+        port_holders: others that have a fixed port of the new cluster.
+        surplus: those beyond `SPARE_CLUSTERS`.
+    """
+
+    outdated: Sequence[Record] = ()
+    port_holders: Sequence[Record] = ()
+    surplus: Sequence[Record] = ()
+
+
+def choose_replaced(request: ReuseRequest, kept: Sequence[Record], fixed_ports: Collection[int]) -> Replaced:
+    """Return the clusters that are deleted before the requested one is created."""
+    idle = select_idle(kept, request.project)
+
+    # Case 1: the new cluster is a further copy, or the same one in another runtime.
+    if any(record.name.startswith(request.prefix) for record in kept):
+        return Replaced(port_holders=select_port_holders(idle, fixed_ports))
+
+    # Case 2: it takes the place of another one. For `run`, an edited command line looks like an additional one.
+    outdated = [] if request.requester == RUN_REQUESTER else _select_requested_by(idle, request.requester)
+    port_holders = [record for record in select_port_holders(idle, fixed_ports) if record not in outdated]
+    if outdated or port_holders:
+        return Replaced(outdated, port_holders)
+
     # Case 3: the project gets one more cluster, so only the most recently used ones stay.
     recent = dict.fromkeys(request_prefix(record.name) for record in sorted(idle, key=_last_used, reverse=True))
     spare = list(recent)[:SPARE_CLUSTERS]
-    return [record for record in idle if request_prefix(record.name) not in spare]
+    return Replaced(surplus=[record for record in idle if request_prefix(record.name) not in spare])
+
+
+def select_idle(kept: Sequence[Record], project: str) -> list[Record]:
+    return [record for record in kept if record.orphan and record.name.startswith(project)]
+
+
+def _select_requested_by(kept: Sequence[Record], requester: str) -> list[Record]:
+    """Return the clusters that a test or fixture last asked for, with all their copies."""
+    prefixes = {request_prefix(record.name) for record in kept if record.owner.get("requester") == requester}
+    return [record for record in kept if request_prefix(record.name) in prefixes]
+
+
+def select_port_holders(kept: Sequence[Record], ports: Collection[int]) -> list[Record]:
+    return [record for record in kept if any(node.port in ports for node in record.nodes)]
 
 
 def _last_used(record: Record) -> str:
-    """Return when a session last adopted the cluster. The times are ISO 8601 in UTC, which sorts chronologically."""
+    """Return when a cluster was last adopted or released. ISO 8601 in UTC sorts chronologically."""
     return str(record.owner.get("since", record.created_at))

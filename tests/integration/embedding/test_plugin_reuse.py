@@ -149,7 +149,7 @@ def test_other_options_another_binary_or_other_users_in_the_seed_data_replace_it
     assert [project.session(), project.session()] == ["new", "reused"]
     binary.unlink()
     binary.symlink_to(find_server("redis-7.0"))
-    assert project.session() == "new"
+    assert "because the server binary or image has changed" in project.run(REUSE)
     assert len(project.kept()) == 1
 
 
@@ -166,7 +166,9 @@ def test_a_client_that_still_waits_for_work_gets_none_from_the_next_session(proj
     with socket.create_connection((address.host, address.port)) as worker:
         worker.sendall(f"{command}\r\n".encode())
         until(lambda: f"cmd={command.split()[0].lower()}" in str(cluster.call("CLIENT", "LIST")))
-        assert project.session() == expected
+        output = project.run(REUSE)
+    assert re.findall(r"(?m)^CLUSTER \S+ (\w+)", output) == [expected]
+    assert ("because a client was still blocked or subscribed" in output) == (expected == "new")
 
 
 @pytest.mark.only("process")
@@ -198,7 +200,7 @@ def test_concurrent_sessions_share_nothing_and_a_killed_one_leaves_its_cluster_i
             until(waiting.exists, 120)
             output = project.run(REUSE)
             assert "CLUSTER pytest-" in output
-            assert "the kept one is in use" in output
+            assert f'because "{project.kept()[0]}" is in use' in output
             project.run()
         finally:
             first.send_signal(signal.SIGKILL)
@@ -225,10 +227,11 @@ until(lambda: len(list(pathlib.Path().glob(f"ready-{os.getppid()}-*"))) == 2, 12
     assert project.session() == "new"
     output = project.run(REUSE, *each, leave=meet)
     assert sorted(re.findall(r"(?m)^CLUSTER \S+ (\w+)", output)) == ["new", "reused"]
-    assert output.count("kept cluster;") == 2
+    assert re.findall(r'(?m)^(reused|created new) cluster "kept-', output) == ["reused", "created new"]
+    assert f"delete them: valkey-bootstrap delete {' '.join(sorted(project.kept()))} " in output
 
     project.suite.write("test_it.py", "def test_it(valkey_cluster_client): assert valkey_cluster_client.incr('n') == 1")
-    (name,) = re.findall(r"kept cluster;.* -c (\S+)", project.run(REUSE, *each, "--valkey-shared"))
+    (name,) = re.findall(r"reused cluster .* -c (\S+)", project.run(REUSE, *each, "--valkey-shared"))
     assert name in output
     with blocking.attach(name, **project.rig.where).client() as client:
         assert client.get("n") == b"1"

@@ -1,0 +1,50 @@
+"""How the replacement of a kept cluster is explained."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from valkey_bootstrap import ClusterSpec, Login
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
+from valkey_bootstrap.operations.reuse.differences import (
+    PARTS_FILE,
+    describe_changed_cluster,
+    describe_changed_options,
+    encode_parts,
+    option_parts,
+)
+
+SPEC = ClusterSpec(settings={"timeout": "1"})
+OPTIONS = CreateOptions(60, login=Login("secret"))
+PARTS = {"server": "9.1", "nodes": ["a"], "users": ["default"], "waiting": [0], "setting hz": 1, "setting save": ""}
+STORED = SimpleNamespace(files={PARTS_FILE: encode_parts(PARTS | option_parts(SPEC, OPTIONS))})
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"setting hz": 2}, "the setting hz was changed"),
+        ({"setting hz": 2, "setting save": "1 1"}, "its settings were changed (hz, save)"),
+        ({"setting hz": 2, "users": []}, "the setting hz was changed, and its users were changed"),
+        ({"waiting": [1]}, "a client was still blocked or subscribed"),
+        ({"server": "9.2", "setting new": 1}, "the server binary or image has changed"),
+        ({"nodes": ["a", "b"], "setting hz": 2}, "nodes were added or removed"),
+    ],
+)
+def test_a_changed_cluster(changes, expected):
+    assert describe_changed_cluster(STORED, PARTS | changes) == expected
+
+
+def test_changed_options_are_named_without_their_values():
+    spec = replace(SPEC, nodes=8, settings={"timeout": "2"})
+    parts = option_parts(spec, replace(OPTIONS, login=Login("other")))
+    assert describe_changed_options(STORED, parts) == "its options have changed (login, nodes, settings.timeout)"
+    assert b"secret" not in STORED.files[PARTS_FILE]
+
+
+@pytest.mark.parametrize("files", [{}, {PARTS_FILE: b'{"ser'}], ids=["kept by 0875f195", "truncated"])
+def test_a_cluster_without_digests_gets_a_general_reason(files):
+    stored = SimpleNamespace(files=files)
+    assert describe_changed_cluster(stored, PARTS).endswith("differed from those of a new one")
+    assert describe_changed_options(stored, option_parts(SPEC, OPTIONS)) == "its options have changed"
