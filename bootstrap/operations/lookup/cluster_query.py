@@ -50,7 +50,7 @@ class KnownCluster:
             servers may have taken the ports.
         in_project: whether it belongs to the project of the query.
         orphan: see `Record`.
-        kept: whether it is from ``pytest --valkey-reuse``.
+        kept: whether it is from ``pytest --valkey-reuse`` or ``run --reuse``.
         unrelated: whether it is temporary, and neither its owner nor a test can have started this command.
     """
 
@@ -138,7 +138,7 @@ def choose_cluster(
     Args:
         complete: whether `known` lists all clusters. False if a container engine could not be queried.
     """
-    names = list(dict.fromkeys(cluster.name for cluster in known))
+    names = _list_names(known)
 
     # Case 1: CLUSTER is a name.
     if query.clusters and query.name:
@@ -188,7 +188,7 @@ def _choose_unnamed(
 
     # Case 3: there is only one candidate. Inside a project, only its own clusters count.
     in_scope = [cluster for cluster in known if cluster.in_project or not query.project]
-    candidates = list(dict.fromkeys(cluster.name for cluster in _find_candidates(query, in_scope)))
+    candidates = _list_names(_find_candidates(query, in_scope))
     if len(candidates) == 1 and complete:
         return candidates[0]
     if not candidates:
@@ -205,12 +205,12 @@ def _choose_unnamed(
 
 def _find_candidates(query: ClusterQuery, clusters: Sequence[KnownCluster]) -> Sequence[KnownCluster]:
     """Return the clusters that a command without a name may mean."""
-    # Case 1: there are only idle kept clusters. The next pytest session would erase what the user stores in one.
+    # Case 1: there are only idle kept clusters. The next test run would erase what the user stores in one.
     active = [cluster for cluster in clusters if not cluster.is_idle_kept]
     if not active:
         return ()
 
-    # Case 2: the command is `delete`. The user may mean the cluster that pytest has just named.
+    # Case 2: the command is `delete`. The user may mean the cluster that a test run has just named.
     if query.deletes:
         return clusters
 
@@ -221,6 +221,12 @@ def _find_candidates(query: ClusterQuery, clusters: Sequence[KnownCluster]) -> S
 
     # Case 4: nothing speaks for one of them.
     return active
+
+
+def _list_names(clusters: Sequence[KnownCluster]) -> list[str]:
+    """Return the distinct names. Those of kept clusters come last, since an error shows only the first few."""
+    kept_last = sorted(clusters, key=lambda cluster: cluster.kept)
+    return list(dict.fromkeys(cluster.name for cluster in kept_last))
 
 
 def _cluster_as_node_error(argv: Sequence[str], name: str, *, has_other_nodes: bool) -> UsageError:
@@ -255,8 +261,9 @@ def describe_orphans(count: int) -> str:
     return f"{subject}, left behind by a killed `run`, test or application"
 
 
-def name_required_under_run_error(query: ClusterQuery, names: Sequence[str]) -> UsageError:
-    """Return the error for a `delete` that `RunScope.guess` finds no cluster for, among those with these names."""
+def name_required_under_run_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:
+    """Return the error for a `delete` for which `RunScope.guess` finds none of these clusters."""
+    names = _list_names(known)
     message = "`delete` cannot tell which cluster this script under `run` means"
     hint = f"specify it: {with_option(query.argv, '-c', 'NAME')}; `run` puts its cluster's name in VALKEY_CLUSTER_NAME"
     if not names:
@@ -269,7 +276,7 @@ def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> Usag
     if query.project and not query.name:
         return _no_project_cluster_error(query.project, known)
     if known and not query.name and all(cluster.is_idle_kept for cluster in known):
-        return _only_kept_error(query, [cluster.name for cluster in known])
+        return _only_kept_error(query, _list_names(known))
     message = "there is no cluster"
     if query.name:
         message += f' "{query.name}"'
@@ -280,14 +287,14 @@ def _only_kept_error(query: ClusterQuery, names: Sequence[str]) -> UsageError:
     hint = _specify_one_hint(query, names[0])
     if not query.deletes:
         hint += f"; or {_CREATE_HINT}"
-    message = f"there is no cluster apart from those that pytest has kept: {listing(names)}"
+    message = f"there is no cluster apart from those kept for reuse: {listing(names)}"
     return UsageError(message, code="no-such-cluster", hint=hint)
 
 
 def _no_project_cluster_error(project: Project, known: Sequence[KnownCluster]) -> UsageError:
     hint = "create it: `valkey-bootstrap create`; or select another cluster with -c NAME"
     if known:
-        hint += f" (existing clusters: {listing([cluster.name for cluster in known])})"
+        hint += f" (existing clusters: {listing(_list_names(known))})"
     message = f'this project has no cluster: "{project.cluster_name}" does not exist'
     return UsageError(message, code="no-such-cluster", hint=hint)
 
@@ -305,7 +312,7 @@ def _no_cluster_hint(query: ClusterQuery, known: Sequence[KnownCluster]) -> str:
     suggestion = find_similar_name(query.name, known)
     if suggestion:
         return f"did you mean {_with_other_cluster(query, suggestion)}?"
-    return f"existing clusters: {listing([cluster.name for cluster in known])}"
+    return f"existing clusters: {listing(_list_names(known))}"
 
 
 def _with_other_cluster(query: ClusterQuery, name: str) -> str:

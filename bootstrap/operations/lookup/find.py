@@ -16,7 +16,7 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
     choose_cluster,
     name_required_under_run_error,
 )
-from valkey_bootstrap.operations.lookup.enclosing_run import RunScope
+from valkey_bootstrap.operations.lookup.enclosing_run import RunScope, current_run_cluster
 from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
 from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.operations.security.protection import open_deployment
@@ -106,7 +106,7 @@ async def _find_under_run(query: ClusterQuery, run: RunScope, inventory: Invento
     records = [listed.record for listed in inventory.clusters if not known_cluster(listed.record).is_idle_kept]
     record = await in_thread(run.guess, records, is_owned_by_script, deletes=query.deletes)
     if record is None and query.deletes:
-        raise name_required_under_run_error(query, [other.name for other in records])
+        raise name_required_under_run_error(query, [known_cluster(other) for other in records])
     if record is None:
         return await _find_run_cluster(query, run)
     if record.error:
@@ -144,7 +144,7 @@ def _raise_if_engine_failed(
 ) -> None:
     """Raise an engine failure in preference to `error`, since that engine may be running the cluster."""
     if error.code == "which-cluster" and known:
-        example = next((cluster for cluster in known if cluster.in_project), known[0])
+        example = min(known, key=lambda cluster: (cluster.kept, not cluster.in_project))
         _advise_naming_cluster(failures, example.name)
     raise_engine_error(failures)
 
@@ -228,8 +228,18 @@ def _address_aliases(record: Record) -> frozenset[str]:
 
 
 def require_single_cluster(clusters: Sequence[ListedCluster], name: str) -> ListedCluster:
-    """Return the only cluster with this name. Raises `UsageError` if several runtimes have one."""
+    """Return the only cluster with this name. Raises `UsageError` if several runtimes have one.
+
+    It also does if the name of the enclosing `run`'s cluster now belongs to another `run`.
+    """
     if len(clusters) == 1:
+        run_cluster = current_run_cluster()
+        if run_cluster is not None and run_cluster.was_taken_over(clusters[0].record):
+            raise UsageError(
+                f'the `run` that started this command has ended, and another one has taken over "{name}"',
+                code="no-such-cluster",
+                hint="start the command again with `valkey-bootstrap run --reuse`",
+            )
         return clusters[0]
     runtimes = listing([cluster.record.runtime for cluster in clusters])
     raise UsageError(

@@ -55,6 +55,18 @@ def test_the_only_cluster_need_not_be_named(nodes: tuple[str, ...]) -> None:
     assert choose_cluster(ClusterQuery(nodes=nodes), [SHOP, SHOP]) == "shop"
 
 
+@pytest.mark.parametrize(
+    "query",
+    [ClusterQuery(deletes=True), ClusterQuery(("missing",)), ClusterQuery(project=Project("blog", lambda _: False))],
+    ids=["delete", "unknown name", "project without a cluster"],
+)
+def test_errors_list_kept_clusters_last(query: ClusterQuery) -> None:
+    kept = [KnownCluster(f"kept-{number:010}d", orphan=True, kept=True) for number in range(9)]
+    with pytest.raises(UsageError) as raised:
+        choose_cluster(query, [*kept, SHOP])
+    assert "shop, kept-" in f"{raised.value.message} {raised.value.hint}"
+
+
 def test_the_only_known_cluster_must_be_named_if_an_engine_was_not_queried() -> None:
     with pytest.raises(UsageError):
         choose_cluster(ClusterQuery(), [SHOP], complete=False)
