@@ -112,9 +112,9 @@ class Handle:
 
     @property
     def created_by_run(self) -> bool:
-        """Whether an enclosing ``valkey-bootstrap run`` created this cluster, and will delete it.
+        """Whether an enclosing ``valkey-bootstrap run`` created this cluster, or kept it with ``--reuse``.
 
-        Check this before a test empties the cluster: `run` reuses an existing one if it is given its name.
+        Check this before a test empties the cluster: `run` uses an existing one if it is given its name.
         """
         from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 

@@ -27,6 +27,11 @@ class OutputOptions:
         return not self.quiet and self.progress not in ("json", "quiet")
 
     @property
+    def shows_notes(self) -> bool:
+        """Whether to write the command's own notes to stderr, as text or as JSON."""
+        return self.shows_messages or self.progress == "json"
+
+    @property
     def shows_details(self) -> bool:
         """Whether to also show notes and warnings that need no decision from the user."""
         return self.verbose > 0 or self.format == "json"

@@ -62,7 +62,7 @@ def show_warning(output: OutputOptions, message: str) -> None:
 
 def show_note(output: OutputOptions, message: str) -> None:
     """Show a note on stderr before the work begins, unless the flags ask for quiet output."""
-    if output.shows_messages or output.progress == "json":
+    if output.shows_notes:
         make_progress(output)(Event("note.made", "", 0.0, {"message": message, "important": True}))
 
 

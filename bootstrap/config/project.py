@@ -76,6 +76,14 @@ def find_project_file(start: Path, warn: Callable[[str], None], flag: str = "--c
     return None
 
 
+def find_project_directory(start: Path) -> Path:
+    """Return the directory of the project's table, or else the root of the repository, or else `start`."""
+    file = find_project_file(start, warn=lambda _: None)
+    if file is not None:
+        return file.parent
+    return _find_repository(start) or start
+
+
 def _find_repository(start: Path) -> Path | None:
     return next(filter(_is_repository, (start, *start.parents)), None)
 

@@ -160,6 +160,8 @@ def _unknown_field_hint(name: str) -> str:
         )
     if name in _SEED_DATA_GUESSES:
         return "seed data is `from` in a file, and `from_` in Python"
+    if name in ("reuse", "valkey_reuse"):
+        return "to keep a cluster for the next test run, use `pytest --valkey-reuse` or `valkey-bootstrap run --reuse`"
     if name in _FIELD_SYNONYMS:
         return f"did you mean {_FIELD_SYNONYMS[name]}?"
     similar = get_close_matches(name, INPUT_FIELDS, n=1)

@@ -120,7 +120,7 @@ def play(command, monkeypatch, tmp_path):
     monkeypatch.setattr("valkey_bootstrap.runtimes.runtime_for", runtime_for)
     monkeypatch.setattr("valkey_bootstrap.testing.runtime.dump_record", dump_with_real_time)
     monkeypatch.setattr("valkey_bootstrap.cli.commands.run.ChildProcess.run", enter_child)
-    monkeypatch.setattr("valkey_bootstrap.operations.lifecycle.delete.delete_temporary", keep_cluster)
+    monkeypatch.setattr("valkey_bootstrap.cli.run_cluster.delete_temporary", keep_cluster)
     monkeypatch.chdir(tmp_path)
     Path("a.toml").write_text('name = "a"')
     Path("unnamed.toml").touch()
@@ -280,7 +280,7 @@ def test_list_calls_a_kept_cluster_kept_even_after_a_start(command, play):
     create_owned(command, KEPT, {**owners.owner_info(), "released": True})
     play(f"stop {KEPT}; start {KEPT}")
     stderr = command("list").stderr
-    assert f"kept by `pytest --valkey-reuse`: {KEPT}" in stderr
+    assert f"kept by `pytest --valkey-reuse` or `run --reuse`: {KEPT}" in stderr
     assert "killed" not in stderr + command.fails(2, "delete")
     assert [cluster["kept"] for cluster in command.json("list")["clusters"]] == [False, True]
     assert command.json("delete", "--orphans")["deleted"] == [KEPT]

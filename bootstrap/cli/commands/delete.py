@@ -28,7 +28,7 @@ from valkey_bootstrap.text import plural
 @options.cluster_argument("[CLUSTER]...")
 @click.option("--all", "all_", is_flag=True, help="Delete all clusters that this tool created.")
 @click.option(
-    "--orphans", is_flag=True, help="Delete clusters left behind by a killed `run` or application, or kept by pytest."
+    "--orphans", is_flag=True, help="Delete clusters left behind by a killed `run` or application, or kept for reuse."
 )
 @click.option("--dry-run", is_flag=True, help="Only print which clusters would be deleted.")
 # The command never asks, but scripts pass these out of habit.
@@ -39,7 +39,7 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     """Delete clusters with their servers, data and logs. The command does not ask for confirmation.
 
     Without a name, it deletes the only cluster. If pyproject.toml names a cluster, only the project's clusters count.
-    Under `run`, it leaves older clusters alone, unless `run --name` reused one.
+    Under `run`, it leaves older clusters alone, unless `run --name` selected one.
 
     Your own containers on a cluster's network are detached from it, and otherwise left alone.
 

@@ -1,4 +1,4 @@
-"""`valkey-bootstrap run`: runs a command against a temporary cluster."""
+"""`valkey-bootstrap run`: runs a command against a temporary or kept cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from valkey_bootstrap import clock, platforms
 from valkey_bootstrap.cli import create_output, options, signals
 from valkey_bootstrap.cli.context import CliContext, Exit, is_from_command_line, is_from_environment
 from valkey_bootstrap.cli.help_format import GroupedCommand
-from valkey_bootstrap.cli.progress import show_warning
+from valkey_bootstrap.cli.progress import show_note, show_warning
 from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.project_notes import note_reused_cluster, noting_conflicting_cluster
 from valkey_bootstrap.errors import BootstrapError, UsageError
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
     from anyio.abc import Process
 
     from valkey_bootstrap.api import Cluster
+    from valkey_bootstrap.cli.output import OutputOptions
+    from valkey_bootstrap.cli.run_cluster import ProvidedCluster
+    from valkey_bootstrap.config.config_file import ConfigFile
 
 _IGNORABLE_SIGNALS = platforms.available_signals("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGBREAK")
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, *_IGNORABLE_SIGNALS)
@@ -63,16 +66,21 @@ class CommandNotFound(UsageError):
     "--url-env", "url_variables", multiple=True, metavar="NAME",
     help="Set this environment variable, such as REDIS_URL, to the URL with credentials and TLS settings. Repeatable.",
 )  # fmt: skip
+@click.option(
+    "--reuse", is_flag=True, envvar=options.env_var("reuse"),
+    help="Keep the cluster with its data. The project's next `run --reuse` with the same options resets and reuses it.",
+)  # fmt: skip
 @options.spec_options(*options.CLUSTER_FLAGS, name="a random name", base_port="auto")
 @options.timeout_option("Give up if the cluster is not ready after this many seconds.")
 @options.output_options(quiet="Print only warnings and errors.")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[--] COMMAND [ARG]...")
-def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float, **flags: Any) -> None:
+def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, timeout: float, **flags: Any) -> None:
     """Create a cluster, run a command that uses it, and delete the cluster.
 
     The command receives the connection details in environment variables such as VALKEY_URL and VALKEY_CLUSTER_NODES.
 
-    If a cluster with the specified name already exists, the command uses it, and it is not deleted.
+    If a cluster with the specified name already exists, the command uses it, and it is not deleted. --reuse cannot be
+    combined with a name.
 
     Exits with the command's exit code, with 126 or 127 if it cannot be run, or with 128 + N if signal N terminated it.
     """
@@ -90,6 +98,8 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
     child = ChildProcess(command)
     sources = options.pop_sources(flags)
     from valkey_bootstrap import api
+    from valkey_bootstrap.cli.run_cluster import ClusterProvider
+    from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 
     embedded = api.make_spec(None, {})
     spec, explicit_fields = options.read_spec(
@@ -98,42 +108,40 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
     # Signals that were ignored at startup stay ignored, in the child too, so that `nohup` keeps working.
     ignored = {signum for signum in _IGNORABLE_SIGNALS if signal.getsignal(signum) is signal.SIG_IGN}
     ctx.signal_handler.signals = tuple(signum for signum in FORWARDED_SIGNALS if signum not in ignored)
-    observer = create_output.observe_creation(ctx)
     named_by_flag = is_from_command_line("name")
-    name_source = options.env_var("name")
-    if config is not None and not is_from_environment("name"):
-        name_source = f"`name` in {config.label}"
+    name_source = _describe_name_source(config)
+    if reuse and "name" in explicit_fields:
+        _decline_reuse(name_source, ctx.output)
+        reuse = False
+    create_options = CreateOptions(
+        timeout,
+        owner=os.getpid(),
+        login=login,
+        certificates=certificates,
+        given=explicit_fields,
+        sources=api.make_sources(sources["from_"], sources["from_login"]),
+    )
+    provider = ClusterProvider(spec, create_options, config, ctx)
 
     async def work() -> int:
         code = 0
         try:
-            async with api.cluster(
-                spec,
-                observer=observer,
-                timeout=timeout,
-                login=login,
-                certificates=certificates,
-                compare=explicit_fields,
-                **sources,
-            ) as cluster:
+            async with provider.provide(reuse=reuse) as provided:
                 ctx.progress.close()
-                note_reused_cluster(create_output.get_create_result(cluster), ctx.output)
-                run_cluster = _make_run_cluster(cluster, spec.state_root, started_at, named_by_flag=named_by_flag)
-                if not (named_by_flag or run_cluster.temporary):
-                    show_warning(ctx.output, _reuse_warning(cluster, name_source))
+                cluster = api.make_handle(provided.result.deployment, provided.result)
+                if not provided.is_disposable:
+                    note_reused_cluster(provided.result, ctx.output)
+                    if not named_by_flag:
+                        show_warning(ctx.output, _existing_cluster_warning(provided, name_source))
+                run_cluster = _make_run_cluster(provided, spec.state_root, started_at, named_by_flag=named_by_flag)
                 environment = _child_environment(cluster, run_cluster)
                 environment |= dict.fromkeys(url_variables, _url_with_credentials(cluster))
-                code = await _run_child(child, cluster, environment, ctx)
+                code = await _run_child(child, provided, cluster, environment, ctx)
         except BootstrapError as failure:
             if not code:
                 raise
             # Deleting the cluster failed. Keep the child's exit code.
             signals.print_error(failure, ctx.output)
-            return code
-        if create_output.get_create_result(cluster).made:
-            ctx.output.print_message(f'Deleted {_noun(cluster)} "{cluster.name}"')
-        else:
-            ctx.output.print_message(f'Kept {_noun(cluster)} "{cluster.name}": it already existed')
         return code
 
     with noting_conflicting_cluster(spec, ctx.output):
@@ -142,28 +150,50 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], timeout: float
         raise Exit(exit_code)
 
 
-def _noun(cluster: Cluster) -> str:
-    return create_output.get_create_result(cluster).deployment.discovery.noun
+def _describe_name_source(config: ConfigFile | None) -> str:
+    """Return where the cluster's name comes from, if it has one."""
+    if is_from_command_line("name"):
+        return "--name"
+    if config is None or is_from_environment("name"):
+        return options.env_var("name")
+    return f"`name` in {config.label}"
 
 
-def _reuse_warning(cluster: Cluster, name_source: str) -> str:
-    return (
-        f'{name_source} selects the existing {_noun(cluster)} "{cluster.name}", so the command can change or delete its'
-        f" data; remove that setting to get a temporary one, or confirm with --name {cluster.name}"
+def _decline_reuse(name_source: str, output: OutputOptions) -> None:
+    """Refuse the flag, or ignore the environment variable: a reset must never empty the development cluster."""
+    if is_from_environment("reuse"):
+        show_note(output, f"ignoring {options.env_var('reuse')}, because {name_source} selects a cluster")
+        return
+    raise UsageError(
+        f"--reuse cannot be combined with {name_source}",
+        hint="remove the name, since a kept cluster gets its own; or omit --reuse",
     )
 
 
-async def _run_child(child: ChildProcess, cluster: Cluster, environment: Mapping[str, str], ctx: CliContext) -> int:
+def _existing_cluster_warning(provided: ProvidedCluster, name_source: str) -> str:
+    return (
+        f"{name_source} selects the existing {provided.label}, so the command can change or delete its data;"
+        f" remove that setting to get a temporary one, or confirm with --name {provided.result.plan.name}"
+    )
+
+
+async def _run_child(
+    child: ChildProcess, provided: ProvidedCluster, cluster: Cluster, environment: Mapping[str, str], ctx: CliContext
+) -> int:
     """Run the child process and return its exit code. Signals are forwarded to it while it runs."""
     import anyio.lowlevel
 
     signal_handler = ctx.signal_handler
     output = ctx.output
+
+    def announce_removal() -> None:
+        if provided.will_be_deleted:
+            output.print_message(f"Removing {provided.label} (press Ctrl-C again to stop)")
+
     with signal_handler.forward_to(child.forward_signal):
         # An earlier signal has already cancelled the task, which stops here. Later ones go to the child.
         await anyio.lowlevel.checkpoint()
-        removal_message = f'Removing {_noun(cluster)} "{cluster.name}" (press Ctrl-C again to stop)'
-        signal_handler.on_first_signal(lambda: output.print_message(removal_message))
+        signal_handler.on_first_signal(announce_removal)
         if output.shows_messages:
             create_output.report_ready(cluster, output, f": running {child}")
         return await child.run(environment)
@@ -195,19 +225,20 @@ def _child_environment(cluster: Cluster, run_cluster: RunCluster) -> dict[str, s
     return {**inherited, **{name: value for name, value in variables.items() if value}}
 
 
-def _make_run_cluster(cluster: Cluster, state_root: StateRoot, started_at: str, *, named_by_flag: bool) -> RunCluster:
+def _make_run_cluster(
+    provided: ProvidedCluster, state_root: StateRoot, started_at: str, *, named_by_flag: bool
+) -> RunCluster:
     from valkey_bootstrap.reconcile.deployment import require_managed
     from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 
-    result = create_output.get_create_result(cluster)
-    record = require_managed(result.deployment).record
+    record = require_managed(provided.result.deployment).record
     runtime: RuntimeKind = "docker" if record.runtime == "docker" else "process"
     return RunCluster(
         record.name,
         runtime,
         str(resolve_state_root(state_root)),
         record.created_at,
-        temporary=result.made,
+        temporary=provided.is_disposable,
         named_by_flag=named_by_flag,
         run_started_at=started_at,
         run_pid=os.getpid(),

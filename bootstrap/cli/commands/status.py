@@ -60,7 +60,7 @@ def list_clusters(runtime: str, state_root: str | None, **flags: Any) -> None:
     if orphans:
         messages.append(f"note: {describe_orphans(len(orphans))}: {listing(orphans)}")
     if kept:
-        messages.append(f"note: kept by `pytest --valkey-reuse`: {listing(kept)}")
+        messages.append(f"note: kept by `pytest --valkey-reuse` or `run --reuse`: {listing(kept)}")
     if idle:
         hint = "delete them and their data: `valkey-bootstrap delete --orphans`" if kept else DELETE_ORPHANS_HINT
         messages.append(f"hint: {hint}")

@@ -17,14 +17,18 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 _PIPE = re.compile(r"-$|/proc/\d+/fd/|/dev/fd/")
-"""Matches the full source names of standard input and pipes."""
+
+
+def is_pipe(full_name: str) -> bool:
+    """Return whether a source is standard input or a pipe, which can be read only once."""
+    return _PIPE.match(full_name) is not None
 
 
 def recorded_sources(record: Record) -> tuple[str, ...]:
     """Return the sources that a cluster was created from. Raises `UsageError` if they cannot be read again."""
     if record.sources is None:
         message = f'"{record.name}" was stored by an older version, which did not record its seed data'
-    elif any(map(_PIPE.match, record.sources)):
+    elif any(map(is_pipe, record.sources)):
         message = f'"{record.name}" was created from a pipe, which cannot be read again'
     else:
         return record.sources

@@ -121,7 +121,7 @@ async def naming_orphans(cluster: str, runtime: Runtime, state_root: StateRoot =
 
 def _describe_orphan(name: str) -> str:
     if is_kept(name):
-        return f'"{name}", a cluster that pytest has kept'
+        return f'"{name}", a cluster that was kept for reuse'
     return f'"{name}", an orphan from a killed `run` or test'
 
 

@@ -1,0 +1,156 @@
+"""Provides the cluster of `run`: a temporary one, an existing one that the user names, or with --reuse a kept one."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from valkey_bootstrap import api
+from valkey_bootstrap.cli.context import CliContext
+from valkey_bootstrap.cli.create_output import observe_creation
+from valkey_bootstrap.concurrency import in_thread, run_shielded
+from valkey_bootstrap.config.config_file import ConfigFile
+from valkey_bootstrap.config.project import find_project_directory
+from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
+from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
+from valkey_bootstrap.operations.lifecycle.delete import delete_temporary
+from valkey_bootstrap.operations.reuse import retention
+from valkey_bootstrap.operations.reuse.prune import NEEDS_PORTS, Pruner
+from valkey_bootstrap.operations.reuse.request import RUN_REQUESTER, ReuseRequest, make_key, project_prefix
+from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
+from valkey_bootstrap.reconcile.deployment import require_managed
+from valkey_bootstrap.runtimes.file_locks import resolve_state_root
+
+if TYPE_CHECKING:
+    from valkey_bootstrap.runtimes.base import Record
+
+
+@dataclass(frozen=True, slots=True)
+class ProvidedCluster:
+    """The cluster of `run`. `is_kept` is whether it stays for the next ``run --reuse``."""
+
+    result: CreateResult
+    is_kept: bool = False
+
+    @property
+    def is_disposable(self) -> bool:
+        return self.is_kept or self.result.made
+
+    @property
+    def will_be_deleted(self) -> bool:
+        return self.result.made and not self.is_kept
+
+    @property
+    def label(self) -> str:
+        return f'{self.result.deployment.discovery.noun} "{self.result.plan.name}"'
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterProvider:
+    """Gets the cluster of one `run`, and afterwards deletes or keeps it. `config` is the file that describes it."""
+
+    spec: ClusterSpec
+    options: CreateOptions
+    config: ConfigFile | None
+    ctx: CliContext
+
+    @asynccontextmanager
+    async def provide(self, *, reuse: bool) -> AsyncIterator[ProvidedCluster]:
+        pruner = Pruner(self.spec.state_root, note=self._note, warn=Reporter("", self.ctx.progress).warn)
+        kept = await pruner.list_kept(pruner.find_runtimes())
+        if reuse:
+            provided = await self._acquire_kept(pruner, kept)
+        else:
+            await pruner.delete_expired(kept)
+            await pruner.delete(self._find_port_holders(kept), NEEDS_PORTS)
+            provided = None
+        provided = provided or await self._create()
+        try:
+            if pruner.postponed:
+                await pruner.delete_postponed()
+            yield provided
+        finally:
+            await run_shielded(partial(self._finish, provided))
+
+    async def _acquire_kept(self, pruner: Pruner, kept: list[Record]) -> ProvidedCluster | None:
+        """Return None if the kept cluster is in use."""
+        from valkey_bootstrap.operations.reuse.acquire import InUse, acquire
+
+        try:
+            directory = self._find_project()
+        except OSError as error:
+            message = f"--reuse cannot identify the project: the current directory is unusable ({error.strerror})"
+            raise UsageError(message, hint="change to the project's directory") from error
+        options = replace(self.options, working_directory=str(directory))
+        request = ReuseRequest(project_prefix(directory, for_run=True), await self._make_key(), RUN_REQUESTER)
+        await pruner.delete_expired(kept, wanted=request.prefix)
+        outcome = await acquire(self.spec, api.make_access(), options, request, pruner, observe_creation(self.ctx))
+        if isinstance(outcome, InUse):
+            self._note(outcome.describe(f"`valkey-bootstrap delete {outcome.name}`"), outcome.name)
+            return None
+        self._note(outcome.describe(), outcome.result.plan.name)
+        return ProvidedCluster(outcome.result, is_kept=True)
+
+    async def _make_key(self) -> str:
+        """Return a key that is the same in every directory of the project."""
+        from valkey_bootstrap.operations.lifecycle.seed_data import is_pipe
+
+        server = self.spec.server
+        if server and os.sep in server:
+            server = await in_thread(os.path.abspath, server)
+        spec = replace(self.spec, server=server, state_root=resolve_state_root(self.spec.state_root))
+        sources = ["-" if is_pipe(name) else name for name in await self.options.source_names()]
+        return make_key(spec, self.options, sources)
+
+    def _find_project(self) -> Path:
+        if self.config is not None and self.config.is_project and self.config.path.is_file():
+            return self.config.path.parent.resolve()
+        return find_project_directory(Path.cwd())
+
+    def _find_port_holders(self, kept: list[Record]) -> list[Record]:
+        """Return the project's idle clusters from ``run --reuse`` that would make this creation fail."""
+        holders = retention.select_port_holders(kept, explicit_ports(self.spec))
+        if holders:
+            with suppress(OSError):  # the working directory was deleted
+                return retention.select_idle(holders, project_prefix(self._find_project(), for_run=True))
+        return []
+
+    async def _create(self) -> ProvidedCluster:
+        from valkey_bootstrap.operations.lifecycle.create import create
+
+        observer = observe_creation(self.ctx)
+        return ProvidedCluster(await create(self.spec, api.make_access(), observer=observer, options=self.options))
+
+    async def _finish(self, provided: ProvidedCluster) -> None:
+        print_message = self.ctx.output.print_message
+        if provided.is_kept:
+            await self._release(provided)
+        elif provided.will_be_deleted:
+            await delete_temporary(provided.result.deployment, self.ctx.progress)
+            print_message(f"Deleted {provided.label}")
+        else:
+            print_message(f"Kept {provided.label}: it already existed")
+
+    async def _release(self, provided: ProvidedCluster) -> None:
+        from valkey_bootstrap.operations.reuse.acquire import release
+
+        cluster = require_managed(provided.result.deployment)
+        record = await release(cluster.runtime, cluster.name, self.options.owner)
+        if record is None:
+            return
+        lines = [f"Kept {provided.label}, which {'keeps running' if record.running else 'is stopped'}"]
+        if record.running:
+            lines.append(f"  look inside: `valkey-bootstrap cli -c {record.name}`")
+        lines.append(f"  delete it: `valkey-bootstrap delete {record.name}`")
+        self.ctx.output.print_message("\n".join(lines))
+
+    def _note(self, message: str, cluster: str = "") -> None:
+        if self.ctx.output.shows_notes:
+            Reporter(cluster, self.ctx.progress).emit("note.made", message=message, important=True)

@@ -1,0 +1,180 @@
+"""Which cluster ``run --reuse`` takes, what it says, and which kept clusters a `run` deletes."""
+
+import os
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from tests.support.kept_clusters import change_owner, kept_names, kept_records, set_idle_hours
+from tests.support.plugin_config import make_config
+from valkey_bootstrap import ClusterSpec, Login, blocking
+from valkey_bootstrap.operations.lookup.enclosing_run import RUN_ENV_VAR
+from valkey_bootstrap.operations.reuse.prune import Pruner
+from valkey_bootstrap.pytest_plugin.pool import Pool, Run
+
+TABLE = "[tool.valkey-bootstrap]\n"
+
+
+@pytest.fixture
+def environments(monkeypatch):
+    """The environment of each command that `run` would have started."""
+    started = []
+
+    async def record(_child, environment):
+        started.append(environment)
+        return 0
+
+    monkeypatch.setattr("valkey_bootstrap.cli.commands.run.ChildProcess.run", record)
+    return started
+
+
+@pytest.fixture
+def run(command, environments, monkeypatch, tmp_path):
+    """Return a function that calls `run` in a project, and returns its stderr."""
+    monkeypatch.setattr(Pruner, "find_runtimes", lambda _: {"process"})  # servers in memory have no files
+    (tmp_path / "shop/src").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "shop")
+
+    def call(*flags, nodes=1, program="true"):
+        result = command("run", "--nodes", nodes, "--replicas", 0, *flags, program)
+        assert result.returncode == 0, result.stderr
+        return result.stderr
+
+    return call
+
+
+def test_it_says_what_happened_and_how_to_delete_the_cluster(command, run):
+    first = run("--reuse")
+    (name,) = kept_names()
+    command.fill()
+    second = run("--reuse", program="echo")
+    assert f'created new cluster "{name}"' in first
+    assert f'reused cluster "{name}"' in second
+    assert command.kept(0)
+    for stderr in (first, second):
+        assert "keeps running" in stderr
+        assert f"valkey-bootstrap delete {name}" in stderr
+
+    command.ok("call", "-c", name, "ACL", "SETUSER", "intruder")
+    assert f'replaced cluster "{name}", because its users were changed' in run("--reuse")
+
+
+@pytest.mark.parametrize(("value", "kept"), [("1", 1), ("true", 1), ("0", 0), ("", 0)])
+def test_the_environment_variable(run, monkeypatch, value, kept):
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_REUSE", value)
+    run()
+    assert len(kept_names()) == kept
+
+
+@pytest.mark.parametrize("source", ["--name", "VALKEY_BOOTSTRAP_NAME", "`name` in `dev.toml`"])
+def test_with_a_name_the_flag_is_an_error_and_the_variable_is_ignored(command, run, monkeypatch, source):
+    command.ok("create", "dev", "--nodes", 1)
+    command.fill()
+    Path("dev.toml").write_text('name = "dev"')
+    flags = {"--name": ["--name", "dev"], "`name` in `dev.toml`": ["--config", "dev.toml"]}.get(source, [])
+    if not flags:
+        monkeypatch.setenv(source, "dev")
+    assert f"--reuse cannot be combined with {source}" in command.fails(2, "run", "--reuse", *flags, "true")
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_REUSE", "1")
+    assert f"ignoring VALKEY_BOOTSTRAP_REUSE, because {source} selects a cluster" in run(*flags)
+    assert command.kept()
+    assert kept_names() == []
+
+
+def test_the_name_in_the_projects_table_is_dropped(command, run, environments, monkeypatch):
+    Path("pyproject.toml").write_text(TABLE + 'name = "dev"')
+    command.ok("create", "--nodes", 1)
+    run("--reuse")
+    (name,) = kept_names()
+    assert command.json("status")["name"] == "dev"
+
+    monkeypatch.setenv(RUN_ENV_VAR, environments[0][RUN_ENV_VAR])
+    assert blocking.attach().created_by_run
+    assert command.json("reset", "--dry-run")["name"] == name
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "clusters"), [("pyproject.toml", TABLE, 1), (".git", "gitdir: ..", 1), ("README", "", 2)]
+)
+def test_a_subdirectory_shares_the_cluster_of_a_table_or_repository(run, monkeypatch, file, text, clusters):
+    Path(file).write_text(text)
+    run("--reuse")
+    monkeypatch.chdir("src")
+    run("--reuse")
+    assert len(kept_names()) == clusters
+
+
+def test_a_cluster_in_use_is_not_shared(command, run, environments):
+    run("--reuse")
+    (name,) = kept_names()
+    change_owner(command.runtime, name, released=False)
+    stderr = run("--reuse")
+    assert f'using a temporary cluster, because "{name}" is in use' in stderr
+    assert f"valkey-bootstrap delete {name}" in stderr
+    assert environments[1]["VALKEY_CLUSTER_NAME"] != name
+    assert command.ok("list", "-q").split() == [name]
+
+
+def test_a_command_that_outlives_its_run_cannot_reset_the_next_ones_cluster(command, run, environments, monkeypatch):
+    run("--reuse")
+    (name,) = kept_names()
+    change_owner(command.runtime, name, pid=os.getppid())
+    monkeypatch.setenv(RUN_ENV_VAR, environments[0][RUN_ENV_VAR])
+    assert "another one has taken over" in command.fails(2, "reset")
+
+
+def test_alternating_test_runs_keep_their_clusters(run):
+    def run_pytest(*, reuses):
+        pool = Pool(make_config(Path.cwd(), []), Run("a-run", os.getpid()), reuses=reuses)
+        cluster = pool.get(ClusterSpec(nodes=1, replicas=0, runtime="process"), Login())
+        pool.close()
+        return cluster
+
+    run_pytest(reuses=True)
+    for nodes in (1, 2, 3):
+        run("--reuse", nodes=nodes)
+    run()
+    assert not run_pytest(reuses=True).created.made
+    run_pytest(reuses=False)
+    for nodes in (1, 2, 3):
+        assert "reused cluster" in run("--reuse", nodes=nodes)
+
+    assert "only the 2 most recently used others stay" in run("--reuse", nodes=4)
+    assert sorted(len(record.nodes) for record in kept_records().values()) == [2, 3, 4]
+
+
+@pytest.mark.parametrize("flags", [["--reuse"], []], ids=["kept", "temporary"])
+def test_a_new_cluster_gets_the_fixed_ports_of_a_kept_one(run, flags):
+    run("--reuse", "--base-port", 7001)
+    (name,) = kept_names()
+    assert f"({name}): a new cluster needs the same ports" in run(*flags, "--base-port", 7001, nodes=2)
+
+
+def test_expired_clusters_are_deleted_except_the_requested_one(command, run):
+    for nodes in (1, 2):
+        run("--reuse", nodes=nodes)
+    for name in kept_names():
+        set_idle_hours(command.runtime, name, 25)
+    stderr = run("--reuse")
+    assert "idle for over a day" in stderr
+    assert "reused cluster" in stderr
+
+    (name,) = kept_names()
+    assert "idle for over a day" not in run()
+    set_idle_hours(command.runtime, name, 25)
+    assert f"deleted 1 kept cluster ({name}): idle for over a day" in run()
+    assert kept_names() == []
+
+
+def test_without_kept_clusters_no_runtime_is_listed(command):
+    with patch("valkey_bootstrap.runtimes.list_clusters") as list_clusters:
+        command.ok("run", "--nodes", 1, "true")
+    list_clusters.assert_not_called()
+
+
+def test_reuse_in_the_table_leads_to_both_flags(command, run):
+    Path("pyproject.toml").write_text(TABLE + "reuse = true")
+    stderr = command.fails(2, "run", "true")
+    assert "`pytest --valkey-reuse` or `valkey-bootstrap run --reuse`" in stderr
+    assert "did you mean" not in stderr
