@@ -236,7 +236,7 @@ def fixture(runs: int, server: str | None) -> None:
 @runs_option
 @server_option
 def rerun(runs: int, server: str | None) -> None:
-    """Measure a whole pytest process with one test: on a new cluster, on a reused one, and with pytest-redis."""
+    """Measure a whole test run, with pytest or with `run`: on a new cluster, on a reused one, and with pytest-redis."""
     specs = [spec for _, spec in _available_specs(KINDS, server=server, image=None)]
     for line in run_rerun(specs, find_server(server).path, runs, log_progress):
         click.echo(line)

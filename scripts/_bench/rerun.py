@@ -1,4 +1,4 @@
-"""Measures a whole pytest process with one test: on a new cluster, on a reused one, and with pytest-redis."""
+"""Measures a whole test run, with pytest or with `run`: on a new cluster, on a reused one, and with pytest-redis."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from importlib.metadata import entry_points
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,23 +21,32 @@ PYTEST_REDIS = Path(__file__).parents[2] / ".programs/pytest-redis"
 
 BASELINE = "pytest-redis"
 
+OUR_PLUGINS = ("valkey_bootstrap", "anyio", "platformdirs")
+"""The pytest plugins that a user gets by installing this package."""
+
+_CLI = (sys.executable, "-m", "valkey_bootstrap")
+
 
 class Case(NamedTuple):
-    """A project with one test, and the arguments of pytest."""
+    """A command in a project of its own.
 
-    fixture: str
-    args: Sequence[str]
+    Args:
+        fixture: what the project's only test uses. "" if the command is not pytest.
+        cleanup: the command that deletes the kept cluster, if there is one.
+    """
+
+    argv: Sequence[str]
+    fixture: str = ""
+    cleanup: Sequence[str] = ()
 
 
 def run_rerun(specs: Sequence[ClusterSpec], server: str, runs: int, log: Callable[[str], None]) -> list[str]:
     """Run all cases in interleaved rounds, and return the table rows."""
-    cases = {BASELINE: Case("redisdb", ("-p", "pytest_redis.plugin", f"--redis-exec={server}"))}
+    cases = {BASELINE: Case([*_pytest_argv(plugins=()), f"--redis-exec={server}"], "redisdb")}
     for spec in specs:
-        args = ["-p", "valkey_bootstrap.pytest_plugin", f"--valkey-runtime={spec.runtime}"]
-        if spec.server:
-            args.append(f"--valkey-server={spec.server}")
-        cases[f"{spec.runtime:8} new"] = Case("valkey_cluster_client", args)
-        cases[f"{spec.runtime:8} reused"] = Case("valkey_cluster_client", [*args, "--valkey-reuse"])
+        cases |= _pytest_cases(spec)
+    for spec in specs:
+        cases |= _run_cases(spec)
     seconds: dict[str, list[float]] = {label: [] for label in cases}
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as name:
         projects = {label: Path(name, f"project{number}") for number, label in enumerate(cases)}
@@ -45,28 +55,57 @@ def run_rerun(specs: Sequence[ClusterSpec], server: str, runs: int, log: Callabl
             for iteration in range(runs + 1):
                 log(f"{iteration}/{runs}")
                 for label, case in cases.items():
-                    elapsed = _time_pytest(projects[label], case)
+                    elapsed = _time_case(projects[label], case)
                     if iteration:
                         seconds[label].append(elapsed)
         finally:
             for label, case in cases.items():
-                if "--valkey-reuse" in case.args:
-                    _time_pytest(projects[label], case._replace(args=case.args[:-1]))  # this deletes the kept cluster
+                if case.cleanup:
+                    _time_case(projects[label], case._replace(argv=case.cleanup))
     return _format_table(seconds)
 
 
-def _time_pytest(project: Path, case: Case) -> float:
+def _pytest_argv(plugins: Collection[str]) -> list[str]:
+    """Let pytest load plugins automatically, as for users, except for those that only our own tests need."""
+    others = {entry.name for entry in entry_points(group="pytest11")}.difference(plugins)
+    return [sys.executable, "-m", "pytest", "-q", *(f"-pno:{name}" for name in sorted(others))]
+
+
+def _pytest_cases(spec: ClusterSpec) -> dict[str, Case]:
+    argv = [*_pytest_argv(OUR_PLUGINS), f"--valkey-runtime={spec.runtime}"]
+    if spec.server:
+        argv.append(f"--valkey-server={spec.server}")
+    return {
+        f"pytest {spec.runtime:8} new": Case(argv, "valkey_cluster_client"),
+        f"pytest {spec.runtime:8} reused": Case([*argv, "--valkey-reuse"], "valkey_cluster_client", cleanup=argv),
+    }
+
+
+def _run_cases(spec: ClusterSpec) -> dict[str, Case]:
+    argv = [*_CLI, "run", f"--runtime={spec.runtime}"]
+    if spec.server:
+        argv.append(f"--server={spec.server}")
+    delete = ["sh", "-c", '"$@" delete "$VALKEY_CLUSTER_NAME"', "sh", *_CLI]
+    return {
+        f"run    {spec.runtime:8} new": Case([*argv, "true"]),
+        f"run    {spec.runtime:8} reused": Case([*argv, "--reuse", "true"], cleanup=[*argv, "--reuse", *delete]),
+    }
+
+
+def _time_case(project: Path, case: Case) -> float:
     project.mkdir(exist_ok=True)
     test = project / "test_it.py"
-    if not test.exists():
+    if case.fixture and not test.exists():
         test.write_text(f'def test_it({case.fixture}):\n    assert {case.fixture}.incr("visits") == 1\n')
-    env = clean_environment() | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "XDG_STATE_HOME": str(project.parent / "state")}
-    env.pop("PYTHONDONTWRITEBYTECODE", None)
+    env = clean_environment() | {"XDG_STATE_HOME": str(project / ".state")}
+    for name in ("PYTHONDONTWRITEBYTECODE", "PYTEST_DISABLE_PLUGIN_AUTOLOAD"):
+        env.pop(name, None)
     if case.fixture == "redisdb":
         env["PYTHONPATH"] = str(PYTEST_REDIS)
-    argv = [sys.executable, "-m", "pytest", "-q", *case.args]
     started = time.monotonic()
-    result = subprocess.run(argv, cwd=project, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    result = subprocess.run(
+        case.argv, cwd=project, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
     elapsed = time.monotonic() - started
     if result.returncode:
         raise BenchmarkError(f"the test failed: {(result.stdout + result.stderr).strip()[-500:]}", "run it by itself")
@@ -79,9 +118,9 @@ def _format_table(seconds: dict[str, list[float]]) -> list[str]:
     def ratio(label: str, baseline: str) -> str:
         return str(spread(ours / theirs for ours, theirs in zip(seconds[label], seconds[baseline], strict=True)))
 
-    lines = [f"{'':16} {'seconds':20} {'against pytest-redis':21} against new"]
+    lines = [f"{'':23} {'seconds':20} {'against pytest-redis':21} against new"]
     for label, times in seconds.items():
-        against_baseline = "" if label == BASELINE else ratio(label, BASELINE)
+        against_baseline = ratio(label, BASELINE) if label.startswith("pytest ") else ""
         against_new = ratio(label, label.replace("reused", "new")) if label.endswith("reused") else ""
-        lines.append(f"{label:16} {spread(times)!s:20} {against_baseline:21} {against_new}".rstrip())
+        lines.append(f"{label:23} {spread(times)!s:20} {against_baseline:21} {against_new}".rstrip())
     return lines

@@ -34,8 +34,10 @@ HEADLINES = (
     Headline(
         "Create a Sentinel group that is ready to fail over", "{:.1f} s", "sentinel", "valkey-bootstrap create", 0
     ),
-    Headline("Run pytest with one test, on new containers", "{:.1f} s", "rerun", "docker   new", 0),
-    Headline("The same with `--valkey-reuse`", "{:.1f} s", "rerun", "docker   reused", 0),
+    Headline("Run pytest with one test, on new containers", "{:.1f} s", "rerun", "pytest docker   new", 0),
+    Headline("The same with `--valkey-reuse`", "{:.1f} s", "rerun", "pytest docker   reused", 0),
+    Headline("`run -- true`, on new containers", "{:.1f} s", "rerun", "run    docker   new", 0),
+    Headline("The same with `--reuse`", "{:.1f} s", "rerun", "run    docker   reused", 0),
     Headline("Per test: reset a cluster, and open a client", "{:.0f} ms", "per-test", "process  cluster", 0),
     Headline("Per test, in containers", "{:.0f} ms", "per-test", "docker   cluster", 0),
     Headline("Per test, with a standalone server", "{:.0f} ms", "per-test", "process  standalone", 0),

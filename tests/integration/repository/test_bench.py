@@ -100,7 +100,9 @@ def test_measures_failovers_and_cold_starts_in_both_runtimes() -> None:
     # Unlike `bench`, the script installs pytest-redis.
     rerun = [PROJECT / "scripts/bench", "rerun", "--runs", "1"]
     _, *rows = subprocess.run(rerun, stdout=subprocess.PIPE, text=True, timeout=300, check=True).stdout.splitlines()
-    assert [row.split()[1] for row in rows[1:]] == ["new", "reused"] * 2
+    assert [tuple(row.split()[:3]) for row in rows[1:]] == list(
+        product(("pytest", "run"), ("process", "docker"), ("new", "reused"))
+    )
     rows = bench("cold", "--runs", "1").splitlines()
     assert {"process", "docker", "containers and valkey-cli"} < {row.split("  ")[0] for row in rows}
 

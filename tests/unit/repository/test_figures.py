@@ -23,7 +23,7 @@ def test_the_readme_has_rows_of_the_summary():
 
 def test_the_readme_has_the_figures_for_reuse():
     summary = SUMMARY.search(PAGE.read_text())[0]
-    new, reused = re.findall(r"(?:on new containers|--valkey-reuse`) \| (.*) \|", summary)
+    new, reused = re.findall(r"(?:one test, on new containers|--valkey-reuse`) \| (.*) \|", summary)
     assert f"takes {reused} instead of {new}." in (PROJECT / "README.md").read_text()
 
 
