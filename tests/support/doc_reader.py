@@ -17,6 +17,7 @@ from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.paths import PROJECT
 from tests.support.prerequisites import find_server
 from valkey_bootstrap import blocking
+from valkey_bootstrap.runtimes.owners import is_kept
 
 EXAMPLES = PROJECT / "examples"
 FILE_BLOCK = re.compile(r'^```\w+ title="([^"]+)"\n(.*?)^```', re.DOTALL | re.MULTILINE)
@@ -79,7 +80,7 @@ class DocReader:
 
 @contextmanager
 def open_reader(directory: Path) -> Iterator[DocReader]:
-    """Yield a reader, and check afterwards that no cluster is left."""
+    """Yield a reader, and check afterwards that no cluster is left, apart from those kept for reuse."""
     reader = DocReader(directory)
     command = directory / "bin" / "valkey-bootstrap"
     command.parent.mkdir()
@@ -90,7 +91,7 @@ def open_reader(directory: Path) -> Iterator[DocReader]:
     leftovers = blocking.clusters(runtime="process", state_root=str(reader.state))
     for record in leftovers:
         blocking.delete(record.name, runtime="process", state_root=str(reader.state))
-    assert [record.name for record in leftovers] == []
+    assert [record.name for record in leftovers if not is_kept(record.name)] == []
     Command(reader.state).assert_nothing_left()
 
 

@@ -174,7 +174,7 @@ def test_the_django_project(reader: DocReader) -> None:
     (directory / "valkey.toml").write_text('name = "django-dev"\nnodes = 1\nruntime = "process"\nbase-port = "auto"\n')
     script = f"""
         valkey-bootstrap create --config valkey.toml -q >&2 && valkey-bootstrap cli -c django-dev SET mine 1 >&2
-        {command_in_readme(directory)} >&2
+        {command_in_readme(directory).replace(" --reuse", "")} >&2
         echo $? $(valkey-bootstrap cli -c django-dev GET mine)
         valkey-bootstrap delete django-dev
     """

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients.libraries import CLIENTS, node_binary
-from tests.support.doc_reader import EXAMPLES, PROJECT, documented_files
+from tests.support.doc_reader import EXAMPLES, PROJECT, documented_files, run_suite
 from tests.support.tls import server_with_tls
 
 SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -66,6 +66,29 @@ def test_the_tls_url_for_other_libraries(reader):
     """)
     done = reader.run("bash", "-c", command, more=prepare_node(reader))
     assert re.search(r"rediss://127.0.0.1:\d+ PONG", done.stdout), done.stdout + done.stderr
+
+
+DJANGO_SETTINGS = 'CACHES = {"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache"}}'
+DJANGO_TESTS = """
+import pytest
+from django.core.cache import cache
+
+@pytest.mark.parametrize("attempt", range(2))
+def test_each_test_has_an_empty_cache(attempt, valkey_standalone_client):
+    assert cache.add("visits", 1)
+    assert valkey_standalone_client.dbsize() == 1
+"""
+
+
+def test_the_django_fixture_with_workers(reader):
+    section = (PROJECT / "docs/integrations/django.md").read_text().partition("## Without run")[2]
+    fixture = re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
+    files = {"conftest.py": f"import pytest\n{fixture}", "settings.py": DJANGO_SETTINGS, "test_it.py": DJANGO_TESTS}
+    for file, text in files.items():
+        (reader.directory / file).write_text(text)
+    args = ("-p", "pytest_django.plugin", "--ds=settings", "-o", "asyncio_default_fixture_loop_scope=function")
+    done = run_suite(reader, reader.directory, *args, "-n", "2", "--dist", "each")
+    assert "4 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_the_django_recipe_quotes_the_example():

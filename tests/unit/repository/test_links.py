@@ -29,6 +29,10 @@ def test_links(page: Path) -> None:
         assert not anchor or anchor in anchors(target), f"{path}#{anchor}"
 
 
+def test_the_former_anchor_of_a_renamed_section_still_exists() -> None:
+    assert '<a id="debug-a-test"></a>' in (PROJECT / "docs/integrations/pytest.md").read_text()
+
+
 def test_the_architecture_names_existing_files() -> None:
     text = "".join(page.read_text() for page in PROJECT.glob("docs/internals/*.md"))
     named = re.findall(r"`([\w/]+(?:\.py|/))`", text)
