@@ -140,7 +140,7 @@ def test_alternating_test_runs_keep_their_clusters(run):
     for nodes in (1, 2, 3):
         assert "reused cluster" in run("--reuse", nodes=nodes)
 
-    assert "only the 2 most recently used others stay" in run("--reuse", nodes=4)
+    assert "a project keeps only 2 beside the new one" in run("--reuse", nodes=4)
     assert sorted(len(record.nodes) for record in kept_records().values()) == [2, 3, 4]
 
 

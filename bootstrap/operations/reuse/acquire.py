@@ -170,7 +170,7 @@ class _KeptCluster:
         kept = await pruner.list_kept({self.runtime.kind, *pruner.find_runtimes()})
         replaced = retention.choose_replaced(self.request, kept, explicit_ports(self.spec))
         await pruner.delete(replaced.port_holders, NEEDS_PORTS)
-        await pruner.delete(replaced.surplus, f"only the {retention.SPARE_CLUSTERS} most recently used others stay")
+        await pruner.delete(replaced.surplus, f"a project keeps only {retention.SPARE_CLUSTERS} beside the new one")
         difference = ""
         for record in replaced.outdated:
             stored = await pruner.runtime_of(record).stored_secrets(record.name)

@@ -14,6 +14,7 @@ from valkey_bootstrap.reconcile.connections.all_nodes import node_error_message
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.redaction import is_secret_name
+from valkey_bootstrap.runtimes.owners import is_kept
 
 NODE_LOCAL_COMMANDS = (b"ACL", b"CONFIG", b"SCRIPT")
 
@@ -88,6 +89,8 @@ class Broadcaster:
     def _users_hint(self) -> str:
         if self.cluster.runtime is None:
             return f"to keep the users: {self.cluster.call('ACL', 'SAVE')}"
+        if is_kept(self.cluster.name):  # after `set`, the next test run would replace it
+            return "to keep the users, create the cluster with --acl-file FILE"
         return f"to keep the users: `valkey-bootstrap set {self.cluster.name} --keep-users`"
 
     def _settings_hint(self) -> str:
@@ -100,4 +103,6 @@ class Broadcaster:
         }
         if not settings:
             return ""
+        if is_kept(self.cluster.name):
+            return "; to keep the settings, create the cluster with --set KEY=VALUE"
         return f"; to keep the settings: `{format_set_command(self.cluster.name, settings)}`"

@@ -81,6 +81,15 @@ def test_invalid_seed_data_costs_no_cluster(project):
     assert "note: reused " in project.stderr(*RUN, "true")
 
 
+@pytest.mark.only("process")
+def test_hints_about_the_seed_data_do_not_lead_to_a_replacement(project):
+    Path("seed.txt").write_text("CONFIG SET timeout 5\nACL SETUSER app")
+    stderr = project.stderr(*RUN, "true")
+    assert "create the cluster with --set KEY=VALUE" in stderr
+    assert "create the cluster with --acl-file FILE" in stderr
+    assert "valkey-bootstrap set" not in stderr
+
+
 @pytest.mark.sampled("process")
 def test_an_interrupted_run_keeps_its_cluster_and_a_killed_one_loses_it(project):
     with running_command(project) as run:
