@@ -1374,10 +1374,21 @@ async def attach(
         NodeFailed: no server responded at the given addresses.
         RuntimeUnavailable: a runtime that may host the cluster cannot be queried.
     """
+    from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
+
+    deployment = await attach_deployment(*where, login=login, runtime=runtime, state_root=state_root)
+    handle = make_handle(deployment)
+    handle._has_taken_ports = bool(await find_taken_host_ports(deployment))  # noqa: SLF001 - initialisation
+    return handle
+
+
+async def attach_deployment(
+    *where: str, login: Credentials | str | None = None, runtime: RuntimeKind, state_root: str | os.PathLike[str] | None
+) -> Deployment:
+    """Implement `attach`, without making a handle."""
     from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, is_address
     from valkey_bootstrap.operations.lookup.enclosing_run import current_run_scope
     from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, open_cluster_or_seeds
-    from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_host_ports
 
     if len(where) > 1 and not all(map(is_address, where)):
         raise UsageError("pass one cluster name, or one or more node addresses", code="bad-address")
@@ -1388,9 +1399,7 @@ async def attach(
     located = await find_cluster_or_seeds(query, runtime, state_root=state_root, stopped=False)
     deployment = await open_cluster_or_seeds(located, make_access(login, urls=where))
     await connect_now(deployment.runtime)
-    handle = make_handle(deployment)
-    handle._has_taken_ports = bool(await find_taken_host_ports(deployment))  # noqa: SLF001 - initialisation
-    return handle
+    return deployment
 
 
 async def clusters(

@@ -366,14 +366,5 @@ def _cluster_name(suffix: str) -> str:
 
 def find_deployment(name: str, runtime: RuntimeKind, state_root: StateRoot) -> Deployment:
     from valkey_bootstrap import api, blocking
-    from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery
-    from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, open_cluster_or_seeds
-    from valkey_bootstrap.runtimes import connect_now
 
-    async def find() -> Deployment:
-        listed = await find_cluster_or_seeds(ClusterQuery((name,)), runtime, state_root=state_root)
-        deployment = await open_cluster_or_seeds(listed, api.make_access())
-        await connect_now(deployment.runtime)
-        return deployment
-
-    return blocking.run(find)
+    return blocking.run(lambda: api.attach_deployment(name, runtime=runtime, state_root=state_root))
