@@ -15,12 +15,12 @@ import anyio.lowlevel
 
 from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.errors import Conflict, PortTaken, Taken
-from valkey_bootstrap.events import LEGACY_READY_FIELDS, Observer, Reporter
+from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import Deadline, ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.dispatch import driver_for, start_nodes
 from valkey_bootstrap.operations.drivers.undo_faults import undo_blocking_faults
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateInputs, CreateOptions, check_creation
-from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, report_plan
+from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, report_cluster_ready, report_plan
 from valkey_bootstrap.operations.lifecycle.delete import delete_locked, delete_temporary
 from valkey_bootstrap.operations.lifecycle.rollback import RollbackPolicy, rollback
 from valkey_bootstrap.operations.nodes.certificate_reload import reload_certificates
@@ -315,7 +315,7 @@ class _ClusterCreator:
         ready = not state.has(Condition.LOADING)
         seconds = self.reporter.elapsed
         if ready:
-            self.reporter.emit("cluster.ready", seconds=round(seconds, 3), created=new, **LEGACY_READY_FIELDS)
+            report_cluster_ready(self.reporter, seconds, created=new)
         return CreateResult(
             ctx.deployment,
             ctx.plan,

@@ -1,11 +1,11 @@
-"""The result of `create` and `form`, and the events that report their plan."""
+"""The result of `create` and `form`, and the events that report their plan and their success."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from valkey_bootstrap.events import Reporter, Timeline
+from valkey_bootstrap.events import LEGACY_READY_FIELDS, Reporter, Timeline
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.state.cluster_state import ClusterState
 from valkey_bootstrap.planning.plan import Plan
@@ -75,3 +75,7 @@ def report_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:
         reporter.emit("note.made", message=note)
     for warning, cli_warning in zip(plan.warnings, plan.cli_warnings, strict=True):
         reporter.warn(warning, cli_message=cli_warning)
+
+
+def report_cluster_ready(reporter: Reporter, seconds: float, *, created: bool) -> None:
+    reporter.emit("cluster.ready", seconds=round(seconds, 3), created=created, **LEGACY_READY_FIELDS)

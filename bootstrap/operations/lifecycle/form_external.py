@@ -10,13 +10,13 @@ import anyio
 
 from valkey_bootstrap.concurrency import run_per_node, running_loop
 from valkey_bootstrap.errors import NodeFailed, SpecError
-from valkey_bootstrap.events import LEGACY_READY_FIELDS, Observer, Reporter
+from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.context import Deadline, OperationContext
 from valkey_bootstrap.operations.drivers.cluster.admission import confirm_rejections, rejection_error
 from valkey_bootstrap.operations.drivers.cluster.bootstrap_setup import form_cluster, wait_until_loaded
 from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
 from valkey_bootstrap.operations.drivers.cluster.verify import verify_cluster
-from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, report_plan
+from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, report_cluster_ready, report_plan
 from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.security.auth_check import warn_if_open
@@ -103,7 +103,7 @@ async def form(
         reporter.warn(f"no slots yet for {listing(without_slots)}; to move some there, run {rebalance}")
     unprotected = await warn_if_open(deployment, views, reporter)
     seconds = reporter.elapsed
-    reporter.emit("cluster.ready", seconds=round(seconds, 3), created=formed.changed, **LEGACY_READY_FIELDS)
+    report_cluster_ready(reporter, seconds, created=formed.changed)
     return CreateResult(
         deployment,
         plan,

@@ -16,9 +16,9 @@ import anyio
 from valkey_bootstrap import clock
 from valkey_bootstrap.concurrency import run_per_node, run_shielded
 from valkey_bootstrap.errors import BootstrapError, Conflict
-from valkey_bootstrap.events import LEGACY_READY_FIELDS, Observer, Reporter
+from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
-from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
+from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, report_cluster_ready
 from valkey_bootstrap.operations.lifecycle.reset import are_all_running, reset
 from valkey_bootstrap.operations.plan_inputs import plan_with_current_server, prepare_resources
 from valkey_bootstrap.operations.reuse import differences, retention
@@ -267,7 +267,7 @@ class _KeptCluster:
             views = await clients.poll()
         unprotected = await warn_if_open(deployment, views, self.reporter)
         seconds = self.reporter.elapsed
-        self.reporter.emit("cluster.ready", seconds=round(seconds, 3), created=False, **LEGACY_READY_FIELDS)
+        report_cluster_ready(self.reporter, seconds, created=False)
         return CreateResult(
             deployment,
             plan,
