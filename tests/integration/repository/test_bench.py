@@ -70,7 +70,7 @@ def test_measures_the_fixture_and_resets() -> None:
     assert header.split()[-1] == "written"
     assert float(row.split()[-2]) > 0
     _, *rows = bench("per-test", "--runs", "1", "--runtime", "process").splitlines()
-    assert [row.split()[1] for row in rows] == ["cluster", "attached", "standalone"]
+    assert [row.split()[1] for row in rows] == ["cluster", "attached", "standalone", "sentinel", "seeded"]
     header, row = bench("reset", "--runs", "1", "--runtime", "process").splitlines()
     assert header.split()[0] == "runtime"
     assert row.split()[0] == "process"
