@@ -12,7 +12,7 @@ import signal
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -144,12 +144,23 @@ def _read_state_and_start(pid: int) -> tuple[bytes, int]:
     return fields[0], int(fields[19])
 
 
-def find_running(directories: Sequence[Path]) -> dict[Path, int]:
+class ProcessScan:
+    """The processes of this machine. They are scanned at most once, and only if they are needed."""
+
+    @cached_property
+    def node_dirs(self) -> Sequence[tuple[psutil.Process, Path | None]]:
+        """Each process, with the node directory that it would have if it were a server."""
+        import psutil
+
+        return [(process, _node_dir_of(process)) for process in psutil.process_iter()]
+
+
+def find_running(directories: Sequence[Path], scan: ProcessScan | None = None) -> dict[Path, int]:
     """Return the PID of each directory's server, omitting directories without a running server.
 
     PIDs are reused, so a recorded PID is trusted only if the start time or the working directory also matches. The
     start time is ignored in a copy of the directory. If this tool was killed right after starting a server, the PID was
-    never recorded, and the server is found by its log.
+    never recorded, and the server is found by its log. That takes a `scan`, which consecutive calls can share.
     """
     recorded = {directory: _recorded_pid(directory) for directory in directories}
     pids = {directory: pid for directory, pid in recorded.items() if pid is not None}
@@ -160,10 +171,8 @@ def find_running(directories: Sequence[Path]) -> dict[Path, int]:
         if directory not in pids and (directory / LOG_FILE).exists()
     }
     if missing:
-        import psutil
-
-        for process in psutil.process_iter():
-            directory = _node_dir_of(process)
+        scan = scan or ProcessScan()
+        for process, directory in scan.node_dirs:
             if directory in missing and _is_server(process, directory):
                 pids[missing[directory]] = process.pid
     return pids

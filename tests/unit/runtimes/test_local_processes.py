@@ -12,7 +12,9 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import anyio
 import psutil
@@ -27,14 +29,16 @@ from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import daemons, exit_wait, local_ports, owners, process
 from valkey_bootstrap.runtimes.file_locks import state_error
 from valkey_bootstrap.runtimes.process import ProcessRuntime
+from valkey_bootstrap.runtimes.records import reserved_ports
 
 
-async def prepared(root: Path) -> ProcessRuntime:
+async def prepared(root: Path, name: str = "t") -> ProcessRuntime:
     """Record a cluster of two nodes, which never ran."""
     server = ServerInfo("valkey", (9, 1, 0), "/bin/valkey-server")
     site = Site("process", (Host("here"),), server, local_ports.taken_ports(), seed=os.getpid())
     runtime = ProcessRuntime(root)
-    await runtime.prepare(build_plan(ClusterSpec(name="t", nodes=2, replicas=0, base_port="auto"), site))
+    site = replace(site, reserved_ports=reserved_ports(await runtime.inventory()))
+    await runtime.prepare(build_plan(ClusterSpec(name=name, nodes=2, replicas=0, base_port="auto"), site))
     return runtime
 
 
@@ -105,6 +109,19 @@ async def test_a_server_is_recognised_behind_a_symlink(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, a server is found by its working folder")
+async def test_a_listing_scans_the_processes_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in "abt":
+        runtime = await prepared(tmp_path, name)
+        (tmp_path / name / f"{name}1" / daemons.LOG_FILE).touch()
+    scan = Mock(wraps=psutil.process_iter)
+    monkeypatch.setattr(psutil, "process_iter", scan)
+    with running(tmp_path / "t" / "t0"):  # its PID is not recorded, so only the scan finds it
+        assert [set(record.running) for record in await runtime.inventory()] == [set(), set(), {"t0"}]
+    assert scan.call_count == 1
+    assert not any(record.running for record in await runtime.inventory())
+    assert scan.call_count == 2
+
+
 async def test_a_server_is_found_before_it_has_entered_its_directory(tmp_path: Path) -> None:
     """The command was killed right after it started the server, which has not read its configuration yet."""
     runtime = await prepared(tmp_path / "s")
