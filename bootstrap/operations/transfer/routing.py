@@ -14,6 +14,7 @@ from valkey_bootstrap.data.script import ScriptLine
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.operations.transfer.command_table import Keys
 from valkey_bootstrap.operations.transfer.primaries import Primaries, Replies
+from valkey_bootstrap.operations.transfer.script_groups import LineGroup
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply, ServerError
 
@@ -77,19 +78,19 @@ class Dispatcher:
         kept = {name: batch for name, batch in replies.items() if name not in demoted}
         return kept | {name: batch[1:] for name, batch in retried.items()}, errors
 
-    async def run(self, lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> DispatchResult:
+    async def run(self, group: LineGroup) -> DispatchResult:
         """Run lines that have keys. Lines for the same key run in order."""
         owner_of = self.primaries.owner_of
         by_primary: defaultdict[str, list[ScriptLine]] = defaultdict(list)
-        for line in lines:
-            by_primary[owner_of[key_slot(keys[line.number][0])]].append(line)
+        for line, slot in zip(group.lines, group.slots, strict=True):
+            by_primary[owner_of[slot]].append(line)
         commands = {name: [line.args for line in batch] for name, batch in by_primary.items()}
         result = DispatchResult()
         rejected = self._record_replies(result, by_primary, *await self.primaries.try_send(commands))
 
         deadline = anyio.current_time() + self.primaries.timeout
-        while (retries := _retryable_lines(rejected, lines, keys, result)) and anyio.current_time() < deadline:
-            rejected = await self._retry(retries, keys, result)
+        while (retries := _retryable_lines(rejected, group, result)) and anyio.current_time() < deadline:
+            rejected = await self._retry(retries, group.keys, result)
             if rejected:
                 await anyio.sleep(_RETRY_SECONDS)
         return result
@@ -137,23 +138,21 @@ class Dispatcher:
 
 
 def _retryable_lines(
-    rejected: Sequence[_RejectedLine], lines: Sequence[ScriptLine], keys: Mapping[int, Keys], result: DispatchResult
+    rejected: Sequence[_RejectedLine], group: LineGroup, result: DispatchResult
 ) -> list[_RejectedLine]:
     """Return the redirected lines that can be retried in order: no later line with one of their keys has run."""
     redirected = [rejection for rejection in rejected if _RETRYABLE_ERROR.match(rejection.reason)]
     if not redirected or result.error:
         return []
-    last_run = dict(_executed_keys(lines, keys, result))
+    last_run = dict(_executed_keys(group, result))
     return [
         rejection
         for rejection in redirected
-        if all(last_run.get(key, 0) < rejection.line.number for key in keys[rejection.line.number])
+        if all(last_run.get(key, 0) < rejection.line.number for key in group.keys[rejection.line.number])
     ]
 
 
-def _executed_keys(
-    lines: Sequence[ScriptLine], keys: Mapping[int, Keys], result: DispatchResult
-) -> Iterator[tuple[bytes, int]]:
-    for line in lines:
+def _executed_keys(group: LineGroup, result: DispatchResult) -> Iterator[tuple[bytes, int]]:
+    for line in group.lines:
         if line.number not in result.failed:
-            yield from ((key, line.number) for key in keys[line.number])
+            yield from ((key, line.number) for key in group.keys[line.number])

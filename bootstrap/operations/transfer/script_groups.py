@@ -3,14 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 from valkey_bootstrap.data.script import ANY_TYPE, ScriptLine, safe_key_type
 from valkey_bootstrap.operations.transfer.command_table import Keys
-from valkey_bootstrap.planning.slots import format_ranges, merge
+from valkey_bootstrap.planning.slots import format_ranges, key_slot, merge
 from valkey_bootstrap.reconcile.connections.base import Reply
 
 _MISSING = b"none"
 """The reply of `TYPE` for a key that does not exist."""
+
+
+@dataclass(frozen=True, slots=True)
+class LineGroup:
+    """Lines that are sent together: consecutive lines with keys, or a single line without.
+
+    Args:
+        keys: line number -> the keys of that line.
+        slots: the slot of each line. Empty for a line without keys.
+    """
+
+    lines: Sequence[ScriptLine]
+    keys: Mapping[int, Keys]
+    slots: Sequence[int]
+
+    @classmethod
+    def of(cls, lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> LineGroup:
+        return cls(lines, keys, [key_slot(keys[line.number][0]) for line in lines if keys[line.number]])
+
+
+Batch = Sequence[LineGroup]
+"""The groups of the lines that were read from a file at once."""
 
 
 def pipelined_groups(lines: Sequence[ScriptLine], keys: Mapping[int, Keys]) -> Iterator[list[ScriptLine]]:

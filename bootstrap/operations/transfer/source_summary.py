@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import combinations, groupby
 
 from valkey_bootstrap.data.mapped_file import AOF_HINT
 from valkey_bootstrap.data.script import Script, ScriptSummary
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.data.snapshot_summary import SnapshotSummary, scan_snapshot
+from valkey_bootstrap.operations.transfer.script_groups import Batch
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, format_ranges, gaps, merge, slots_text
 from valkey_bootstrap.text import listing, plural
 
@@ -18,6 +19,10 @@ _MIN_SHARD_SLOTS = SLOTS // 50
 """A shorter range of empty slots is not treated as a missing shard."""
 _NEGLIGIBLE_PROBABILITY = 1e-12
 """The probability below which empty slots are not a coincidence. Key names are less random than the model assumes."""
+
+MAX_CACHED_COMMANDS = 100_000
+MAX_CACHED_BYTES = 16 << 20
+"""The limits for caching command files, in total. A larger file is not copied, so its edits take effect."""
 
 _EOF_MARK_BYTES = 40
 """The length of the EOF marker that `valkey-cli --rdb -` leaves after a snapshot."""
@@ -32,10 +37,11 @@ class SnapshotGroup:
 
 @dataclass(frozen=True, slots=True)
 class CommandFile:
-    """A command file."""
+    """A command file. `prepared` has its lines, parsed and encoded, once a reset has cached them."""
 
     script: Script
     summary: ScriptSummary
+    prepared: list[Batch] = field(default_factory=list, repr=False, compare=False)
 
     @property
     def name(self) -> str:
@@ -57,6 +63,12 @@ class SourceData:
     @property
     def scripts(self) -> list[CommandFile]:
         return [part for part in self.parts if isinstance(part, CommandFile)]
+
+    @property
+    def can_cache_commands(self) -> bool:
+        commands = sum(file.summary.total for file in self.scripts)
+        size = sum(len(file.script.content) for file in self.scripts)
+        return commands <= MAX_CACHED_COMMANDS and size <= MAX_CACHED_BYTES
 
 
 def summarize_sources(
