@@ -7,17 +7,22 @@ open files, and a single one exceeds the sessions that an SSH server allows.
 from __future__ import annotations
 
 import os
-from functools import partialmethod
+from collections.abc import Callable, Mapping
+from functools import partial, partialmethod
+from http import HTTPStatus
 from typing import Any
+from urllib.parse import urlencode
 from weakref import WeakValueDictionary
 
 from docker import APIClient
-from docker.utils import kwargs_from_env, parse_host
+from docker.utils import convert_filters, kwargs_from_env, parse_host
 from requests.adapters import BaseAdapter, HTTPAdapter
 from requests.models import PreparedRequest, Request, Response
+from requests.structures import CaseInsensitiveDict
 
 from valkey_bootstrap.runtimes.engine.connection import docker_environment, is_loopback_url
 from valkey_bootstrap.runtimes.engine.facts import is_snap
+from valkey_bootstrap.runtimes.engine.listings import LIST_PATHS, ListKind
 from valkey_bootstrap.runtimes.engine.ssh import SSHAdapter
 from valkey_bootstrap.runtimes.engine.transport import DirectAdapter, NamedPipeAdapter, UnixSocketAdapter
 
@@ -57,6 +62,33 @@ class EngineClient(APIClient):
             # The snap changes the AppArmor profile when it executes the entry point, which the option would forbid.
             return []
         return ["no-new-privileges"]
+
+    def list_resources(self, filters: Mapping[ListKind, Mapping[str, str]]) -> list[Any]:
+        """Return the engine's list for each kind of resource that has a filter. Stopped containers are included.
+
+        Every command needs such lists, and so does every test. On a Unix socket, they are requested concurrently, and
+        without the SDK, which takes longer to prepare a request than the engine to respond.
+        """
+        if isinstance(self._direct_adapter, UnixSocketAdapter):
+            requests = [self._list_request(kind, filters[kind]) for kind in filters]
+            responses = self._direct_adapter.send_concurrently(requests, timeout=self.timeout)
+            # After a refusal, the SDK repeats the requests, and raises its usual exception.
+            if all(response.status_code == HTTPStatus.OK for response in responses):
+                return [response.json() for response in responses]
+        calls: Mapping[ListKind, Callable[..., Any]] = {
+            "networks": self.networks,
+            "containers": partial(self.containers, all=True),
+            "volumes": self.volumes,
+        }
+        return [calls[kind](filters=dict(filters[kind])) for kind in filters]
+
+    def _list_request(self, kind: ListKind, filters: Mapping[str, str]) -> PreparedRequest:
+        query = urlencode({"filters": convert_filters(filters)})
+        request = PreparedRequest()
+        request.method = "GET"
+        request.url = f"{self.base_url}/v{self.api_version}{LIST_PATHS[kind]}{query}"
+        request.headers = CaseInsensitiveDict(self.headers)
+        return request
 
     def mount(self, prefix: Any, adapter: BaseAdapter) -> None:
         """Mount the shared adapter instead of the one that the SDK's constructor passes."""

@@ -24,6 +24,7 @@ from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine import labels
+from valkey_bootstrap.runtimes.engine.client import EngineClient
 from valkey_bootstrap.runtimes.engine.facts import describe_networks, detect_location, taken_ports
 from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import find_network, list_records
@@ -33,7 +34,7 @@ from valkey_bootstrap.runtimes.records import dump_amended_record, record_to_jso
 from valkey_bootstrap.text import listing
 
 
-def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | None) -> SymbolValues:
+def prepare_network(api: EngineClient, images: Images, plan: Plan, owner: int | None) -> SymbolValues:
     """Create the network of a cluster, whose labels hold the record."""
     assert plan.network is not None, "containers are planned with a network"
     existing = find_network(api, plan.name)
@@ -52,7 +53,7 @@ def prepare_network(api: APIClient, images: Images, plan: Plan, owner: int | Non
     return symbols
 
 
-def replace_record(api: APIClient, images: Images, plan: Plan) -> None:
+def replace_record(api: EngineClient, images: Images, plan: Plan) -> None:
     """Record the nodes and the specification of a plan."""
     existing = _require_record(api, plan.name)
     check_names_free(api, plan)
@@ -61,11 +62,11 @@ def replace_record(api: APIClient, images: Images, plan: Plan) -> None:
     _write_record(api, plan.name, dump_amended_record(resolved, existing))
 
 
-def update_record(api: APIClient, name: str, /, **changes: Any) -> None:
+def update_record(api: EngineClient, name: str, /, **changes: Any) -> None:
     _write_record(api, name, record_to_json(replace(_require_record(api, name), **changes)))
 
 
-def _require_record(api: APIClient, name: str) -> Record:
+def _require_record(api: EngineClient, name: str) -> Record:
     for record in list_records(api, name):
         return record
     raise cluster_deleted_error(name)

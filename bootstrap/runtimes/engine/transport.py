@@ -10,7 +10,7 @@ import io
 import json
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
@@ -40,21 +40,31 @@ class DirectAdapter(BaseAdapter):
         self, request: PreparedRequest, *, timeout: float | None = None, stream: bool = False, **_options: object
     ) -> Response:
         """Send a request. With `stream`, the response holds its connection until it is read to the end or closed."""
-        with _connection_errors(), ExitStack() as on_failure:
-            connection = self._acquire(timeout)
-            on_failure.callback(self._release, connection, reusable=False)
-            connection.settimeout(timeout)
-            with suppress(BrokenPipeError, ConnectionResetError):  # the engine may respond before it has read the body
-                connection.sendall(_encode_request(request))
-            reply = on_failure.enter_context(HTTPResponse(connection, method=request.method))
-            reply.begin()
-            on_failure.pop_all()
-        response = _EngineResponse(request, reply)
-        response.raw = _ResponseBody(reply, partial(self._release, connection))
+        (response,) = self._exchange([request], timeout)
         if not stream:
-            with response.raw as body:
-                response.raw = io.BytesIO(body.read())
+            _read_body(response)
         return response
+
+    def _exchange(self, requests: Sequence[PreparedRequest], timeout: float | None) -> list[Response]:
+        """Send each request on its own connection, and then read the headers of the responses."""
+        exchanges = []
+        with _connection_errors(), ExitStack() as on_failure:
+            for request in requests:
+                connection = self._acquire(timeout)
+                on_failure.callback(self._release, connection, reusable=False)
+                connection.settimeout(timeout)
+                # The engine may respond before it has read the body.
+                with suppress(BrokenPipeError, ConnectionResetError):
+                    connection.sendall(_encode_request(request))
+                reply = on_failure.enter_context(HTTPResponse(connection, method=request.method))
+                exchanges.append((request, connection, reply))
+            for _, _, reply in exchanges:
+                reply.begin()
+            on_failure.pop_all()
+        return [
+            _EngineResponse(request, reply, partial(self._release, connection))
+            for request, connection, reply in exchanges
+        ]
 
     def close(self) -> None:
         """Close the idle connections. Concurrent and later requests are not affected."""
@@ -82,6 +92,16 @@ class DirectAdapter(BaseAdapter):
 
 
 class UnixSocketAdapter(DirectAdapter):
+    def send_concurrently(self, requests: Sequence[PreparedRequest], *, timeout: float | None) -> list[Response]:
+        """Send all requests before waiting for a response. Over SSH, threads could then block each other's sessions."""
+        responses = self._exchange(requests, timeout)
+        with ExitStack() as bodies:
+            for response in responses:
+                bodies.enter_context(response.raw)
+            for response in responses:
+                _read_body(response)
+        return responses
+
     def _connect(self, timeout: float | None) -> Connection:
         with ExitStack() as on_failure:
             connection = on_failure.enter_context(platforms.open_unix_socket())
@@ -115,8 +135,9 @@ class NamedPipeAdapter(DirectAdapter):
 class _EngineResponse(Response):
     """A response with its own `json` and `raise_for_status`, since tests often patch those of `Response`."""
 
-    def __init__(self, request: PreparedRequest, reply: HTTPResponse) -> None:
+    def __init__(self, request: PreparedRequest, reply: HTTPResponse, release: Callable[..., None]) -> None:
         super().__init__()
+        self.raw = _ResponseBody(reply, release)
         self.request = request
         self.url = request.url or ""
         self.status_code = reply.status
@@ -165,6 +186,12 @@ class _ResponseBody(io.RawIOBase):
         super().close()
         self._fp.close()
         self._release(reusable=self._is_complete and not self._fp.will_close)
+
+
+def _read_body(response: Response) -> None:
+    """Read a response into memory, which releases its connection."""
+    with response.raw as body:
+        response.raw = io.BytesIO(body.read())
 
 
 def _encode_request(request: PreparedRequest) -> bytes:

@@ -2,6 +2,7 @@
 
 import socket
 import subprocess
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,7 +10,7 @@ from tests.support.applications import run_application
 from tests.support.prerequisites import PROGRAMS, not_installed
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
-from valkey_bootstrap.runtimes.engine.client import EngineClient
+from valkey_bootstrap.runtimes.engine import transport
 from valkey_bootstrap.runtimes.engine.connection import engine_endpoint
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker]
@@ -31,23 +32,18 @@ print(open_files() - before)
 
 
 def test_handles_share_their_connections_and_a_deletion_closes_them(containers):
-    assert run_application(HANDLES, containers.spec(nodes=1)).split() == ["1", "0"]
+    # The three lists of an inventory are requested concurrently.
+    assert run_application(HANDLES, containers.spec(nodes=1)).split() == ["3", "0"]
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_the_requests_of_a_reset_do_not_depend_on_the_nodes(containers, monkeypatch, nodes):
-    requests = []
-    send = EngineClient.send
-
-    def record(client, request, **options):
-        requests.append(request.path_url)
-        return send(client, request, **options)
-
     cluster = blocking.create(**containers.spec(nodes=nodes))
-    monkeypatch.setattr(EngineClient, "send", record)
+    requests = Mock(wraps=transport._encode_request)
+    monkeypatch.setattr(transport, "_encode_request", requests)
     cluster.reset()
     # Three for the lock, three for the record, and one for the connections. A late connection needs another one.
-    assert len(requests) in (7, 8), requests
+    assert requests.call_count in (7, 8)
 
 
 @pytest.fixture

@@ -124,6 +124,9 @@ class PrunedEngine:
     def volumes(self, **_: Any) -> Mapping[str, Any]:
         return {"Volumes": [{"Name": "t0-data", "Labels": self.labels}]}
 
+    def list_resources(self, filters):
+        return [getattr(self, kind)() for kind in filters]
+
     def create_network(self, _name: str, *, labels: Mapping[str, str], **_: Any) -> None:
         self.network_labels = labels
 

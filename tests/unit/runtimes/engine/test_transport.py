@@ -108,6 +108,34 @@ def test_a_refusal_during_an_upload_is_reported(engine, client):
         client.put_archive("a", "/", bytes(10**7))
 
 
+FILTERS = {"networks": {"label": "a=b c"}, "containers": {"label": "a"}, "volumes": {"name": "b"}}
+
+
+def test_lists_have_the_urls_of_the_sdk_and_reuse_their_connections(engine, client):
+    client.networks(filters=FILTERS["networks"])
+    client.volumes(filters=FILTERS["volumes"])
+    expected = set(engine.paths[1:])
+    engine.paths.clear()
+    for _ in range(2):
+        assert client.list_resources(FILTERS) == [{"ApiVersion": "1.41"}] * 3
+    assert expected < set(engine.paths)
+    assert len(engine.connections) == 3
+
+
+def test_a_refused_list_raises_the_error_of_the_sdk(engine, client):
+    engine.replies += [b"HTTP/1.1 403 Forbidden\r\nContent-Length: 6\r\n\r\ndenied"] * 4
+    with pytest.raises(RuntimeUnavailable, match="refused to list: denied"), engine_errors("list"):
+        client.list_resources(FILTERS)
+
+
+@pytest.mark.parametrize("reply", [b"", VERSION[:-3]], ids=["empty", "with length"])
+def test_a_truncated_list_is_an_error(engine, client, reply):
+    engine.replies.append(reply)
+    engine.hangs_up = True
+    with pytest.raises(RuntimeUnavailable, match="closed the connection"), engine_errors("list"):
+        client.list_resources(FILTERS)
+
+
 def test_a_redirect_is_followed(engine, client):
     engine.replies.append(b"HTTP/1.1 301 Moved\r\nLocation: /v1.41/images/a/b/json\r\nContent-Length: 0\r\n\r\n")
     client.inspect_image("a//b")
