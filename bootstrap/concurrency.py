@@ -163,7 +163,10 @@ async def run_per_node(
             errors[name] = error
 
     order = list(names)
-    await run_concurrently(partial(call_node, name) for name in order)
+    if len(order) == 1:
+        await call_node(order[0])  # Spawning a task would take longer than most commands.
+    else:
+        await run_concurrently(partial(call_node, name) for name in order)
     return ({n: results[n] for n in order if n in results}, {n: errors[n] for n in order if n in errors})
 
 

@@ -49,14 +49,7 @@ class Primaries:
         async def send_to(name: str) -> Sequence[Reply]:
             return await self.all_clients.run_raw(name, *commands[name], within=self.timeout)
 
-        if len(commands) != 1:
-            return await run_per_node(commands, send_to)
-        # Spawning a task would take longer than the command.
-        (name,) = commands
-        try:
-            return {name: await send_to(name)}, {}
-        except BootstrapError as error:
-            return {}, {name: error}
+        return await run_per_node(commands, send_to)
 
     async def send(self, commands: Mapping[str, Sequence[RawCommand]]) -> Replies:
         """Send commands like `try_send`, but raise the first error."""
