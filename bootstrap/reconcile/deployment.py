@@ -303,7 +303,10 @@ class ManagedDeployment(Deployment):
         Raises:
             NodeFailed: the cluster was deleted. Its name may now belong to another cluster.
         """
-        record = await find_record(self.name, self.runtime)
+        return self.with_record(await find_record(self.name, self.runtime))
+
+    def with_record(self, record: Record | None) -> Self:
+        """Return the deployment with the record that now has its name. Raises the same error as `refreshed`."""
         if record is None or record.created_at != self.created_at:
             raise deleted_error(self.name, self.spec)
         return self.of(record, self.runtime, self.access)

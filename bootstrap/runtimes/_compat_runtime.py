@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from typing import Any, cast
 
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.runtimes.base import Record, Runtime, claim_and_read
 
 
 def with_later_methods(runtime: Runtime) -> Runtime:
@@ -20,6 +21,12 @@ def with_later_methods(runtime: Runtime) -> Runtime:
 
 class _LaterMethods:
     """The methods that `Runtime` gained after a099fa3, with that version's behavior. Every new one needs a default."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+
+    def claim_locally(self, name: str) -> AbstractAsyncContextManager[Record | None]:
+        return claim_and_read(self._runtime, name)
 
     async def are_running(self, _name: str, nodes: Collection[str]) -> Mapping[str, bool | None]:
         return dict.fromkeys(nodes, True)  # the server at a node's address is trusted to be that node
@@ -65,7 +72,7 @@ class _LegacyRuntime:
 
     def __getattr__(self, name: str) -> Any:
         if name in _LATER_NAMES and not _implements(self._runtime, name):
-            return getattr(_LaterMethods(), name)
+            return getattr(_LaterMethods(cast("Runtime", self)), name)
         return getattr(self._runtime, name)
 
 

@@ -6,6 +6,7 @@ import time
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
+from itertools import permutations
 
 import anyio
 import pytest
@@ -424,6 +425,35 @@ async def test_a_lock_excludes_others_until_it_is_released(world: ContractWorld)
             1 / 0  # noqa: B018 - any failure will do
     async with world.runtime.claim(world.name):
         pass
+
+
+async def test_a_local_lock_yields_the_current_record(world: ContractWorld) -> None:
+    runtime = world.runtime
+
+    async def read():
+        async with runtime.claim_locally(world.name) as record:
+            return record
+
+    assert await read() is None
+    plan = await world.started()
+    node = plan.nodes[0].name
+    assert node in (await read()).running
+    await runtime.store_state(world.name, StoredState(two_passwords=True))
+    assert (await read()).state.two_passwords
+    await runtime.control(world.name, node, "pause")
+    assert (await read()).paused == {node}
+    await runtime.control(world.name, node, "kill")
+    assert node not in (await read()).running
+    await runtime.remove(world.name)
+    assert await read() is None
+
+
+async def test_a_local_lock_and_a_lock_exclude_each_other(world: ContractWorld) -> None:
+    for first, second in permutations([world.runtime.claim, world.runtime.claim_locally]):
+        async with first(world.name):
+            with pytest.raises(Conflict, match="another command"):
+                async with second(world.name):
+                    pytest.fail("claimed twice")
 
 
 async def test_nodes_are_never_detached(world: ContractWorld) -> None:

@@ -4,11 +4,15 @@
 """
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
+import anyio
 import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
+import valkey_bootstrap
 from tests.support.commands.cluster_model import NAME, ClusterModel, ModelContext
 from tests.support.commands.model_world import NEW
 from tests.support.hypothesis_examples import examples
@@ -119,6 +123,36 @@ def test_each_step_in_each_pending_state(stage, trouble):
         # A refusal changes nothing, so there is nothing new to check.
         if model.take(step) != "refused":
             model.check()
+
+
+@pytest.mark.slow
+@pytest.mark.sampled("None", "4")
+@pytest.mark.parametrize("killed", [None, 1, 2, 4, 12, 40])
+def test_each_step_between_two_resets(stage, killed):
+    begin = model_in_state(stage, "nothing")
+    for step in ("reset", "load seed"):
+        assert begin.take(step) == "done"
+    for step in STEPS:
+        model = begin.copy()
+        model.take(step, killed)
+        assert model.take("reset") in ("done", "refused"), model
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments"), [("fill_memory", {"key": "key1"}), ("scale", {"nodes": 4}), ("stop", {})]
+)
+def test_a_concurrent_command_is_refused_at_every_moment_of_a_reset(stage, method, arguments):
+    model = model_in_state(stage, "nothing")
+    assert model.take("reset") == "done"
+    other = anyio.run(partial(valkey_bootstrap.attach, NAME, runtime="process"))
+    errors = []
+
+    def run_command(_world):
+        with ThreadPoolExecutor() as pool:
+            errors.append(pool.submit(anyio.run, partial(getattr(other, method), **arguments)).exception())
+
+    assert model.take("reset", run_command) == "done"
+    assert {error.code for error in errors} == {"busy"}
 
 
 def test_without_its_refusal_a_reset_would_record_the_old_server_for_upgraded_nodes(stage, monkeypatch):

@@ -13,6 +13,7 @@ import valkey_bootstrap
 from tests.support.paths import PROJECT
 from valkey_bootstrap._compat import replace_old_flags
 from valkey_bootstrap.doctor.evidence import Finding
+from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.security.protection import password_as_stored
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.site import Host
@@ -133,6 +134,15 @@ async def test_a_runtime_of_a099fa3_creates_and_restarts_a_cluster(base, wrapped
     await runtime.control("valkey", "valkey4", "stop")
     assert not (await create(ClusterSpec(), Access(servers.connector), runtime=runtime)).made
     assert servers.running("valkey4")
+
+
+async def test_an_old_runtime_is_locked_for_repeated_resets():
+    fake = FakeRuntime()
+    result = await create(ClusterSpec(), Access(fake.servers.connector), runtime=old_runtime(fake))
+    async with result.deployment.runtime.claim_locally("valkey") as record:
+        assert record.name == "valkey"
+        with pytest.raises(Conflict):
+            await fake.claim("valkey").__aenter__()
 
 
 async def test_a_frozen_server_is_resumed_although_an_old_runtime_does_not_list_it_as_paused():

@@ -297,7 +297,8 @@ class _ClusterCreator:
             disposable=inputs.new and not self.options.retain,
             initial_load=True,
         )
-        await load_data(ctx.deployment, inputs.data, self.reporter, options)
+        async with ctx.deployment.clients() as clients:
+            await load_data(ctx.deployment, clients, inputs.data, self.reporter, options)
         self.options.sources.was_loaded = True
         if inputs.fresh:
             await ctx.store_state(replace(ctx.stored, loading=None))

@@ -51,7 +51,11 @@ def acquire(api: APIClient, name: str) -> str:
             if not _is_abandoned(name, volume):
                 break
             _remove_abandoned(api, name, _token_of(volume))
-    raise Conflict(
+    raise busy_error(name)
+
+
+def busy_error(name: str) -> Conflict:
+    return Conflict(
         f'another command is working on the cluster "{name}"',
         code="busy",
         hint="run the same command again when the other one finishes; "

@@ -44,6 +44,10 @@ def test_the_requests_of_a_reset_do_not_depend_on_the_nodes(containers, monkeypa
     cluster.reset()
     # Three for the lock, three for the record, and one for the connections. A late connection needs another one.
     assert requests.call_count in (7, 8)
+    cluster.reset()
+    requests.reset_mock()
+    cluster.reset()
+    assert [call.args[0].method for call in requests.call_args_list] == ["GET", "GET"]
 
 
 @pytest.fixture

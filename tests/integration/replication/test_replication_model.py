@@ -62,6 +62,20 @@ async def test_the_former_primary_is_started_first(model, fault):
     await model.follow_the_advice()
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("model", MODES, indirect=True)
+@pytest.mark.parametrize("killed", [None, 1, 4])
+@pytest.mark.sampled("None-standalone")
+async def test_each_step_between_two_resets(model, killed):
+    # A password would make the remaining resets verify their connections, so it comes last.
+    for step in sorted(STEPS, key=lambda step: step == "set a password"):
+        assert await model.take("reset") == "done", model
+        if await model.take(step, killed) == "killed" and step == "set a password":
+            await model.take(step)  # until then, a reset is refused
+        assert await model.take("reset") == "done", model
+
+
 def test_the_steps_cover_the_table():
     commands = {row.split()[0] for row in POLICY_TABLE.keys() - CLUSTER_ONLY_ROWS}
     assert commands <= {step.split()[0] for step in STEPS}

@@ -6,6 +6,7 @@
 4. Following the printed advice yields a healthy cluster, with all keys and the settings that `set` has confirmed.
 """
 
+import copy
 import json
 import re
 import shlex
@@ -24,6 +25,7 @@ from valkey_bootstrap.operations.lifecycle.reset import reset
 from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources
 from valkey_bootstrap.operations.serve import serve_cluster
 from valkey_bootstrap.planning.site import parse_version
+from valkey_bootstrap.reconcile.connections.server_identity import KnownServers
 from valkey_bootstrap.testing.simulation import slot_of
 
 NAME = "shop"
@@ -66,6 +68,8 @@ class ClusterModel:
     half_loaded: bool
     confirmed: dict[str, str] = field(default_factory=dict)
     history: list[str] = field(default_factory=list)
+    known_servers: KnownServers = field(default_factory=KnownServers)
+    """What a handle remembers between its resets."""
 
     @classmethod
     def create(cls, stage, *, half_loaded):
@@ -85,6 +89,7 @@ class ClusterModel:
             keys=dict(self.keys),
             confirmed=dict(self.confirmed),
             history=list(self.history),
+            known_servers=copy.copy(self.known_servers),
         )
 
     # Steps.
@@ -153,12 +158,14 @@ class ClusterModel:
             return self._reset_by_command(*args)
 
         async def reset_as_planned():
-            await reset(await _deployment(), self.first_plan, Reporter(NAME), timeout=SECONDS)
+            cluster = await _deployment()
+            await reset(cluster, self.first_plan, Reporter(NAME), timeout=SECONDS, known_servers=self.known_servers)
 
         self.keys, previous_keys = {}, self.keys
         outcome = self._call(reset_as_planned)
         if outcome == "done":
             self.half_loaded = False
+            self._check_it_is_reset()
         elif "(unfinished)" in self.history[-1]:
             self.keys = previous_keys
             return "refused"
@@ -225,6 +232,18 @@ class ClusterModel:
         else:
             # The commands of a text file cannot be replayed, so the advice is to start over.
             assert self.half_loaded, str(self)
+
+    def _check_it_is_reset(self):
+        world = self.stage.world = self.world.copy()
+        world.left = world.should_kill = None
+        status = world.json("status", NAME)
+        self.stage.world = self.world
+        assert (status["health"], status["faults"]) == ("ok", []), str(self)
+        primaries = {node["name"] for node in status["nodes"] if node["slots"]}
+        assert primaries == {node.name for node in self.first_plan.primaries}, str(self)
+        assert len(status["nodes"]) == len(self.first_plan.nodes), str(self)
+        nodes = world.servers.simulation.nodes
+        assert not any(nodes[node.name].keys for node in self.first_plan.nodes), str(self)
 
     def _check_no_key_is_gone(self, world):
         stored_keys = {key for node in world.servers.simulation.nodes.values() for key in node.data.get("db0", ())}

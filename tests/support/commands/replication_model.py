@@ -19,6 +19,7 @@ from valkey_bootstrap.api import make_access
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.serve import serve_cluster
 from valkey_bootstrap.reconcile.connections.resp import NodeConnection
+from valkey_bootstrap.reconcile.connections.server_identity import KnownServers
 from valkey_bootstrap.runtimes.process import ProcessRuntime
 
 SECONDS = 40
@@ -72,6 +73,7 @@ class ReplicatedModel:
     required_acks: int = 2
     keys: set[str] = field(default_factory=set)
     history: list[str] = field(default_factory=list)
+    known_servers: KnownServers = field(default_factory=KnownServers)
 
     @classmethod
     async def create(cls, spec, monkeypatch, directory):
@@ -140,7 +142,11 @@ class ReplicatedModel:
 
     async def reset(self):
         self.keys.clear()
+        self.cluster._known_servers = self.known_servers  # as if one handle made all resets
         await self.cluster.reset(timeout=SECONDS)
+        status = await self.cluster.status()
+        assert (status.healthy, status.primary, status.faults) == (True, status.nodes[0], ()), str(self)
+        assert {result.reply for result in await self.cluster.call("DBSIZE")} == {0}, str(self)
 
     async def fail_over(self):
         status = await self.cluster.status()
