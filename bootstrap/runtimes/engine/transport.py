@@ -93,7 +93,7 @@ class DirectAdapter(BaseAdapter):
 
 class UnixSocketAdapter(DirectAdapter):
     def send_concurrently(self, requests: Sequence[PreparedRequest], *, timeout: float | None) -> list[Response]:
-        """Send all requests before waiting for a response. Over SSH, threads could then block each other's sessions."""
+        """Send all requests before waiting for a response. SSH cannot, since its sessions are limited."""
         responses = self._exchange(requests, timeout)
         with ExitStack() as bodies:
             for response in responses:
