@@ -60,4 +60,7 @@ def _sees_healthy_primary(sentinel: SentinelView, primary: ServerView) -> bool:
     monitored = sentinel.leader
     if monitored is None or sentinel.tilt:
         return False
+    # After a long script, a primary may respond again just before the Sentinel flags it as down.
+    if monitored.ping_age > sentinel.down_after / 2:
+        return False
     return (monitored.name, monitored.run) == (primary.id, primary.run_id) and not monitored.faults

@@ -198,6 +198,13 @@ def test_sentinels_may_begin_a_failover(change):
     assert not are_sentinels_stable("a", {**READY, **change}, ["s", "t"])
 
 
+@pytest.mark.parametrize(("ping_age", "stable"), [(0.3, True), (4.9, False)])
+def test_a_sentinel_that_has_long_waited_for_a_pong_may_begin_a_failover(ping_age, stable):
+    leader = monitored_instance("a", pinged=True, ping_age=ping_age)
+    waiting = sentinel("s", "t", leader=leader, options={"down-after-milliseconds": "5000"})
+    assert are_sentinels_stable("a", {**READY, "s": waiting}, ["s", "t"]) == stable
+
+
 def test_clients_need_a_primary_and_a_sentinel_that_names_it():
     assert replication_unserved_reason({**READY, "b": STOPPED, "s": STOPPED}, {}, ["s", "t"]) == ""
     assert replication_unserved_reason({**READY, "a": STOPPED}, {}, ["s", "t"]) == "no primary is responding"
