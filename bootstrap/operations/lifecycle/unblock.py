@@ -6,6 +6,7 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment, require_record
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, PollFailure, Views, responding_servers
@@ -15,8 +16,14 @@ async def recover_servers(ctx: ManagedContext, *, disposable: bool) -> Views | N
     """Make all servers respond. Return the views of the last poll, or None if servers were started since."""
     cluster = ctx.deployment
     record = await require_record(cluster.name, cluster.runtime)
-    # This rejects a wrong password, which would make healthy servers appear to hang.
+    # A wrong or missing password would make healthy servers appear to hang. `load_secrets` rejects a wrong one.
     await ctx.load_secrets()
+    if cluster.spec.user is not None and cluster.credentials.password is None:
+        raise Unreachable(
+            f'"{cluster.name}" has required a password since this handle was made',
+            code="login-failed",
+            hint="get a new handle with `attach`",
+        )
     # `start` would wait for a blocked server at each of its polls.
     views = await _unblock(ctx.all_clients.only(record.running - record.paused), cluster)
     started = await start_if_stopped(ctx, disposable=disposable)

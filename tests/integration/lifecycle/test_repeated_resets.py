@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
-from tests.support.commands.rigs import MODES, open_rig
+from tests.support.commands.rigs import MODES, every_mode, open_rig
 from tests.support.engine.containers import cluster_params
 from tests.support.prerequisites import find_server
 from tests.support.raw_client import ask
@@ -135,6 +135,17 @@ def test_no_connection_thread_or_descriptor_is_left(shared):
     until(is_level)
     ports = {node.addresses.control.port for node in cluster.nodes}
     assert not [link for link in psutil.Process().net_connections("tcp") if link.raddr and link.raddr.port in ports]
+
+
+@every_mode
+@pytest.mark.sampled("sentinel")
+def test_a_handle_that_lacks_the_new_password_restarts_no_server(processes):
+    cluster = used(blocking.create(**processes.spec()))
+    blocking.attach(cluster.name, **processes.where).change_password("only for tests")
+    servers = processes.running()
+    with pytest.raises(NodeFailed, match="get a new handle") as raised:
+        cluster.reset()
+    assert (raised.value.code, processes.running()) == ("login-failed", servers)
 
 
 def test_the_lock_of_another_user_is_awaited(containers, tmp_path):
