@@ -43,14 +43,13 @@ from valkey_bootstrap.reconcile.deployment import (
     Access,
     Deployment,
     ManagedDeployment,
-    find_record,
     require_managed,
     require_record,
 )
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
-from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.runtimes.base import Record, Runtime, find_record
 from valkey_bootstrap.runtimes.daemons import reap_orphans
 from valkey_bootstrap.runtimes.records import identity_fields, spec_differences
 from valkey_bootstrap.text import plural

@@ -27,7 +27,7 @@ from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
 from valkey_bootstrap.reconcile.health_checkers.cluster import ClusterHealthChecker
 from valkey_bootstrap.reconcile.journal import read_entries, unrestored_settings
 from valkey_bootstrap.reconcile.tuning import DEFAULTS, fetch_run_ids
-from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.runtimes.base import Record, Runtime, find_record
 from valkey_bootstrap.runtimes.records import spec_from_record
 from valkey_bootstrap.text import listing
 
@@ -317,10 +317,6 @@ def require_managed(deployment: Deployment, action: str = "stop or start them", 
     if not isinstance(deployment, ManagedDeployment):
         raise UsageError(f"this tool did not start these servers, so it cannot {action}", code="not-ours", hint=hint)
     return deployment
-
-
-async def find_record(name: str, runtime: Runtime) -> Record | None:
-    return next(iter(await runtime.inventory(name)), None)
 
 
 async def find_frozen_nodes(name: str, runtime: Runtime) -> frozenset[str]:

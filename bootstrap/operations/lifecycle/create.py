@@ -45,11 +45,11 @@ from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
-from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment, find_record, require_record
+from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment, require_record
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes._compat_runtime import with_later_methods
-from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets
+from valkey_bootstrap.runtimes.base import Record, Runtime, Secrets, find_record
 from valkey_bootstrap.runtimes.owners import is_kept
 
 if TYPE_CHECKING:

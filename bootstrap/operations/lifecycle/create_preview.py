@@ -18,10 +18,10 @@ from valkey_bootstrap.operations.security.protection import open_deployment
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.readiness_forecast import forecast_readiness
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.deployment import Access, find_record
+from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.addresses import is_foreign_address
-from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.runtimes.base import Record, Runtime, find_record
 from valkey_bootstrap.runtimes.file_locks import check_state_root, resolve_state_root
 from valkey_bootstrap.text import plural
 

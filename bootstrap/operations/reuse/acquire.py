@@ -30,9 +30,9 @@ from valkey_bootstrap.operations.security.protection import open_deployment, wit
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
-from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment, find_record
+from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment
 from valkey_bootstrap.runtimes import choose_runtime
-from valkey_bootstrap.runtimes.base import Record, Runtime
+from valkey_bootstrap.runtimes.base import Record, Runtime, find_record
 from valkey_bootstrap.runtimes.owners import owner_info
 from valkey_bootstrap.runtimes.stored_state import StoredState
 from valkey_bootstrap.text import listing
