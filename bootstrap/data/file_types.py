@@ -31,7 +31,7 @@ COMMAND_SUFFIXES = (".txt", ".valkey", ".redis")
 
 _GZIP_MAGIC = b"\x1f\x8b"
 _PREFIX_BYTES = 1 << 16
-_MAX_COPY_BYTES = 4 * CHUNK_SIZE
+MAX_COPY_BYTES = 4 * CHUNK_SIZE
 
 _UNPACK_HINT = "unpack it first, or pipe the unpacked data to the source `-`; only gzip is unpacked automatically"
 _UNSUPPORTED_TYPES = (
@@ -106,7 +106,7 @@ def open_stream(name: str, file: IO[bytes], *, always_copy: bool = False) -> Sna
             return copy
 
         # A pipe cannot be read twice, and a small file may be edited while tests run.
-        if always_copy or os.fstat(file.fileno()).st_size <= _MAX_COPY_BYTES:
+        if always_copy or os.fstat(file.fileno()).st_size <= MAX_COPY_BYTES:
             file = spool(_read_finite_chunks(name, file))
         if _read_prefix(file).startswith(_GZIP_MAGIC):
             file = spool(_decompress_gzip(name, file))

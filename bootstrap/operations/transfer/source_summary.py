@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations, groupby
 
+from valkey_bootstrap.data.file_types import MAX_COPY_BYTES
 from valkey_bootstrap.data.mapped_file import AOF_HINT
 from valkey_bootstrap.data.script import Script, ScriptSummary
 from valkey_bootstrap.data.snapshot import Snapshot
@@ -21,7 +22,7 @@ _NEGLIGIBLE_PROBABILITY = 1e-12
 """The probability below which empty slots are not a coincidence. Key names are less random than the model assumes."""
 
 MAX_CACHED_COMMANDS = 100_000
-MAX_CACHED_BYTES = 16 << 20
+MAX_CACHED_BYTES = MAX_COPY_BYTES
 """The limits for caching command files, in total. A larger file is not copied, so its edits take effect."""
 
 _EOF_MARK_BYTES = 40
