@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,6 +13,11 @@ def ask(port: int, *command: str | int, password: str | None = None) -> Any:
     """Send one command over a new connection, and return the reply."""
     with redis.Redis(host="127.0.0.1", port=port, password=password, decode_responses=True, protocol=2) as client:
         return client.execute_command(*command)
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def setting(port: int, name: str, password: str | None = None) -> str | None:

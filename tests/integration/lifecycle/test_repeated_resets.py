@@ -1,7 +1,6 @@
 """A handle's later resets skip most steps if only data has changed, and notice everything else."""
 
 import signal
-import socket
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +12,7 @@ import pytest
 from tests.support.commands.rigs import MODES, every_mode, open_rig
 from tests.support.engine.containers import cluster_params
 from tests.support.prerequisites import find_server
-from tests.support.raw_client import ask
+from tests.support.raw_client import ask, is_listening
 from tests.support.waiting import until
 from valkey_bootstrap import Conflict, NodeFailed, PortTaken, blocking
 from valkey_bootstrap.operations.lifecycle import reset
@@ -35,10 +34,19 @@ def shared(request, tmp_path_factory):
 
 
 @pytest.fixture
-def full_resets(monkeypatch):
-    spy = Mock(wraps=reset.begin_operation)
-    monkeypatch.setattr(reset, "begin_operation", spy)
-    return spy
+def reset_after(shared, monkeypatch):
+    """A function that makes a change, resets the cluster and checks it. It returns the number of full resets."""
+    rig, cluster = shared
+
+    def run(change):
+        change(rig, used(cluster))
+        begin_operation = Mock(wraps=reset.begin_operation)
+        monkeypatch.setattr(reset, "begin_operation", begin_operation)
+        cluster.reset()
+        assert_reset(cluster)
+        return begin_operation.call_count
+
+    return run
 
 
 def used(cluster):
@@ -90,24 +98,14 @@ OTHER_CHANGES = {
 
 @pytest.mark.sampled("process", "functions")
 @pytest.mark.parametrize("change", HARMLESS_CHANGES)
-def test_a_healthy_cluster_needs_no_full_reset(shared, full_resets, change):
-    rig, cluster = shared
-    HARMLESS_CHANGES[change](rig, used(cluster))
-    full_resets.reset_mock()
-    cluster.reset()
-    assert not full_resets.called
-    assert_reset(cluster)
+def test_a_healthy_cluster_needs_no_full_reset(reset_after, change):
+    assert reset_after(HARMLESS_CHANGES[change]) == 0
 
 
 @pytest.mark.sampled("process-valkey-9.1-standalone", "a crash", "cluster-a fault")
 @pytest.mark.parametrize("change", OTHER_CHANGES)
-def test_anything_else_leads_to_a_full_reset(shared, full_resets, change):
-    rig, cluster = shared
-    OTHER_CHANGES[change](rig, used(cluster))
-    full_resets.reset_mock()
-    cluster.reset()
-    assert full_resets.call_count == 1
-    assert_reset(cluster)
+def test_anything_else_leads_to_a_full_reset(reset_after, change):
+    assert reset_after(OTHER_CHANGES[change]) == 1
 
 
 def test_a_running_operation_is_awaited(shared):
@@ -204,8 +202,3 @@ def test_a_server_that_takes_the_port_during_a_reset_gets_neither_a_flush_nor_th
         for other in others:
             other.kill()
             other.wait()
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0

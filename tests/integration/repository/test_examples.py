@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import socket
 import subprocess
 import sys
 import urllib.request
@@ -23,7 +22,7 @@ from tests.support.doc_reader import EXAMPLES, PROJECT, DocReader, documented_fi
 from tests.support.engine.containers import image_of
 from tests.support.network.free_ports import free_block
 from tests.support.prerequisites import PROGRAMS, not_installed, require_binary
-from tests.support.raw_client import nodes_known_to
+from tests.support.raw_client import is_listening, nodes_known_to
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 from valkey_bootstrap.runtimes.engine.connection import engine_endpoint
@@ -46,11 +45,6 @@ def uvicorn(reader: DocReader, directory: Path, port: int) -> Iterator[Path]:
     finally:
         process.terminate()
         process.wait(60)
-
-
-def is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def request_app(port: int, path: str, method: str = "GET") -> Any:
