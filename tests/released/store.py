@@ -308,6 +308,17 @@ def emptied(release: Release) -> None:
 def kept(release: Release) -> None:
     """The name is generated, and the record has an owner that has released it. The checkout's `.venv` needs pytest."""
     release.run_tests("def test_it(valkey_cluster): ...", "--valkey-reuse")
+    _fill_kept_cluster(release)
+
+
+def run_kept(release: Release) -> None:
+    """The owner is a `run`, and the fingerprint has a second file."""
+    release.prefix = ("env", "-u", "VALKEY_BOOTSTRAP_NAME")
+    release.run("run --reuse --nodes 1 true")
+    _fill_kept_cluster(release)
+
+
+def _fill_kept_cluster(release: Release) -> None:
     (directory,) = ROOT.glob("kept-*")
     release.name = directory.name
     release.write_keys()
@@ -360,6 +371,7 @@ KINDS: dict[str, tuple[Callable[[Release], None], int]] = {
     "sentinel-secret": (sentinel_secret, 19830),
     "emptied": (emptied, 19835),
     "kept": (kept, 19808),
+    "run-kept": (run_kept, 19809),
 }
 
 CONTAINER_KINDS = ("containers", "sentinel-docker", "sentinel-infra", "dev-container")

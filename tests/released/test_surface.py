@@ -54,7 +54,9 @@ def test_values_of_the_api(server_on_the_path):
 @pytest.mark.core("results")
 @pytest.mark.servers
 @pytest.mark.slow
-@pytest.mark.parametrize("part", ["results", "arguments", "connections", "project", "selection", "plans", "reuse"])
+@pytest.mark.parametrize(
+    "part", ["results", "arguments", "connections", "project", "selection", "plans", "reuse", "run-reuse"]
+)
 def test_results_of_commands(server_on_the_path, part):
     assert broken(part) == {}
 

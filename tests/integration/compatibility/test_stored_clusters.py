@@ -286,7 +286,7 @@ def test_a_cluster_stays_in_the_project_in_which_it_was_created(cluster: Command
 
 
 @stored("*-kept")
-def test_a_cluster_that_pytest_kept_opens_intact_and_is_still_an_orphan(cluster: Command) -> None:
+def test_a_kept_cluster_opens_intact_and_is_still_an_orphan(cluster: Command) -> None:
     (listed,) = cluster.json("list")["clusters"]
     assert (listed["kept"], listed["orphan"]) == (True, True)
     assert cluster.json("start", listed["name"])["health"] == "ok"

@@ -23,6 +23,7 @@ from . import (
     project,
     results,
     reuse,
+    run_reuse,
     selection,
     values,
 )
@@ -45,5 +46,6 @@ PARTS: dict[str, Callable[[Path], Iterator[Item]]] = {
     "selection": lambda _: selection.describe(),
     "plans": lambda _: plans.describe(),
     "reuse": lambda _: reuse.describe(),
+    "run-reuse": lambda _: run_reuse.describe(),
 }
 """Part of a surface -> the function that describes it. It gets the checkout of the version."""
