@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from valkey_bootstrap import api
 from valkey_bootstrap.cli.context import CliContext
@@ -27,9 +26,6 @@ from valkey_bootstrap.operations.reuse.request import RUN_REQUESTER, ReuseReques
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
 from valkey_bootstrap.reconcile.deployment import require_managed
 from valkey_bootstrap.runtimes.file_locks import resolve_state_root
-
-if TYPE_CHECKING:
-    from valkey_bootstrap.runtimes.base import Record
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +60,10 @@ class ClusterProvider:
     @asynccontextmanager
     async def provide(self, *, reuse: bool) -> AsyncIterator[ProvidedCluster]:
         pruner = Pruner(self.spec.state_root, note=self._note, warn=Reporter("", self.ctx.progress).warn)
-        kept = await pruner.list_kept(pruner.find_runtimes())
         if reuse:
-            provided = await self._acquire_kept(pruner, kept)
+            provided = await self._acquire_kept(pruner)
         else:
-            await pruner.delete_expired(kept)
-            await pruner.delete(self._find_port_holders(kept), NEEDS_PORTS)
+            await self._delete_unwanted(pruner)
             provided = None
         provided = provided or await self._create()
         try:
@@ -79,7 +73,20 @@ class ClusterProvider:
         finally:
             await run_shielded(partial(self._finish, provided))
 
-    async def _acquire_kept(self, pruner: Pruner, kept: list[Record]) -> ProvidedCluster | None:
+    async def _delete_unwanted(self, pruner: Pruner) -> None:
+        """Delete the expired kept clusters, and the project's idle ones that would make this creation fail."""
+        fixed_ports = explicit_ports(self.spec)
+        project = ""
+        if fixed_ports:
+            with suppress(OSError):  # the working directory was deleted
+                project = project_prefix(self._find_project(), for_run=True)
+        kept = await pruner.list_kept(pruner.find_runtimes(self.spec, project))
+        await pruner.delete_expired(kept)
+        if project:
+            idle = retention.select_idle(kept, project)
+            await pruner.delete(retention.select_port_holders(idle, fixed_ports), NEEDS_PORTS)
+
+    async def _acquire_kept(self, pruner: Pruner) -> ProvidedCluster | None:
         """Return None if the kept cluster is in use."""
         from valkey_bootstrap.operations.reuse.acquire import InUse, acquire
 
@@ -90,6 +97,7 @@ class ClusterProvider:
             raise UsageError(message, hint="change to the project's directory") from error
         options = replace(self.options, working_directory=str(directory))
         request = ReuseRequest(project_prefix(directory, for_run=True), await self._make_key(), RUN_REQUESTER)
+        kept = await pruner.list_kept(pruner.find_runtimes(self.spec, project=""))
         await pruner.delete_expired(kept, wanted=request.prefix)
         outcome = await acquire(self.spec, api.make_access(), options, request, pruner, observe_creation(self.ctx))
         if isinstance(outcome, InUse):
@@ -113,14 +121,6 @@ class ClusterProvider:
         if self.config is not None and self.config.is_project and self.config.path.is_file():
             return self.config.path.parent.resolve()
         return find_project_directory(Path.cwd())
-
-    def _find_port_holders(self, kept: list[Record]) -> list[Record]:
-        """Return the project's idle clusters from ``run --reuse`` that would make this creation fail."""
-        holders = retention.select_port_holders(kept, explicit_ports(self.spec))
-        if holders:
-            with suppress(OSError):  # the working directory was deleted
-                return retention.select_idle(holders, project_prefix(self._find_project(), for_run=True))
-        return []
 
     async def _create(self) -> ProvidedCluster:
         from valkey_bootstrap.operations.lifecycle.create import create

@@ -39,11 +39,12 @@ def delete_leftovers(
             _delete_temporary(config, spec, record)
     pruner = make_pruner(config, spec.state_root)
     kept = [record for record in records if is_kept(record.name)]
-    other_runtimes = pruner.find_runtimes() - possible_runtimes(spec)
+    project = project_prefix(config.rootpath)
+    other_runtimes = pruner.find_runtimes(spec, project) - possible_runtimes(spec)
     if other_runtimes:
         kept += blocking.run(partial(pruner.list_kept, other_runtimes))
     if kept:
-        blocking.run(partial(_delete_kept, pruner, kept, project_prefix(config.rootpath), reuses=reuses))
+        blocking.run(partial(_delete_kept, pruner, kept, project, reuses=reuses))
     return pruner
 
 

@@ -32,7 +32,7 @@ def environments(monkeypatch):
 @pytest.fixture
 def run(command, environments, monkeypatch, tmp_path):
     """Return a function that calls `run` in a project, and returns its stderr."""
-    monkeypatch.setattr(Pruner, "find_runtimes", lambda _: {"process"})  # servers in memory have no files
+    monkeypatch.setattr(Pruner, "find_runtimes", lambda *_, **__: {"process"})  # servers in memory have no files
     (tmp_path / "shop/src").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "shop")
 

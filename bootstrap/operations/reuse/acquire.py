@@ -167,7 +167,7 @@ class _KeptCluster:
     async def _make_room(self) -> str:
         """Delete the clusters that a new one replaces. If it replaces an outdated one, return the difference."""
         pruner = self.pruner
-        kept = await pruner.list_kept({self.runtime.kind, *pruner.find_runtimes()})
+        kept = await pruner.list_kept({self.runtime.kind, *pruner.find_runtimes(self.spec, self.request.project)})
         replaced = retention.choose_replaced(self.request, kept, explicit_ports(self.spec))
         await pruner.delete(replaced.port_holders, NEEDS_PORTS)
         await pruner.delete(replaced.surplus, f"a project keeps only {retention.SPARE_CLUSTERS} beside the new one")

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable
 from valkey_bootstrap.operations.reuse.retention import describe_expiry
-from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind, StateRoot
+from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind, StateRoot, process_only_field
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 from valkey_bootstrap.runtimes.owners import KEPT_PREFIX, is_kept
@@ -18,6 +18,9 @@ from valkey_bootstrap.runtimes.secret_files import has_container_secrets
 from valkey_bootstrap.text import listing, plural
 
 NEEDS_PORTS = "a new cluster needs the same ports"
+
+_BLOCKED_SOCKET_ERRORS = (RuntimeError, UserWarning)
+"""What pytest-socket raises for a connection to the engine. It is the warning if warnings are treated as errors."""
 
 
 @dataclass(slots=True)
@@ -30,10 +33,16 @@ class Pruner:
     postponed: list[Record] = field(default_factory=list)
     """The expired clusters that this test run may still ask for."""
 
-    def find_runtimes(self) -> set[RuntimeKind]:
-        """Return which runtimes have kept clusters. This reads only the state directory, and asks no engine."""
+    def find_runtimes(self, spec: ClusterSpec, project: str) -> set[RuntimeKind]:
+        """Return the runtimes in which to look for kept clusters. This reads only the state directory.
+
+        If `spec` rules out containers, the engine may hang or be forbidden. Then only the containers with the name
+        prefix `project` are a reason to contact it, and none are if that is "".
+        """
         kinds: set[RuntimeKind] = set()
-        if has_container_secrets(self.state_root, f"{KEPT_PREFIX}*"):
+        rules_out_containers = spec.runtime == "process" or process_only_field(spec)
+        prefix = project if rules_out_containers else KEPT_PREFIX
+        if prefix and has_container_secrets(self.state_root, f"{prefix}*"):
             kinds.add("docker")
         with suppress(OSError):  # `create` reports it
             if any(resolve_state_root(self.state_root).glob(f"{KEPT_PREFIX}*")):
@@ -44,7 +53,7 @@ class Pruner:
         """Return the kept clusters of those runtimes that can be queried."""
         records: list[Record] = []
         for kind in sorted(kinds):
-            with suppress(RuntimeUnavailable):  # `create` reports this if it needs that runtime
+            with suppress(RuntimeUnavailable, *_BLOCKED_SOCKET_ERRORS):  # `create` reports it if it needs that runtime
                 inventory = await runtimes.list_clusters(kind, state_root=self.state_root, optional_engine=True)
                 records += [listed.record for listed in inventory.clusters]
         return [record for record in records if is_kept(record.name) and not record.error]
