@@ -26,6 +26,7 @@ from valkey_bootstrap.operations.reuse.request import RUN_REQUESTER, ReuseReques
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
 from valkey_bootstrap.reconcile.deployment import require_managed
 from valkey_bootstrap.runtimes.file_locks import resolve_state_root
+from valkey_bootstrap.runtimes.owners import is_kept
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +39,11 @@ class ProvidedCluster:
     @property
     def is_disposable(self) -> bool:
         return self.is_kept or self.result.made
+
+    @property
+    def is_named_kept(self) -> bool:
+        """Whether the user has named a cluster that an earlier test run kept."""
+        return not self.is_disposable and is_kept(self.result.plan.name)
 
     @property
     def will_be_deleted(self) -> bool:
@@ -67,6 +73,8 @@ class ClusterProvider:
             provided = None
         provided = provided or await self._create()
         try:
+            if provided.is_named_kept:
+                await self._adopt(provided)
             if pruner.postponed:
                 await pruner.delete_postponed()
             yield provided
@@ -74,13 +82,17 @@ class ClusterProvider:
             await run_shielded(partial(self._finish, provided))
 
     async def _delete_unwanted(self, pruner: Pruner) -> None:
-        """Delete the expired kept clusters, and the project's idle ones that would make this creation fail."""
+        """Delete the expired kept clusters, and the project's idle ones that would make this creation fail.
+
+        The one that the user has named stays.
+        """
         fixed_ports = explicit_ports(self.spec)
         project = ""
         if fixed_ports:
             with suppress(OSError):  # the working directory was deleted
                 project = project_prefix(self._find_project(), for_run=True)
         kept = await pruner.list_kept(pruner.find_runtimes(self.spec, project))
+        kept = [record for record in kept if record.name != self.spec.name]
         await pruner.delete_expired(kept)
         if project:
             idle = retention.select_idle(kept, project)
@@ -128,9 +140,15 @@ class ClusterProvider:
         observer = observe_creation(self.ctx)
         return ProvidedCluster(await create(self.spec, api.make_access(), observer=observer, options=self.options))
 
+    async def _adopt(self, provided: ProvidedCluster) -> None:
+        from valkey_bootstrap.operations.reuse.acquire import adopt_unchanged
+
+        cluster = require_managed(provided.result.deployment)
+        await adopt_unchanged(cluster.runtime, cluster.name, self.options.owner)
+
     async def _finish(self, provided: ProvidedCluster) -> None:
         print_message = self.ctx.output.print_message
-        if provided.is_kept:
+        if provided.is_kept or provided.is_named_kept:
             await self._release(provided)
         elif provided.will_be_deleted:
             await delete_temporary(provided.result.deployment, self.ctx.progress)

@@ -12,6 +12,7 @@ from valkey_bootstrap import ClusterSpec, Login, blocking
 from valkey_bootstrap.operations.lookup.enclosing_run import RUN_ENV_VAR
 from valkey_bootstrap.operations.reuse.prune import Pruner
 from valkey_bootstrap.pytest_plugin.pool import Pool, Run
+from valkey_bootstrap.runtimes.owners import owner_info
 
 TABLE = "[tool.valkey-bootstrap]\n"
 
@@ -165,6 +166,42 @@ def test_expired_clusters_are_deleted_except_the_requested_one(command, run):
     set_idle_hours(command.runtime, name, 25)
     assert f"deleted 1 kept cluster ({name}): idle for over a day" in run()
     assert kept_names() == []
+
+
+@pytest.mark.parametrize("ports", [(), ("--base-port", 7001)], ids=["any ports", "its ports"])
+def test_a_named_kept_cluster_keeps_its_data_and_counts_as_used(command, run, ports):
+    run("--reuse", *ports)
+    (name,) = kept_names()
+    command.fill()
+    set_idle_hours(command.runtime, name, 60)
+    assert "keeps running" in run("--name", name, *ports)
+    run()
+    assert kept_names() == [name]
+    assert command.kept()
+    assert "reused cluster" in run("--reuse", *ports)
+
+
+def test_a_named_kept_cluster_is_in_use_until_the_command_ends(run, monkeypatch):
+    run("--reuse")
+    (name,) = kept_names()
+    idle = []
+
+    async def look(_child, _environment):
+        idle.append(kept_records()[name].orphan)
+        return 0
+
+    monkeypatch.setattr("valkey_bootstrap.cli.commands.run.ChildProcess.run", look)
+    run("--name", name)
+    assert [*idle, kept_records()[name].orphan] == [False, True]
+
+
+def test_naming_a_kept_cluster_does_not_take_it_from_its_owner(command, run):
+    run("--reuse")
+    (name,) = kept_names()
+    change_owner(command.runtime, name, **owner_info(os.getppid()), released=False)
+    owner = kept_records()[name].owner
+    run("--name", name)
+    assert kept_records()[name].owner == owner
 
 
 def test_without_kept_clusters_no_runtime_is_listed(command):

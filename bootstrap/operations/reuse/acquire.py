@@ -109,6 +109,16 @@ async def acquire(
     return InUse(names[0])
 
 
+async def adopt_unchanged(runtime: Runtime, name: str, owner_pid: int | None) -> None:
+    """Own an idle kept cluster with its data until `release`, so that no other test run resets or deletes it."""
+    if _is_in_use(await find_record(name, runtime)):
+        return
+    async with runtime.claim(name):
+        record = await find_record(name, runtime)
+        if record is not None and record.orphan:
+            await runtime.store_owner(name, _make_owner(owner_pid, record.owner.get("requester", "")))
+
+
 async def release(runtime: Runtime, name: str, owner_pid: int | None) -> Record | None:
     """Mark a kept cluster as idle, and return its record. Return None if it was deleted, or cannot be queried.
 
@@ -201,7 +211,7 @@ class _KeptCluster:
         return record is not None and record.state.loading is None
 
     def _owner(self) -> dict[str, Any]:
-        return owner_info(self.options.owner) | {"since": clock.now().isoformat(), "requester": self.request.requester}
+        return _make_owner(self.options.owner, self.request.requester)
 
     def _option_parts(self) -> differences.Parts:
         return differences.option_parts(self.spec, self.options)
@@ -279,6 +289,10 @@ class _KeptCluster:
             sources=sources,
             unprotected=unprotected,
         )
+
+
+def _make_owner(pid: int | None, requester: str) -> dict[str, Any]:
+    return owner_info(pid) | {"since": clock.now().isoformat(), "requester": requester}
 
 
 def _is_in_use(record: Record | None) -> bool:
