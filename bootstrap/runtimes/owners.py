@@ -142,9 +142,12 @@ def _has_legacy_owner_exited(owner: Mapping[str, Any]) -> bool:
 def is_stale(owner: Mapping[str, Any], since: str) -> bool:
     """Return whether a resource that an owner created at `since` (ISO 8601) is older than `STALE_SECONDS`.
 
-    This applies only to an owner on another machine or in another container, whose process cannot be checked.
+    This applies only to an owner whose exit `has_owner_exited` cannot detect: one on another machine, in another
+    container, or from before a change of hostname. The last one is not stale while it runs.
     """
     this_machine = _machine_identity()
     if owner.get("machine", this_machine) == this_machine:
+        return False
+    if is_on_this_machine(owner) and not has_owner_exited(_with_current_hostname(owner)):
         return False
     return (clock.now() - datetime.fromisoformat(since)).total_seconds() > STALE_SECONDS

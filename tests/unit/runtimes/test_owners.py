@@ -35,6 +35,14 @@ def test_a_new_hostname_does_not_hide_that_a_session_has_ended(monkeypatch):
     assert owners.is_on_this_machine(killed)
 
 
+def test_after_a_change_of_hostname_only_an_owner_that_has_exited_becomes_stale(monkeypatch):
+    running = owners.owner_info()
+    killed = {**running, "started": "earlier"}
+    monkeypatch.setattr(platform, "node", lambda: "on-another-network")
+    assert not owners.is_stale(running, "2001-01-01T00:00:00+00:00")
+    assert owners.is_stale(killed, "2001-01-01T00:00:00+00:00")
+
+
 def test_a_session_in_another_container_has_ended_only_if_it_says_so():
     owner = {"pid": 1, "started": "then", "machine": "host 0123 pid:[1]"}
     assert not owners.is_orphan(KEPT, owner)

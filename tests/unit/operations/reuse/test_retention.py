@@ -16,6 +16,7 @@ from valkey_bootstrap.runtimes.owners import is_kept, owner_info
 OURS, THEIRS = project_prefix(Path("/shop")), project_prefix(Path("/shop/worktree"))
 REQUEST = ReuseRequest(OURS, "f" * 64, "test_a")
 ELSEWHERE = "host 0123 pid:[1]"
+RENAMED = " ".join(["earlier-hostname", *owner_info()["machine"].split(" ")[1:]])
 
 
 def kept(key="0", *, project=OURS, idle=True, hours=0, directory="/", copy="", port=7001, **owner):
@@ -43,6 +44,7 @@ def test_every_copy_has_a_valid_kept_name():
         (kept(directory="/invisible", machine=ELSEWHERE), ""),
         (kept(directory="/invisible", machine=ELSEWHERE, hours=25), "idle for over a day"),
         (replace(kept(machine=ELSEWHERE, hours=25), runtime="process"), ""),
+        (kept(idle=False, machine=RENAMED, hours=25), ""),
         (kept(idle=False, machine=ELSEWHERE, hours=23), ""),
         (kept(idle=False, machine=ELSEWHERE, hours=25), "in use in another container for over a day"),
     ],
