@@ -92,6 +92,24 @@ def test_a_changed_cluster_is_replaced(keep, summary, change, reason):
     assert blocking.attach(name, runtime="process").status().healthy
 
 
+FAULTS = {
+    "kill": lambda cluster: cluster.kill(3),
+    "freeze": lambda cluster: cluster.freeze(3, wait=False),
+    "fill-memory": lambda cluster: cluster.fill_memory(0),
+    "hold-slot": lambda cluster: cluster.hold_slot(key="a"),
+}
+
+
+@pytest.mark.parametrize("repair", ["reset", "start", "heal"])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_cluster_is_reused_after_its_fault_has_ended(keep, fault, repair):
+    spec = replace(SPEC, nodes=6)
+    cluster = keep(spec)
+    FAULTS[fault](cluster)
+    getattr(cluster, repair)()
+    assert not keep(spec).created.made
+
+
 def test_the_summary_names_a_changed_option_but_no_secret(summary):
     lines = summary(password="first-secret") + summary(password="second-secret")
     assert "because its options have changed (login);" in lines[2]

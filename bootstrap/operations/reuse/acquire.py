@@ -34,7 +34,7 @@ from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime, find_record
 from valkey_bootstrap.runtimes.owners import owner_info
-from valkey_bootstrap.runtimes.stored_state import StoredState
+from valkey_bootstrap.runtimes.stored_state import BeforeFaults, StoredState
 from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
@@ -309,6 +309,7 @@ def _describe_recorded_problem(record: Record) -> str:
     if not are_all_running(record):
         names = [node.name for node in record.nodes if node.name not in record.running - record.paused]
         return f"it had stopped or frozen nodes ({listing(names)})"
-    if record.underway is not None or record.state != StoredState():
+    # `start` ends a fault but leaves the roles to `heal`. The reset restores them, too.
+    if record.underway is not None or replace(record.state, before_faults=BeforeFaults()) != StoredState():
         return "a command had not finished with it"
     return ""

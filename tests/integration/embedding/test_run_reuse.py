@@ -63,10 +63,11 @@ def test_the_data_stays_after_a_failure_and_the_next_command_gets_todays_seed_da
     assert project.ok("cli", "-c", name, "GET", "visits") == "11\n"
 
     Path("seed.txt").write_text("SET visits 20")
-    rerun = project(*RUN, f"{CLI} cli INCR visits && {CLI} reset -q >&2 && {CLI} cli GET visits")
+    rerun = project(*RUN, f"{CLI} cli INCR visits && ({CLI} fill-memory 0 && {CLI} reset) >&2 && {CLI} cli GET visits")
     assert (rerun.returncode, rerun.stdout) == (0, "21\n20\n"), rerun.stderr
     assert "note: reused " in rerun.stderr
 
+    # Only the setting is a reason for a replacement, not the fault that the reset has ended.
     project.ok("call", "-c", name, "CONFIG", "SET", "timeout", 12345)
     assert "because the setting timeout was changed" in project.stderr(*RUN, "true")
     assert kept_names(project) == [name]
