@@ -91,7 +91,8 @@ OTHER_CHANGES = {
     "a failover": lambda _, cluster: cluster.failover(replica(cluster)),
     "paused clients": lambda _, cluster: cluster.call("CLIENT", "PAUSE", 3000, "ALL", which=[replica(cluster)]),
     "a frozen server": lambda _, cluster: cluster.freeze(replica(cluster), wait=False),
-    "a fault by the command": lambda rig, cluster: rig.ok("fill-memory", primary(cluster)),
+    # A full replica still accepts the flush and the seed data, so only the record shows this fault.
+    "a fault by the command": lambda rig, cluster: rig.ok("fill-memory", replica(cluster)),
     "a stop by the command": lambda rig, cluster: rig.ok("stop", "--node", replica(cluster)),
 }
 

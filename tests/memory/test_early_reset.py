@@ -1,0 +1,42 @@
+"""When a handle's later resets may replace only the data."""
+
+import pytest
+
+import valkey_bootstrap
+from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.lifecycle.reset import reset
+from valkey_bootstrap.operations.state.preview import Preview
+from valkey_bootstrap.reconcile.connections.server_identity import KnownServers
+
+
+@pytest.fixture
+async def cluster(command):
+    """A handle that has been reset before."""
+    handle = await valkey_bootstrap.create(name="shop", nodes=6)
+    await handle.reset()
+    return handle
+
+
+async def test_a_dry_run_deletes_nothing(command, cluster):
+    command.fill()
+    preview = Preview("shop")
+    reporter = Reporter("shop", None)
+    await reset(cluster._deployment, cluster.plan, reporter, timeout=60, preview=preview, known_servers=KnownServers())
+    assert command.kept()
+    assert preview.steps
+
+
+async def test_a_fault_that_leaves_the_cluster_healthy_is_undone(cluster):
+    await cluster.fill_memory(0)
+    await cluster.reset()
+    assert (await cluster.status()).faults == ()
+
+
+async def test_heal_does_not_restore_roles_from_before_a_reset(cluster):
+    replica = cluster.plan.replicas[0]
+    await cluster.failover(replica.name)
+    await cluster.fill_memory(replica.name)
+    await cluster.start()
+    await cluster.failover(replica.primary)
+    await cluster.reset()
+    assert (await cluster.heal()).agreement.layout == cluster.plan.layout
