@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import os
 import re
@@ -162,6 +163,14 @@ def _isolated_from_the_machine(request: pytest.FixtureRequest, tmp_path_factory:
             patch.setattr(tempfile, "tempdir", home)
             patch.setenv("DOCKER_HOST", "unix:///nonexistent")
         yield
+
+
+@pytest.fixture
+def simulated_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let new event loops skip their waits. Work takes no time there, so no timeout depends on the machine's speed."""
+    from tests.support.jumping_clock import JumpingLoop  # after `register_assert_rewrite`
+
+    monkeypatch.setattr(asyncio.events, "new_event_loop", JumpingLoop)
 
 
 @pytest.fixture

@@ -13,6 +13,11 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.testing import FAKE_SERVER, FakeServers
 
 
+@pytest.fixture(autouse=True)
+def _always_simulated_time(simulated_time: None) -> None:
+    """Servers in memory need no real time."""
+
+
 @pytest.fixture
 def in_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[ServerInfo], InMemoryCli]:
     """Return a factory for a CLI whose in-memory servers report the given server software."""

@@ -118,5 +118,5 @@ def test_a_link_that_breaks_and_comes_back_is_no_progress():
                 return polls
         return None
 
-    with asyncio.Runner(loop_factory=lambda: JumpingLoop(lambda _: None)) as runner:
+    with asyncio.Runner(loop_factory=JumpingLoop) as runner:
         assert runner.run(count_polls_until_stall()) == 5

@@ -4,11 +4,14 @@ import asyncio
 import selectors
 import threading
 
+ITERATION_SECONDS = 0.0001
+"""What an iteration of a busy loop takes. Otherwise a retry without a pause would never reach its deadline."""
+
 
 class JumpingLoop(asyncio.SelectorEventLoop):
     """`on_jump` is called with the seconds that pass. While a thread of the package works, no time passes."""
 
-    def __init__(self, on_jump):
+    def __init__(self, on_jump=lambda _seconds: None):
         self.now = 0.0
         self.on_jump = on_jump
         super().__init__(_JumpingSelector(self))
@@ -21,12 +24,16 @@ class _JumpingSelector(selectors.DefaultSelector):
     def __init__(self, loop):
         super().__init__()
         self._loop = loop
+        self._earlier_threads = set(threading.enumerate())  # another test may have left one that hangs
 
     def select(self, timeout=None):
         # Check the threads first: one that has exited by then has already woken the loop.
-        working = any(thread.name == "valkey-bootstrap" for thread in threading.enumerate())
+        threads = set(threading.enumerate()) - self._earlier_threads
+        working = any(thread.name == "valkey-bootstrap" for thread in threads)
         events = super().select(0)
         if events or timeout == 0:
+            if not working:
+                self._loop.now += ITERATION_SECONDS
             return events
         if working or timeout is None:
             return super().select(0.001)

@@ -6,7 +6,6 @@ import asyncio
 import subprocess
 import sys
 import threading
-import time
 from functools import partial
 
 import anyio
@@ -24,7 +23,7 @@ async def test_a_cancelled_task_waits_for_its_thread(times: int) -> None:
 
     def work() -> None:
         began.set()
-        go.wait(5)
+        go.wait(60)
         done.set()
 
     task = asyncio.create_task(in_thread(work))
@@ -40,6 +39,7 @@ async def test_a_cancelled_task_waits_for_its_thread(times: int) -> None:
     assert done.is_set()
 
 
+@pytest.mark.usefixtures("simulated_time")
 async def test_a_timeout_of_asyncio_is_raised_after_the_work() -> None:
     ended = []
 
@@ -53,6 +53,7 @@ async def test_a_timeout_of_asyncio_is_raised_after_the_work() -> None:
     assert ended == [True]
 
 
+@pytest.mark.usefixtures("simulated_time")
 async def test_a_cancelled_scope_still_gets_the_result() -> None:
     async def work() -> int:
         await anyio.sleep(0.05)
@@ -77,10 +78,11 @@ async def test_an_error_is_raised_as_itself() -> None:
 def test_the_end_of_asyncio_run_lets_work_finish() -> None:
     """`asyncio.run` cancels all tasks at its end, also those that `run_shielded` creates."""
     steps: list[str] = []
+    cancelled = threading.Event()
 
     def work() -> None:
         steps.append("began")
-        time.sleep(0.05)
+        cancelled.wait(60)
         steps.append("ended")
 
     async def clean_up() -> None:
@@ -90,6 +92,8 @@ def test_the_end_of_asyncio_run_lets_work_finish() -> None:
 
     async def main() -> None:
         cleaning = asyncio.create_task(run_shielded(clean_up))
+        bystander = asyncio.create_task(anyio.sleep_forever())
+        bystander.add_done_callback(lambda _: cancelled.set())
         while not steps:
             await asyncio.sleep(0.001)
         assert not cleaning.done()

@@ -39,6 +39,8 @@ from valkey_bootstrap.reconcile.tuning import (
 )
 from valkey_bootstrap.testing import FakeServers
 
+pytestmark = pytest.mark.usefixtures("simulated_time")
+
 PLAN: Plan = build_plan(ClusterSpec(nodes=4, replicas=1), Site.assumed())
 TIMEOUT = "cluster-node-timeout"
 

@@ -24,6 +24,8 @@ from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.runtimes.base import Runtime
 from valkey_bootstrap.testing import FakeRuntime, FakeServers
 
+pytestmark = pytest.mark.usefixtures("simulated_time")
+
 CHANGES = {"SET-CONFIG-EPOCH", "ADDSLOTSRANGE", "MEET", "REPLICATE", "FORGET"}
 NAMES = [f"valkey{index}" for index in range(6)]
 
@@ -448,7 +450,6 @@ async def test_a_server_that_never_responds_is_named(lab: Lab) -> None:
 
     lab.on("node.started", pause)
     with pytest.raises(NotConverged, match=r"1 server did not respond within 3 s") as caught:
-        # The other five have to respond within that time, even on a busy machine.
         await lab.create(timeout=3)
     assert caught.value.code == "no-answer"
     assert list(caught.value.nodes) == ["valkey5"]

@@ -54,7 +54,7 @@ def test_no_proxy_is_used_for_an_engine_on_this_machine(server: str, monkeypatch
     monkeypatch.setenv("HTTP_PROXY", "http://127.0.0.1:1")
     for host in (server, server.replace("127.0.0.1", "localhost")):
         monkeypatch.setenv("DOCKER_HOST", f"tcp://{host}")
-        with closing(EngineClient(timeout=5)) as engine:
+        with closing(EngineClient(timeout=60)) as engine:
             assert engine.api_version == "1.41"
 
 
@@ -118,7 +118,7 @@ def test_a_missing_credential_helper_is_named(server: str, tmp_path: Path, monke
     (tmp_path / "config.json").write_text('{"credsStore": "desktop.exe"}')
     monkeypatch.setenv("DOCKER_HOST", f"tcp://{server}")
     with (
-        closing(EngineClient(timeout=5)) as engine,
+        closing(EngineClient(timeout=60)) as engine,
         pytest.warns(UserWarning, match="not installed"),
         pytest.raises(
             RuntimeUnavailable, match=r"cannot be read: docker-credential-desktop\.exe not installed"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import queue
 import re
-import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -391,21 +391,40 @@ LAYER = {"status": "Downloading", "id": "5acc854b9f22"}
 
 def pull_from(lines: Iterable[dict[str, Any]], monkeypatch: pytest.MonkeyPatch) -> Awaitable[None]:
     """Pull an image from an engine that sends these messages."""
-    monkeypatch.setattr(images, "PULL_STALL_SECONDS", 0.3)
     monkeypatch.setattr(EngineRuntime, "_api", SimpleNamespace(pull=lambda *_, **__: iter(lines)))
     return EngineRuntime(image="x", pull="always").fetch(None, Reporter("x", lambda _: None))
 
 
-def progress(numbers: Iterable[int]) -> Iterator[dict[str, Any]]:
-    for number in numbers:
-        time.sleep(0.05)
-        yield {**LAYER, "progressDetail": {"current": number, "total": 1000}}
+class SlowDownload:
+    """The messages of a pull, and its clock. A quarter of the stall timeout passes before each message."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self.readings: queue.SimpleQueue[float] = queue.SimpleQueue()
+
+    def monotonic(self) -> float:
+        seconds = self.seconds
+        self.readings.put(seconds)
+        return seconds
+
+    def progress(self, numbers: Iterable[int]) -> Iterator[dict[str, Any]]:
+        for number in numbers:
+            self.seconds += images.PULL_STALL_SECONDS / 4
+            # The pull reads the clock for the previous message, and again when it finds no further one.
+            for _ in range(2):
+                while self.readings.get() < self.seconds:
+                    pass
+            yield {**LAYER, "progressDetail": {"current": number, "total": 1000}}
 
 
 async def test_a_pull_without_progress_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(images, "_POLL_SECONDS", 0.001)
+    stalled, slow = SlowDownload(), SlowDownload()
+    monkeypatch.setattr(images, "clock", stalled)
     with pytest.raises(RuntimeUnavailable, match="no data received"):
-        await pull_from(progress(itertools.repeat(7, 20)), monkeypatch)
-    await pull_from(progress(range(1, 20)), monkeypatch)
+        await pull_from(stalled.progress(itertools.repeat(7, 20)), monkeypatch)
+    monkeypatch.setattr(images, "clock", slow)
+    await pull_from(slow.progress(range(1, 20)), monkeypatch)
 
 
 @pytest.mark.parametrize("message", [{"errorDetail": {"message": "no such host"}}, {"error": "no such host"}])

@@ -338,14 +338,14 @@ async def test_a_probe_origin_that_cannot_be_entered_reaches_nothing(listener: i
 
 async def test_this_machine_as_a_probe_origin(listener: int) -> None:
     here = LocalOrigin()
-    assert await here.dial("127.0.0.1", listener, timeout=5) == ProbeResult("open")
-    assert await here.dial("localhost", listener, timeout=5) == ProbeResult("open")
-    assert await here.dial("nowhere.invalid", listener, timeout=5) == ProbeResult("unresolvable")
+    assert await here.dial("127.0.0.1", listener, timeout=60) == ProbeResult("open")
+    assert await here.dial("localhost", listener, timeout=60) == ProbeResult("open")
+    assert await here.dial("nowhere.invalid", listener, timeout=60) == ProbeResult("unresolvable")
     with socket.socket() as bound:
         # The port is bound, so that no other program takes it, but nothing listens.
         bound.bind(("127.0.0.1", 0))
         shut = Address("127.0.0.1", bound.getsockname()[1])
-        assert await here.dial(shut.host, shut.port, timeout=5) == ProbeResult("refused")
+        assert await here.dial(shut.host, shut.port, timeout=60) == ProbeResult("refused")
 
 
 async def test_a_kernel_without_ipv6_uses_the_other_address_of_a_name(
@@ -355,7 +355,7 @@ async def test_a_kernel_without_ipv6_uses_the_other_address_of_a_name(
         return [(-1, socket.SOCK_STREAM, 0, "", ("::1", port, 0, 0)), *socket.getaddrinfo("127.0.0.1", port, type=1)]
 
     monkeypatch.setattr(anyio, "getaddrinfo", both)
-    assert await LocalOrigin().dial("localhost", listener, timeout=5) == ProbeResult("open")
+    assert await LocalOrigin().dial("localhost", listener, timeout=60) == ProbeResult("open")
 
 
 @pytest.mark.parametrize(

@@ -305,10 +305,10 @@ def sdk() -> Iterator[None]:
 with_sdk = pytest.mark.usefixtures("sdk")
 
 
-def failed_to_reach(host: str, monkeypatch: pytest.MonkeyPatch) -> RuntimeUnavailable:
+def failed_to_reach(host: str, monkeypatch: pytest.MonkeyPatch, timeout: int = 60) -> RuntimeUnavailable:
     monkeypatch.setenv("DOCKER_HOST", host)
-    with pytest.raises(RuntimeUnavailable) as caught, engine_errors("reach the engine", timeout=1):
-        EngineClient(timeout=1)
+    with pytest.raises(RuntimeUnavailable) as caught, engine_errors("reach the engine", timeout=timeout):
+        EngineClient(timeout=timeout)
     assert caught.value.exit_code == 3
     assert host in caught.value.message
     assert "\n" not in caught.value.message
@@ -397,7 +397,7 @@ def test_an_engine_that_denies_access(
 @with_sdk
 def test_an_engine_that_does_not_respond(unix_socket: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
     unix_socket.listen()
-    error = failed_to_reach(f"unix://{unix_socket.getsockname()}", monkeypatch)
+    error = failed_to_reach(f"unix://{unix_socket.getsockname()}", monkeypatch, timeout=1)
     assert error.code == "engine-silent"
     assert "did not respond within 1 s" in error.message
 
