@@ -2,9 +2,11 @@
 
 from unittest.mock import Mock
 
+import anyio
 import pytest
 
 from valkey_bootstrap import blocking
+from valkey_bootstrap.operations.transfer.sources import Sources
 
 
 @pytest.fixture
@@ -104,3 +106,19 @@ def test_only_a_repair_surveys_the_machine(command, seed, monkeypatch):
     command.ok("stop", "--node", 1)
     blocking.attach("shop", runtime="process").reset()
     command.ok("status", "--exit-code")
+
+
+@pytest.mark.parametrize("subcommand", ["create", "reset"])
+def test_reading_the_seed_data_does_not_use_up_the_timeout(command, seed, monkeypatch, subcommand):
+    open_sources = Sources._open
+
+    async def open_slowly(*args):
+        await anyio.sleep(600)
+        return await open_sources(*args)
+
+    if subcommand == "reset":
+        command.ok("create", "shop", "--nodes", 6)
+        command.ok("stop", "shop", "--node", "shop3")
+    monkeypatch.setattr(Sources, "_open", open_slowly)
+    command.ok(subcommand, "shop", "--from", seed, "--timeout", 60)
+    assert keys(command) == {"seed"}

@@ -106,6 +106,15 @@ def test_a_subdirectory_shares_the_cluster_of_a_table_or_repository(run, monkeyp
     assert len(kept_names()) == clusters
 
 
+def test_other_seed_files_get_another_cluster(command, run, environments):
+    """`reset` loads the files that a cluster was created from."""
+    for file in ("a.txt", "b.txt"):
+        Path(file).write_text(f"SET {file} 1\n")
+        run("--reuse", "--from", file)
+    name = environments[1]["VALKEY_CLUSTER_NAME"]
+    assert command.json("reset", name)["sources"] == [str(Path("b.txt").resolve())]
+
+
 def test_a_cluster_in_use_is_not_shared(command, run, environments):
     run("--reuse")
     (name,) = kept_names()

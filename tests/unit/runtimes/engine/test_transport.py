@@ -128,6 +128,11 @@ def test_a_refused_list_raises_the_error_of_the_sdk(engine, client):
         client.list_resources(FILTERS)
 
 
+def test_the_error_reply_to_one_list_is_not_its_contents(engine, client):
+    engine.replies.append(b'HTTP/1.1 500 Error\r\nContent-Length: 19\r\n\r\n{"message": "busy"}')
+    assert client.list_resources(FILTERS) == [{"ApiVersion": "1.41"}] * 3
+
+
 @pytest.mark.parametrize("reply", [b"", VERSION[:-3]], ids=["empty", "with length"])
 def test_a_truncated_list_is_an_error(engine, client, reply):
     engine.replies.append(reply)
