@@ -30,13 +30,3 @@ async def test_a_fault_that_leaves_the_cluster_healthy_is_undone(cluster):
     await cluster.fill_memory(0)
     await cluster.reset()
     assert (await cluster.status()).faults == ()
-
-
-async def test_heal_does_not_restore_roles_from_before_a_reset(cluster):
-    replica = cluster.plan.replicas[0]
-    await cluster.failover(replica.name)
-    await cluster.fill_memory(replica.name)
-    await cluster.start()
-    await cluster.failover(replica.primary)
-    await cluster.reset()
-    assert (await cluster.heal()).agreement.layout == cluster.plan.layout

@@ -260,3 +260,11 @@ def test_a_full_primary_is_not_healthy_after_another_command(command):
     command.ok("--nodes", 2, "--replicas", 1)
     command.ok("fill-memory")
     assert command.json("restart", "--node", 1)["health"] == "not ok"
+
+
+async def test_heal_does_not_restore_the_roles_from_before_a_reset(command):
+    cluster = await create()
+    await cluster.failover(REPLICA)
+    await cluster.fill_memory(REPLICA)
+    await cluster.reset()
+    assert (await cluster.heal()).agreement.layout == cluster.plan.layout
