@@ -65,7 +65,8 @@ class ClusterProvider:
 
     @asynccontextmanager
     async def provide(self, *, reuse: bool) -> AsyncIterator[ProvidedCluster]:
-        pruner = Pruner(self.spec.state_root, note=self._note, warn=Reporter("", self.ctx.progress).warn)
+        warn = Reporter("", self.ctx.progress).warn
+        pruner = Pruner(self.spec.state_root, note=self._note, warn=warn, announce=self._note)
         if reuse:
             provided = await self._acquire_kept(pruner)
         else:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,7 @@ from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind, StateRoot
 from valkey_bootstrap.pytest_plugin.summary import add_note, warn
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.owners import is_kept
+from valkey_bootstrap.text import plural
 
 if TYPE_CHECKING:
     import pytest
@@ -27,7 +29,13 @@ def possible_runtimes(spec: ClusterSpec) -> set[RuntimeKind]:
 
 
 def delete_leftovers(
-    config: pytest.Config, spec: ClusterSpec, runtimes: Collection[RuntimeKind], prefix: str, *, reuses: bool
+    config: pytest.Config,
+    spec: ClusterSpec,
+    runtimes: Collection[RuntimeKind],
+    prefix: str,
+    *,
+    reuses: bool,
+    announce: Callable[[str], None],
 ) -> Pruner:
     """Delete the clusters of killed sessions, whose names have this prefix, and the kept ones that are unwanted.
 
@@ -37,7 +45,7 @@ def delete_leftovers(
     for record in records:
         if record.name.startswith(prefix) and (record.orphan or retention.has_stale_owner(record)):
             _delete_temporary(config, spec, record)
-    pruner = make_pruner(config, spec.state_root)
+    pruner = replace(make_pruner(config, spec.state_root), announce=announce)
     kept = [record for record in records if is_kept(record.name)]
     project = project_prefix(config.rootpath)
     other_runtimes = pruner.find_runtimes(spec, project) - possible_runtimes(spec)
@@ -57,6 +65,8 @@ async def _delete_kept(pruner: Pruner, kept: Sequence[Record], project: str, *, 
         await pruner.delete_expired(kept, wanted=project)
         return
     own = retention.select_idle(kept, project)
+    if own:
+        pruner.announce(f"deleting {plural(len(own), 'kept cluster')} of this project ...")
     await pruner.delete(own, "this session has no --valkey-reuse")
     await pruner.delete_expired([record for record in kept if record not in own])
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import pytest
 
 from valkey_bootstrap.pytest_plugin.options import get_option, get_timeout
-from valkey_bootstrap.pytest_plugin.summary import warn
+from valkey_bootstrap.pytest_plugin.summary import print_now, warn
 
 if TYPE_CHECKING:
     from valkey_bootstrap import BootstrapError, Certificates, ClusterSpec, Login
@@ -260,7 +260,18 @@ class Pool:
         runtimes = possible_runtimes(spec) - self.swept_runtimes
         if runtimes:
             self.swept_runtimes |= runtimes
-            self.pruners.append(delete_leftovers(self.config, spec, runtimes, PREFIX, reuses=self.reuses))
+            pruner = delete_leftovers(self.config, spec, runtimes, PREFIX, reuses=self.reuses, announce=self._announce)
+            self.pruners.append(pruner)
+
+    def _announce(self, line: str) -> None:
+        """Say that clusters are being deleted. All workers find the same ones, so only the first one says it."""
+        if self.run.worker:
+            self.run.directory.mkdir(mode=0o700, exist_ok=True)
+            try:
+                (self.run.directory / "announced").touch(exist_ok=False)
+            except FileExistsError:
+                return
+        print_now(self.config, line)
 
     @contextmanager
     def lock_if_shared(self, cluster: Cluster) -> Iterator[None]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Iterator, Mapping
+from contextlib import nullcontext
 from typing import Any, TypedDict
 
 import pytest
@@ -47,6 +49,14 @@ def add_note(config: pytest.Config, line: str) -> None:
     notes = config.stash.setdefault(_NOTES_KEY, [])
     notes.append(line)
     getattr(config, "workeroutput", {})["valkey_notes"] = notes
+
+
+def print_now(config: pytest.Config, line: str) -> None:
+    """Show a line among pytest's progress dots. It goes to stderr, since a pytest-xdist worker has no stdout."""
+    capture = config.pluginmanager.get_plugin("capturemanager")
+    with capture.global_and_fixture_disabled() if capture else nullcontext():
+        sys.stderr.write(f"\n{line}\n")
+        sys.stderr.flush()
 
 
 def get_kept_entry(config: pytest.Config, name: str) -> KeptEntry:

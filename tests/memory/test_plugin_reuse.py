@@ -9,6 +9,7 @@ import pytest
 from tests.support.kept_clusters import kept_names, set_idle_hours
 from tests.support.plugin_config import make_config
 from valkey_bootstrap import ClusterSpec, Login, blocking
+from valkey_bootstrap.operations.reuse.prune import Pruner
 from valkey_bootstrap.pytest_plugin.pool import Pool, Run
 from valkey_bootstrap.pytest_plugin.summary import list_summary_lines
 from valkey_bootstrap.runtimes.owners import owner_info
@@ -133,6 +134,21 @@ def test_any_projects_session_deletes_a_cluster_after_a_day(command, keep, summa
     set_idle_hours(command.runtime, name, 25)
     assert f"deleted 1 kept cluster ({name}): idle for over a day" in summary(project=tmp_path / "blog", reuses=reuses)
     assert name not in kept_names()
+
+
+@pytest.mark.parametrize("workers", [[""], ["gw0", "gw1"]], ids=["alone", "xdist"])
+def test_a_session_says_once_that_it_deletes_expired_clusters_before_it_does(command, keep, tmp_path, capsys, workers):
+    set_idle_hours(command.runtime, keep().name, 25)
+    printed = []
+
+    async def record_output(*_):
+        printed.append(capsys.readouterr().err.strip())
+        return False
+
+    with patch.object(Pruner, "delete_silently", record_output):
+        for worker in workers:
+            Pool(make_config(tmp_path / "blog", []), Run("a-run", os.getpid(), worker)).get(SPEC, Login())
+    assert printed == ["deleting 1 expired kept cluster ...", ""][: len(workers)]
 
 
 def test_an_expired_cluster_stays_only_if_a_test_of_the_session_asks_for_it(command, session):

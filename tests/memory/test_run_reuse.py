@@ -173,7 +173,10 @@ def test_expired_clusters_are_deleted_except_the_requested_one(command, run):
     (name,) = kept_names()
     assert "idle for over a day" not in run()
     set_idle_hours(command.runtime, name, 25)
-    assert f"deleted 1 kept cluster ({name}): idle for over a day" in run()
+    assert run().splitlines()[:2] == [
+        "note: deleting 1 expired kept cluster ...",
+        f"note: deleted 1 kept cluster ({name}): idle for over a day",
+    ]
     assert kept_names() == []
 
 

@@ -17,6 +17,7 @@ def make_config(rootdir: Path, warned: list[str]) -> pytest.Config:
         getini={"valkey_timeout": "60"}.__getitem__,
         hook=SimpleNamespace(pytest_warning_recorded=SimpleNamespace(call_historic=record)),
         invocation_params=SimpleNamespace(dir=rootdir),
+        pluginmanager=SimpleNamespace(get_plugin=lambda _: None),
         rootpath=rootdir,
         stash={},
     )

@@ -30,6 +30,8 @@ class Pruner:
     state_root: StateRoot
     note: Callable[[str], None]
     warn: Callable[[str], None]
+    announce: Callable[[str], None] = lambda _line: None
+    """Shows a line immediately, unlike pytest's `note`. Deleting the containers of a cluster takes seconds."""
     postponed: list[Record] = field(default_factory=list)
     """The expired clusters that this test run may still ask for."""
 
@@ -69,6 +71,8 @@ class Pruner:
                 self.postponed.append(record)
             else:
                 by_reason[reason].append(record)
+        if by_reason:
+            self.announce(f"deleting {plural(sum(map(len, by_reason.values())), 'expired kept cluster')} ...")
         for reason, records in by_reason.items():
             await self.delete(records, reason)
 

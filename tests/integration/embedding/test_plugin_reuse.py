@@ -58,7 +58,8 @@ class Project:
     def start(self, *args, leave=""):
         env = self.suite.env() | {"LEAVE": leave}
         argv = self.suite.argv(*args)
-        return subprocess.Popen(argv, cwd=self.directory, env=env, stdout=subprocess.PIPE, text=True)
+        streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        return subprocess.Popen(argv, cwd=self.directory, env=env, text=True, **streams)
 
     def run(self, *args, leave="", code=0):
         with self.start(*args, leave=leave) as session:
@@ -210,7 +211,7 @@ def test_concurrent_sessions_share_nothing_and_a_killed_one_leaves_its_cluster_i
     other.run()
     assert project.session() == "reused"
     shutil.rmtree(project.directory)
-    other.run()
+    assert other.run().lstrip().startswith("deleting 1 expired kept cluster ...\n")
     assert project.kept() == []
 
 
