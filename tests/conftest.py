@@ -40,8 +40,11 @@ gc.set_threshold(10_000)
 if shlex.quote(tempfile.gettempdir()) != tempfile.gettempdir():
     os.environ["TMPDIR"] = tempfile.tempdir = "/tmp"
 
-_USER_VARIABLE = re.compile(r"DOCKER_|XDG_|VALKEY_(?!BOOTSTRAP_(TESTS_|WRITE_DOCS))")
-"""Matches the environment variables by which a user configures the package, but not those that configure the tests."""
+_USER_VARIABLE = re.compile(r"REDIS|VALKEY(?!_BOOTSTRAP_(TESTS_|WRITE_DOCS))")
+"""Matches a user's settings for the package, servers and clients, such as REDISCLI_AUTH. The tests keep theirs."""
+
+for _name in filter(_USER_VARIABLE.match, list(os.environ)):
+    del os.environ[_name]
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -151,12 +154,13 @@ def _store_skipped_ids(config: pytest.Config, reports: Iterable[pytest.TestRepor
 
 @pytest.fixture(autouse=True)
 def _isolated_from_the_machine(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory):
-    """Give a test without servers its own home and temporary directory, no engine, and none of the user's settings."""
+    """Give a test without servers its own home and temporary directory, and no engine."""
     # Not the fixture `monkeypatch`: it would then be undone only after the teardown of a test's other fixtures.
     with pytest.MonkeyPatch.context() as patch:
         if not request.node.get_closest_marker("servers"):
-            for name in filter(_USER_VARIABLE.match, list(os.environ)):
-                patch.delenv(name)
+            for name in list(os.environ):
+                if name.startswith(("DOCKER_", "XDG_")):
+                    patch.delenv(name)
             home = str(tmp_path_factory.mktemp("home"))
             patch.setenv("HOME", home)
             patch.setenv("TMPDIR", home)

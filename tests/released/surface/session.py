@@ -48,7 +48,7 @@ class Session:
         """The fields of the events of all commands together: which events one has, depends on the servers' speed."""
         self._commands = flags.commands()
         # The commands stand for those of a user, also if a test runs them.
-        ignored = ("VALKEY_", "PYTEST_CURRENT_TEST")
+        ignored = ("VALKEY_", "PYTEST_")
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
         own = {"VALKEY_BOOTSTRAP_STATE_ROOT": str(folder / "state"), "XDG_STATE_HOME": str(folder)}
         self._environment = inherited | own | variables
