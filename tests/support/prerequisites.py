@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import platform
 import shutil
+import subprocess
+from functools import cache
 from typing import NoReturn
 
 import pytest
@@ -94,3 +96,11 @@ def require_root() -> None:
     """Skip or fail a test that does not run as root. Firewall rules and mounts need root."""
     if os.geteuid() != 0:
         skip_or_fail("root", "not root: firewall rules, mounts and namespaces need root")
+    if is_unprivileged_root():
+        skip_or_fail("root", "root lacks privileges: firewall rules, mounts and namespaces need --privileged")
+
+
+@cache
+def is_unprivileged_root() -> bool:
+    """Return whether this is root in a container without --privileged, by the check of the scripts."""
+    return subprocess.call(["bash", "-c", ". scripts/_apt && is_unprivileged_root"], cwd=PROJECT) == 0

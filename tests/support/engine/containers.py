@@ -30,7 +30,14 @@ from filelock import FileLock
 from tests.support.commands.real import Command
 from tests.support.commands.rigs import Rig
 from tests.support.paths import PROJECT
-from tests.support.prerequisites import PROGRAMS, cli_path, find_server, require_binary, skip_or_fail
+from tests.support.prerequisites import (
+    PROGRAMS,
+    cli_path,
+    find_server,
+    is_unprivileged_root,
+    require_binary,
+    skip_or_fail,
+)
 from tests.support.raw_client import ask
 
 CLUSTER = "valkey-bootstrap.cluster"
@@ -73,6 +80,8 @@ def ready_engine() -> docker.DockerClient:
         endpoint = os.environ.get("DOCKER_HOST", "/var/run/docker.sock").removeprefix("unix://")
         if os.access(endpoint, os.F_OK) and not os.access(endpoint, os.W_OK):
             skip_or_fail("docker", "no permission to use Docker: join the group `docker`")
+        if is_unprivileged_root():
+            skip_or_fail("docker", "Docker cannot run here: start this container with --privileged")
         skip_or_fail("docker", "Docker is not running: as root, scripts/engine installs and starts it")
     return client
 

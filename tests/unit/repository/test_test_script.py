@@ -15,11 +15,14 @@ from tests.support.paths import PROJECT
 from tests.support.prerequisites import THOROUGH
 
 MISSING = "exit 127"
-APT = "can_install_packages() { false; }; are_approved() { false; }; missing_engine_packages() { :; }"
+APT = """
+can_install_packages() { false; }; are_approved() { false; }; missing_engine_packages() { :; }
+is_unprivileged_root() { [[ -e unprivileged ]]; }
+"""
 
 
 @pytest.fixture
-def run_script(tmp_path):
+def run_script(tmp_path, monkeypatch):
     """Run a part of `scripts/test`. Each keyword argument names an executable and gives its shell code."""
     scripts = tmp_path / "scripts"
     programs = tmp_path / "venv" / "bin"
@@ -35,14 +38,15 @@ def run_script(tmp_path):
     stubs |= {"id": "echo 1000", "pytest": 'echo pytest "$@"', "test-as-user": "scripts/test"}
     (tmp_path / ".ci" / "test-as-user").unlink()
     (tmp_path / ".ci" / "test-as-user").symlink_to(programs / "test-as-user")
-    env = os.environ | {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"}
+    monkeypatch.setenv("PATH", str(programs), prepend=os.pathsep)
+    monkeypatch.delenv("PYTEST_XDIST_AUTO_NUM_WORKERS", raising=False)
 
     def run(part="quick", script="scripts/test", **codes):
         for name, code in (stubs | codes).items():
             (programs / name).write_text(f"#!/bin/sh\n{code}\n")
             (programs / name).chmod(0o755)
         command = ["bash", script, *part.split()]
-        return subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60, check=False)
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
 
     return run
 
@@ -52,6 +56,12 @@ def test_cores_are_counted_without_nproc(run_script):
     assert done.returncode == 0
     assert "nproc" not in done.stderr
     assert done.stdout.startswith("pytest --numprocesses 6 ")
+
+
+@pytest.mark.parametrize(("cores", "chosen", "workers"), [(2, "", 5), (16, "", 12), (16, "3", 3), (16, "40", 40)])
+def test_the_workers_are_limited_unless_the_user_chooses(run_script, monkeypatch, cores, chosen, workers):
+    monkeypatch.setenv("PYTEST_XDIST_AUTO_NUM_WORKERS", chosen)
+    assert run_script("", nproc=f"echo {cores}").stdout.startswith(f"pytest --numprocesses {workers} ")
 
 
 @pytest.mark.parametrize("codes", [{"nproc": MISSING, "getconf": MISSING}, {"nproc": "echo 2 cores"}])
@@ -102,6 +112,51 @@ def test_the_default_run_sets_up_its_servers_and_says_what_it_does(run_script, t
         "Running the tests, the slowest first ...",
         "Run the remaining tests of CI with `scripts/test rest` (about 35 minutes)",
     ]
+
+
+def test_unprivileged_root_is_told_in_one_line_why_there_is_no_engine(run_script, tmp_path):
+    (tmp_path / "unprivileged").touch()
+    done = run_script("", id="echo 0", engine="echo error: no engine >&2; exit 1")
+    assert done.returncode == 0
+    reason, following, *_ = done.stderr.splitlines()
+    assert "root lacks privileges" in reason
+    assert following.startswith("Checking ")
+
+
+def test_unprivileged_root_uses_an_engine_that_runs_elsewhere(run_script, tmp_path):
+    (tmp_path / "unprivileged").touch()
+    run_script("", id="echo 0")
+    assert "engine image" in (tmp_path / "calls").read_text()
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("capability", ["net_admin", "sys_admin"])
+def test_unprivileged_root_installs_and_starts_no_engine(tmp_path, capability):
+    for name in ("apt-get", "dockerd", "systemctl"):
+        (tmp_path / name).symlink_to(shutil.which("false"))
+    env = os.environ | {"PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
+    argv = ["setpriv", "--bounding-set", f"-{capability}", PROJECT / "scripts/engine", "start"]
+    done = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 1
+    assert "root lacks the privileges" in done.stderr
+
+
+def test_without_git_ruff_reads_nothing_that_the_scripts_install(tmp_path):
+    shutil.copy(PROJECT / "pyproject.toml", tmp_path)
+    for directory in (".programs/node", ".venv-lowest/bin", "build", "tests/node_modules", "scripts"):
+        (tmp_path / directory).mkdir(parents=True)
+        (tmp_path / directory / "a.py").touch()
+    argv = [sys.executable, "-m", "ruff", "check", "--no-cache", "--show-files"]
+    files = subprocess.check_output(argv, cwd=tmp_path, text=True).splitlines()
+    assert [os.path.relpath(file, tmp_path) for file in files] == ["pyproject.toml", "scripts/a.py"]
+
+
+def test_no_test_inherits_the_users_settings_for_servers_and_clients():
+    names = ["REDISCLI_AUTH", "VALKEYCLI_AUTH", "REDIS_URL", "VALKEY_BOOTSTRAP_NAME", "VALKEY_BOOTSTRAP_TESTS_ROUNDS"]
+    code = f"import os, tests.conftest; print(*(name for name in {names} if name in os.environ))"
+    env = os.environ | dict.fromkeys(names, "1")
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=PROJECT, env=env, text=True)
+    assert output.split() == ["VALKEY_BOOTSTRAP_TESTS_ROUNDS"]
 
 
 def selections(done):
