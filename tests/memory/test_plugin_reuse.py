@@ -12,6 +12,8 @@ from valkey_bootstrap import ClusterSpec, Login, blocking
 from valkey_bootstrap.operations.reuse.prune import Pruner
 from valkey_bootstrap.pytest_plugin.pool import Pool, Run
 from valkey_bootstrap.pytest_plugin.summary import list_summary_lines
+from valkey_bootstrap.reconcile.health_checkers.cluster import ClusterHealthChecker
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue
 from valkey_bootstrap.runtimes.owners import owner_info
 
 SPEC = ClusterSpec(nodes=2, replicas=1, runtime="process")
@@ -109,6 +111,19 @@ def test_a_cluster_is_reused_after_its_fault_has_ended(keep, fault, repair):
     FAULTS[fault](cluster)
     getattr(cluster, repair)()
     assert not keep(spec).created.made
+
+
+@pytest.mark.parametrize(("kind", "is_reused"), [("hidden", True), ("files", True), ("flag", False)])
+def test_a_ping_or_an_aof_rewrite_in_progress_is_no_reason_for_a_replacement(keep, monkeypatch, kind, is_reused):
+    keep()
+    check = ClusterHealthChecker.check_converged
+
+    def report_issue_once(checker, views):
+        monkeypatch.setattr(ClusterHealthChecker, "check_converged", check)
+        return replace(check(checker, views), doubts=(HealthIssue("a node", kind, "has an issue"),))
+
+    monkeypatch.setattr(ClusterHealthChecker, "check_converged", report_issue_once)
+    assert keep().created.made != is_reused
 
 
 def test_the_summary_names_a_changed_option_but_no_secret(summary):

@@ -259,7 +259,8 @@ class _KeptCluster:
         plan = await prepare_resources(await plan_with_current_server(cluster), self.runtime)
         async with cluster.all_clients() as clients:
             health = cluster.topology.check_converged(await clients.poll())
-            if not health.healthy:
+            # At any moment, a Sentinel may be waiting for a pong, or a replica may be rewriting its AOF.
+            if not health.only("hidden", "files"):
                 issue = (health.told or health.doubts)[0]
                 raise _CannotReuseError(f"it was not healthy ({issue})")
             fingerprint = await read_fingerprint(self.request.key, cluster, plan, self.data, clients)
