@@ -145,7 +145,9 @@ class ClusterProvider:
         from valkey_bootstrap.operations.reuse.acquire import adopt_unchanged
 
         cluster = require_managed(provided.result.deployment)
-        await adopt_unchanged(cluster.runtime, cluster.name, self.options.owner)
+        if not await adopt_unchanged(cluster.runtime, cluster.name, self.options.owner):
+            message = f"another test run is using the {provided.label}, and it or the next one may empty it"
+            Reporter(cluster.name, self.ctx.progress).warn(message)
 
     async def _finish(self, provided: ProvidedCluster) -> None:
         print_message = self.ctx.output.print_message

@@ -212,7 +212,7 @@ def test_naming_a_kept_cluster_does_not_take_it_from_its_owner(command, run):
     (name,) = kept_names()
     change_owner(command.runtime, name, **owner_info(os.getppid()), released=False)
     owner = kept_records()[name].owner
-    run("--name", name)
+    assert "warning: another test run is using" in run("--name", name)
     assert kept_records()[name].owner == owner
 
 

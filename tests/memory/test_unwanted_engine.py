@@ -11,6 +11,7 @@ from valkey_bootstrap import ClusterSpec, Login
 from valkey_bootstrap.operations.reuse.prune import Pruner
 from valkey_bootstrap.operations.reuse.request import project_prefix
 from valkey_bootstrap.pytest_plugin.pool import Pool, Run
+from valkey_bootstrap.pytest_plugin.summary import flush_warnings
 from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 from valkey_bootstrap.runtimes.secret_files import container_secrets_dir
 
@@ -36,10 +37,13 @@ def keep_containers(project):
 
 
 def run_pytest(*, reuses, **fields):
-    pool = Pool(make_config(Path.cwd(), []), Run("a-run", os.getpid()), reuses=reuses)
-    cluster = pool.get(ClusterSpec(nodes=1, replicas=0, runtime="process", **fields), Login())
+    """Run a session, and return its warnings."""
+    warnings = []
+    pool = Pool(make_config(Path.cwd(), warnings), Run("a-run", os.getpid()), reuses=reuses)
+    pool.get(ClusterSpec(nodes=1, replicas=0, runtime="process", **fields), Login())
     pool.close()
-    return cluster
+    flush_warnings(pool.config)
+    return warnings
 
 
 @pytest.mark.parametrize("port", ["auto", 7001])
@@ -69,8 +73,7 @@ def test_run_looks_for_the_projects_containers_only_to_free_its_ports(command, l
 def test_pytest_looks_for_the_projects_containers_but_survives_a_blocked_socket(list_containers, reuses, error):
     keep_containers(Path.cwd())
     list_containers.side_effect = error("a test tried to use socket.socket.connect()")
-    assert run_pytest(reuses=reuses).created.made
-    list_containers.assert_called()
+    assert "valkey-bootstrap delete --orphans" in run_pytest(reuses=reuses)[0]
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ from valkey_bootstrap.operations.security.protection import open_deployment, wit
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
-from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment
+from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment, require_record
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime, find_record
 from valkey_bootstrap.runtimes.owners import owner_info
@@ -109,14 +109,18 @@ async def acquire(
     return InUse(names[0])
 
 
-async def adopt_unchanged(runtime: Runtime, name: str, owner_pid: int | None) -> None:
-    """Own an idle kept cluster with its data until `release`, so that no other test run resets or deletes it."""
+async def adopt_unchanged(runtime: Runtime, name: str, owner_pid: int | None) -> bool:
+    """Own a kept cluster with its data until `release`, so that no other test run resets or deletes it.
+
+    Return False instead if another test run is using it.
+    """
     if _is_in_use(await find_record(name, runtime)):
-        return
+        return False
     async with runtime.claim(name):
-        record = await find_record(name, runtime)
-        if record is not None and record.orphan:
+        record = await require_record(name, runtime)
+        if record.orphan:
             await runtime.store_owner(name, _make_owner(owner_pid, record.owner.get("requester", "")))
+        return record.orphan
 
 
 async def release(runtime: Runtime, name: str, owner_pid: int | None) -> Record | None:

@@ -55,9 +55,14 @@ class Pruner:
         """Return the kept clusters of those runtimes that can be queried."""
         records: list[Record] = []
         for kind in sorted(kinds):
-            with suppress(RuntimeUnavailable, *_BLOCKED_SOCKET_ERRORS):  # `create` reports it if it needs that runtime
+            try:
                 inventory = await runtimes.list_clusters(kind, state_root=self.state_root, optional_engine=True)
-                records += [listed.record for listed in inventory.clusters]
+            except RuntimeUnavailable:
+                continue  # `create` reports this if it needs that runtime
+            except _BLOCKED_SOCKET_ERRORS as error:
+                self.warn(f"kept clusters were not listed ({error}); delete them: `valkey-bootstrap delete --orphans`")
+                continue
+            records += [listed.record for listed in inventory.clusters]
         return [record for record in records if is_kept(record.name) and not record.error]
 
     async def delete_expired(self, kept: Sequence[Record], *, wanted: str = "") -> None:
