@@ -2,6 +2,7 @@
 
 import asyncio
 import selectors
+import socket
 import threading
 
 ITERATION_SECONDS = 0.0001
@@ -18,6 +19,10 @@ class JumpingLoop(asyncio.SelectorEventLoop):
 
     def time(self):
         return self.now
+
+    async def getaddrinfo(self, host, port, **options):
+        """Resolve a name in this thread. The clock would jump while the loop waits for its executor."""
+        return socket.getaddrinfo(host, port, **options)
 
 
 class _JumpingSelector(selectors.DefaultSelector):
