@@ -44,6 +44,8 @@ def describe() -> Iterator[Item]:
         (project / "pyproject.toml").write_text(TABLE)
         (project / "seed.txt").write_text("SET seed old\n")
         variables = {"VALKEY_BOOTSTRAP_RUNTIME": "process", "VALKEY_BOOTSTRAP_STATE_ROOT": str(project / "state")}
+        # `attach()` reads neither variable, and would take the only container cluster that another test has just made.
+        variables["DOCKER_HOST"] = f"unix://{project}/no-engine"
         session = Session(project, **variables)
         with_variable = Session(project / "src", VALKEY_BOOTSTRAP_REUSE="1", **variables)
         try:
