@@ -17,6 +17,15 @@ from tests.support.commands.interface import CommandRunner
 from tests.support.waiting import until, wait_for_exit
 
 
+def _list_processes() -> list[psutil.Process]:
+    """Return all processes. `psutil.process_iter` caches them, and so takes one with a reused PID for exited."""
+    processes = []
+    for pid in psutil.pids():
+        with suppress(psutil.NoSuchProcess):
+            processes.append(psutil.Process(pid))
+    return processes
+
+
 def _parent_pid(process: psutil.Process) -> int | None:
     """Return the parent's PID, or None if the process has exited."""
     with suppress(psutil.NoSuchProcess):
@@ -73,7 +82,7 @@ class Command(CommandRunner):
     def processes(self) -> list[psutil.Process]:
         """The servers whose directories are below the state root, without the children that save their data."""
         prefix = str(self.root)
-        by_pid = {proc.pid: proc for proc in psutil.process_iter() if str(server_dir(proc)).startswith(prefix)}
+        by_pid = {proc.pid: proc for proc in _list_processes() if str(server_dir(proc)).startswith(prefix)}
         parents = {proc: _parent_pid(proc) for proc in by_pid.values()}
         return [proc for proc, parent in parents.items() if parent is not None and parent not in by_pid]
 
