@@ -31,6 +31,7 @@ from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
 from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment, require_record
+from valkey_bootstrap.reconcile.rules.convergence import ROUTINE_ISSUES
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime, find_record
 from valkey_bootstrap.runtimes.owners import owner_info
@@ -263,8 +264,7 @@ class _KeptCluster:
         plan = await prepare_resources(await plan_with_current_server(cluster), self.runtime)
         async with cluster.all_clients() as clients:
             health = cluster.topology.check_converged(await clients.poll())
-            # At any moment, a Sentinel may be waiting for a pong, or a replica may be rewriting its AOF.
-            if not health.only("hidden", "files"):
+            if not health.only(*ROUTINE_ISSUES):
                 issue = (health.told or health.doubts)[0]
                 raise _CannotReuseError(f"it was not healthy ({issue})")
             fingerprint = await read_fingerprint(self.request.key, cluster, plan, self.data, clients)

@@ -54,6 +54,9 @@ HealthIssueKind = Literal[
 ]
 """The values are part of the JSON output."""
 
+ROUTINE_ISSUES: tuple[HealthIssueKind, ...] = ("hidden", "files")
+"""What healthy nodes may show at any moment: a Sentinel waits for a pong, or a replica rewrites its AOF."""
+
 FORBIDDEN_STATE = "does not allow the user to run `CLUSTER INFO`"
 
 SUMMARY_PARTS = 3

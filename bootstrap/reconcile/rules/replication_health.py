@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import ALL_SLOTS
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
-from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport
+from valkey_bootstrap.reconcile.rules.convergence import ROUTINE_ISSUES, HealthIssue, HealthReport
 from valkey_bootstrap.reconcile.rules.replication_views import (
     MonitoredInstance,
     SentinelView,
@@ -157,7 +157,7 @@ def evaluate_replication_health(views: Views, refusals: Mapping[str, str]) -> He
     issues = [
         issue
         for issue in report.doubts
-        if issue.kind not in ("hidden", "files") and not (issue.kind == "replication" and issue.node in syncing)
+        if issue.kind not in ROUTINE_ISSUES and not (issue.kind == "replication" and issue.node in syncing)
     ]
     issues += (HealthIssue(name, "refusal", f"rejects writes: {reason}") for name, reason in refusals.items())
     return HealthReport(report.layout, tuple(issues))
