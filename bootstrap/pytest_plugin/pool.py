@@ -61,12 +61,15 @@ class Run:
         """The directory for the workers' lock files and their records of the clusters they create."""
         return Path(tempfile.gettempdir()) / f"valkey-bootstrap-pytest-{self.id}"
 
+    def create_directory(self) -> None:
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+
     @contextmanager
     def lock(self, name: str) -> Iterator[None]:
         """Hold a lock for the block, so that only one process of the run executes it at a time."""
         from filelock import FileLock
 
-        self.directory.mkdir(mode=0o700, exist_ok=True)
+        self.create_directory()
         with FileLock(self.directory / f"{name}.lock"):
             yield
 
@@ -246,7 +249,7 @@ class Pool:
     def _record(self, spec: ClusterSpec) -> None:
         """Record the cluster of a worker, so that the main process can delete it if the worker does not."""
         if self.run.worker:
-            self.run.directory.mkdir(mode=0o700, exist_ok=True)
+            self.run.create_directory()
             record = {"name": spec.name, "runtime": spec.runtime, "state_root": spec.state_root}
             self._record_file(spec.name).write_text(json.dumps(record, default=os.fspath))
 
@@ -266,7 +269,7 @@ class Pool:
     def _announce(self, line: str) -> None:
         """Say that clusters are being deleted. All workers find the same ones, so only the first one says it."""
         if self.run.worker:
-            self.run.directory.mkdir(mode=0o700, exist_ok=True)
+            self.run.create_directory()
             try:
                 (self.run.directory / "announced").touch(exist_ok=False)
             except FileExistsError:
