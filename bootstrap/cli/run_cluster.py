@@ -22,11 +22,16 @@ from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.lifecycle.delete import delete_temporary
 from valkey_bootstrap.operations.reuse import retention
 from valkey_bootstrap.operations.reuse.prune import NEEDS_PORTS, Pruner
-from valkey_bootstrap.operations.reuse.request import RUN_REQUESTER, ReuseRequest, make_key, project_prefix
+from valkey_bootstrap.operations.reuse.request import RUN_REQUESTER, ReuseRequest, make_key, project_of, project_prefix
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
 from valkey_bootstrap.reconcile.deployment import require_managed
 from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 from valkey_bootstrap.runtimes.owners import is_kept
+
+_ALL_IN_USE = (
+    f"using a temporary cluster, because the {retention.MAX_RUN_CLUSTERS} that this project may keep are in use;"
+    " see `valkey-bootstrap list`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +83,8 @@ class ClusterProvider:
                 await self._adopt(provided)
             if pruner.postponed:
                 await pruner.delete_postponed()
+            if provided.is_kept and provided.result.made:
+                await self._delete_surplus(pruner, provided)
             yield provided
         finally:
             await run_shielded(partial(self._finish, provided))
@@ -100,7 +107,7 @@ class ClusterProvider:
             await pruner.delete(retention.select_port_holders(idle, fixed_ports), NEEDS_PORTS)
 
     async def _acquire_kept(self, pruner: Pruner) -> ProvidedCluster | None:
-        """Return None if the kept cluster is in use."""
+        """Return None if the command has to use a temporary cluster, because the kept ones are in use."""
         from valkey_bootstrap.operations.reuse.acquire import InUse, acquire
 
         try:
@@ -109,15 +116,35 @@ class ClusterProvider:
             message = f"--reuse cannot identify the project: the current directory is unusable ({error.strerror})"
             raise UsageError(message, hint="change to the project's directory") from error
         options = replace(self.options, working_directory=str(directory))
-        request = ReuseRequest(project_prefix(directory, for_run=True), await self._make_key(), RUN_REQUESTER)
+        key = await self._make_key()
         kept = await pruner.list_kept(pruner.find_runtimes(self.spec, project=""))
+        has_fixed_ports = bool(explicit_ports(self.spec))
+        request = ReuseRequest(
+            project_prefix(directory, for_run=True),
+            key,
+            RUN_REQUESTER,
+            copies=1 if has_fixed_ports else retention.MAX_RUN_CLUSTERS,
+            existing=frozenset(record.name for record in kept),
+        )
         await pruner.delete_expired(kept, wanted=request.prefix)
+        # Only `acquire` frees fixed ports.
+        if not has_fixed_ports and not retention.has_room_for_run(request, kept):
+            self._note(_ALL_IN_USE)
+            return None
         outcome = await acquire(self.spec, api.make_access(), options, request, pruner, observe_creation(self.ctx))
         if isinstance(outcome, InUse):
-            self._note(outcome.describe(f"`valkey-bootstrap delete {outcome.name}`"), outcome.name)
+            only_copy_in_use = outcome.describe(f"`valkey-bootstrap delete {outcome.name}`")
+            self._note(only_copy_in_use if has_fixed_ports else _ALL_IN_USE, outcome.name)
             return None
         self._note(outcome.describe(), outcome.result.plan.name)
         return ProvidedCluster(outcome.result, is_kept=True)
+
+    async def _delete_surplus(self, pruner: Pruner, created: ProvidedCluster) -> None:
+        record = require_managed(created.result.deployment).record
+        project = project_of(record.name)
+        kept = await pruner.list_kept({record.runtime, *pruner.find_runtimes(self.spec, project)})
+        surplus = retention.choose_run_surplus(kept, project)
+        await pruner.delete(surplus, f"a project keeps only its {retention.MAX_RUN_CLUSTERS} most recently used")
 
     async def _make_key(self) -> str:
         """Return a key that is the same in every directory of the project."""

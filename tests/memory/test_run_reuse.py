@@ -115,15 +115,53 @@ def test_other_seed_files_get_another_cluster(command, run, environments):
     assert command.json("reset", name)["sources"] == [str(Path("b.txt").resolve())]
 
 
-def test_a_cluster_in_use_is_not_shared(command, run, environments):
-    run("--reuse")
-    (name,) = kept_names()
-    change_owner(command.runtime, name, released=False)
-    stderr = run("--reuse")
+@pytest.fixture
+def occupy(command, run, environments):
+    """Return a function that calls `run --reuse` as if its command kept running, and returns the cluster's name."""
+
+    def call(*flags, **options):
+        run("--reuse", *flags, **options)
+        name = environments[-1]["VALKEY_CLUSTER_NAME"]
+        change_owner(command.runtime, name, released=False)
+        return name
+
+    return call
+
+
+@pytest.mark.parametrize("nodes", [1, 2], ids=["copies", "other options"])
+def test_with_eight_clusters_in_use_the_next_one_is_temporary(command, run, occupy, environments, nodes):
+    names = [occupy() for _ in range(8)]
+    assert names == kept_names()
+    assert "using a temporary cluster, because the 8 that this project may keep are" in run("--reuse", nodes=nodes)
+    assert environments[-1]["VALKEY_CLUSTER_NAME"] not in names
+    assert command.ok("list", "-q").split() == names
+
+
+def test_the_first_idle_copy_is_taken_before_a_missing_one_is_created(command, occupy):
+    names = [occupy() for _ in range(4)]
+    command.ok("delete", names[0])
+    for name in (names[3], names[2]):
+        change_owner(command.runtime, name, released=True)
+    assert [occupy() for _ in range(3)] == [names[2], names[3], names[0]]
+
+
+def test_with_fixed_ports_there_is_one_copy(command, occupy):
+    name = occupy("--base-port", 7001)
+    stderr = command.fails(4, "run", "--reuse", "--nodes", 1, "--replicas", 0, "--base-port", 7001, "true")
     assert f'using a temporary cluster, because "{name}" is in use' in stderr
     assert f"valkey-bootstrap delete {name}" in stderr
-    assert environments[1]["VALKEY_CLUSTER_NAME"] != name
-    assert command.ok("list", "-q").split() == [name]
+    assert kept_names() == [name]
+
+
+def test_a_creation_deletes_the_least_recently_used_idle_cluster_beyond_eight(command, run, occupy):
+    busy, oldest, *others = [occupy() for _ in range(8)]
+    set_idle_hours(command.runtime, busy, 3)
+    set_idle_hours(command.runtime, oldest, 2)
+    for name in (oldest, *others):
+        change_owner(command.runtime, name, released=True)
+    assert f"deleted 1 kept cluster ({oldest}): a project keeps only its 8" in run("--reuse", nodes=2)
+    assert len(kept_names()) == 8
+    assert {busy, *others} < set(kept_names())
 
 
 def test_a_command_that_outlives_its_run_cannot_reset_the_next_ones_cluster(command, run, environments, monkeypatch):
@@ -150,8 +188,8 @@ def test_alternating_test_runs_keep_their_clusters(run):
     for nodes in (1, 2, 3):
         assert "reused cluster" in run("--reuse", nodes=nodes)
 
-    assert "a project keeps only 2 beside the new one" in run("--reuse", nodes=4)
-    assert sorted(len(record.nodes) for record in kept_records().values()) == [2, 3, 4]
+    assert "deleted" not in run("--reuse", nodes=4)
+    assert sorted(len(record.nodes) for record in kept_records().values()) == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize("flags", [["--reuse"], []], ids=["kept", "temporary"])

@@ -1,7 +1,7 @@
 """Identifies the kept cluster that a test run asks for.
 
 A kept cluster is named ``kept-`` followed by a digest of its project, a digest of its options, and the first letter of
-its runtime. Further copies for pytest-xdist workers also get a number.
+its runtime. Further copies, for tests that run in parallel, also get a number.
 """
 
 from __future__ import annotations
@@ -33,21 +33,27 @@ class ReuseRequest:
         requester: the test that needs the cluster, `valkey_cluster` if it has the project's configuration, or
             `RUN_REQUESTER`.
         copies: how many equal clusters the project may keep.
+        existing: the names of the kept clusters, as far as they are known.
     """
 
     project: str
     key: str
     requester: str
     copies: int = 1
+    existing: frozenset[str] = frozenset()
 
     @property
     def prefix(self) -> str:
         return self.project + self.key[:_DIGEST_LENGTH]
 
     def names(self, runtime: str) -> list[str]:
-        """Return the names of all copies. They end with a letter: node names get a hyphen after a trailing digit."""
+        """Return the names of all copies in the order in which to try them: the `existing` ones come first.
+
+        They end with a letter, since node names get a hyphen after a trailing digit.
+        """
         first = self.prefix + runtime[0]
-        return [first, *(f"{first}-{number}x" for number in range(1, self.copies))]
+        names = [first, *(f"{first}-{number}x" for number in range(1, self.copies))]
+        return sorted(names, key=lambda name: name not in self.existing)
 
 
 def project_prefix(directory: Path, *, for_run: bool = False) -> str:
@@ -56,6 +62,11 @@ def project_prefix(directory: Path, *, for_run: bool = False) -> str:
     if for_run:
         identity += b"\0run"
     return KEPT_PREFIX + sha256(identity).hexdigest()[:_DIGEST_LENGTH]
+
+
+def project_of(name: str) -> str:
+    """Return the `project_prefix` of a kept cluster."""
+    return name[: len(KEPT_PREFIX) + _DIGEST_LENGTH]
 
 
 def request_prefix(name: str) -> str:

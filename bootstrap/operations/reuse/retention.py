@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 MAX_IDLE_TIME = timedelta(days=1)
 
 SPARE_CLUSTERS = 2
-"""How many idle clusters, with their copies, stay beside an additional one. A user may alternate between tests."""
+"""How many idle clusters, with their copies, pytest keeps beside an additional one. Tests may alternate."""
+
+MAX_RUN_CLUSTERS = 8
+"""How many clusters `run` keeps for a project. Copies count, so changed options cannot multiply them."""
 
 
 def describe_expiry(record: Record) -> str:
@@ -72,12 +75,13 @@ def choose_replaced(request: ReuseRequest, kept: Sequence[Record], fixed_ports: 
     """Return the clusters that are deleted before the requested one is created."""
     idle = select_idle(kept, request.project)
 
-    # Case 1: the new cluster is a further copy, or the same one in another runtime.
-    if any(record.name.startswith(request.prefix) for record in kept):
+    # Case 1: the new cluster is a further copy, or the same one in another runtime. Or it is for `run`, where an edited
+    # command line looks like an additional one; see `choose_run_surplus`.
+    if request.requester == RUN_REQUESTER or any(record.name.startswith(request.prefix) for record in kept):
         return Replaced(port_holders=select_port_holders(idle, fixed_ports))
 
-    # Case 2: it takes the place of another one. For `run`, an edited command line looks like an additional one.
-    outdated = [] if request.requester == RUN_REQUESTER else _select_requested_by(idle, request.requester)
+    # Case 2: it takes the place of another one.
+    outdated = _select_requested_by(idle, request.requester)
     port_holders = [record for record in select_port_holders(idle, fixed_ports) if record not in outdated]
     if outdated or port_holders:
         return Replaced(outdated, port_holders)
@@ -86,6 +90,25 @@ def choose_replaced(request: ReuseRequest, kept: Sequence[Record], fixed_ports: 
     recent = dict.fromkeys(request_prefix(record.name) for record in sorted(idle, key=_last_used, reverse=True))
     spare = list(recent)[:SPARE_CLUSTERS]
     return Replaced(surplus=[record for record in idle if request_prefix(record.name) not in spare])
+
+
+def choose_run_surplus(kept: Sequence[Record], project: str) -> list[Record]:
+    """Return the least recently used idle clusters beyond `MAX_RUN_CLUSTERS`.
+
+    Call this after a creation. Before it, runs that start at the same time cannot see each other's clusters.
+    """
+    room = max(MAX_RUN_CLUSTERS - _count_in_use(kept, project), 0)
+    return sorted(select_idle(kept, project), key=_last_used, reverse=True)[room:]
+
+
+def has_room_for_run(request: ReuseRequest, kept: Sequence[Record]) -> bool:
+    """Return whether `run` can take an idle copy, or create one within `MAX_RUN_CLUSTERS`."""
+    return bool(select_idle(kept, request.prefix)) or _count_in_use(kept, request.project) < MAX_RUN_CLUSTERS
+
+
+def _count_in_use(kept: Sequence[Record], project: str) -> int:
+    in_use = [record for record in kept if not record.orphan and record.name.startswith(project)]
+    return sum(not has_stale_owner(record) for record in in_use)
 
 
 def select_idle(kept: Sequence[Record], project: str) -> list[Record]:

@@ -95,7 +95,7 @@ def test_hints_about_the_seed_data_do_not_lead_to_a_replacement(project):
 def test_an_interrupted_run_keeps_its_cluster_and_a_killed_one_loses_it(project):
     with running_command(project) as run:
         (name,) = kept_names(project)
-        assert f'because "{name}" is in use' in project.stderr(*RUN, "true")
+        assert f'created new cluster "{name}-1x"' in project.stderr(*RUN, "true")
         run.send_signal(signal.SIGINT)
         assert run.wait(60) == 128 + signal.SIGINT
     assert project.ok("cli", "-c", name, "GET", "visits") == "11\n"

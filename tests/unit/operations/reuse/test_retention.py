@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from valkey_bootstrap.operations.reuse.request import RUN_REQUESTER, ReuseRequest, project_prefix
-from valkey_bootstrap.operations.reuse.retention import Replaced, choose_replaced, describe_expiry
+from valkey_bootstrap.operations.reuse.retention import Replaced, choose_replaced, choose_run_surplus, describe_expiry
 from valkey_bootstrap.planning.field_values import is_cluster_name
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.owners import is_kept, owner_info
@@ -79,6 +79,14 @@ def test_another_run_command_line_replaces_nothing():
     request = replace(REQUEST, requester=RUN_REQUESTER)
     records = [kept("1", requester=RUN_REQUESTER), kept("2", requester=RUN_REQUESTER)]
     assert not any(choose_replaced(request, records, ()))
+
+
+@pytest.mark.parametrize(("in_use", "surplus"), [(0, 0), (5, 0), (6, 1), (8, 3), (9, 3)])
+def test_run_keeps_eight_and_all_that_are_in_use(in_use, surplus):
+    idle = [kept("1", hours=1), kept("2", hours=2), kept("1", hours=3, copy="-1x")]
+    busy = [kept("3", idle=False, hours=9, copy=f"-{number}x") for number in range(in_use)]
+    records = [*reversed(idle), *busy, kept("4", project=THEIRS, hours=20), kept("5", project=THEIRS, idle=False)]
+    assert choose_run_surplus(records, OURS) == idle[len(idle) - surplus :]
 
 
 def test_only_the_two_most_recently_used_others_stay():
