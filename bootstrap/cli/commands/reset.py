@@ -81,6 +81,7 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
             sources=sources,
             allow_eviction=allow_eviction,
             preview=preview,
+            is_temporary=implied is not None,
         )
         return deployment.discovery.title, sources.places if sources else ()
 
