@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
@@ -47,6 +46,7 @@ HEADINGS: Mapping[str, Mapping[str, str]] = {
         "cli": "cli.cli",
         "export": "export.export",
         "call": "call.call",
+        "batch": "batch.batch",
         "announce": "create.announce",
         "completion": "completion.completion",
     },
@@ -217,7 +217,7 @@ def run_cli(argv: Sequence[str] | None) -> int:
     except (signals.Interrupted, Exit) as exit_request:
         return exit_request.code
     except (KeyboardInterrupt, click.Abort):
-        return signals.signal_exit_code(signal.SIGINT)
+        return signals.interrupt_exit_code()
     except Exception:  # noqa: BLE001 - any other exception is a bug, shown with its traceback
         sys.stderr.write(f"{redact(traceback.format_exc())}\n")
         sys.stderr.write(f"error: this is a bug in {PROGRAM}, please report it with the lines above (unexpected)\n")

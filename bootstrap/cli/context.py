@@ -90,7 +90,7 @@ class CliContext:
         self.progress = make_progress(self.output)
         self.signal_handler = signals.SignalHandler(self.progress)
         if self.output.verbose > 1:
-            log_events(sys.stderr)
+            click.get_current_context().with_resource(log_events(sys.stderr))
         config = flags.get("config")
         if config is not None and config.overridden:
             ignored = listing([f"`{path}`" for path in config.overridden])

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TextIO
 
 from valkey_bootstrap import clock
@@ -234,8 +235,9 @@ def _format_finished(event: Event, style: Style) -> str:
     return f" {mark} {event.fields['title']:<32} {event.fields['seconds']:.1f}s"
 
 
-def log_events(stream: TextIO) -> None:
-    """Log every library event to a stream, one per line, for -vv."""
+@contextmanager
+def log_events(stream: TextIO) -> Iterator[None]:
+    """Log every library event during the block to a stream, one per line, for -vv."""
     import structlog
 
     handler = logging.StreamHandler(stream)
@@ -251,9 +253,16 @@ def log_events(stream: TextIO) -> None:
         )
     )
     logger = logging.getLogger("valkey_bootstrap")
+    level, propagate = logger.level, logger.propagate
     logger.addHandler(handler)
     logger.setLevel(logging.DEBUG)
     logger.propagate = False
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)
+        logger.propagate = propagate
 
 
 def _unpack_event_fields(_logger: object, _method: str, entry: MutableMapping[str, Any]) -> MutableMapping[str, Any]:

@@ -6,7 +6,7 @@ import json
 import os
 import signal
 import traceback
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
@@ -35,6 +35,11 @@ _FIELD_FLAGS = {
 
 _STDERR_DESCRIPTOR = 2
 
+_INTERRUPTING_SIGNALS = platforms.available_signals("SIGINT", "SIGTERM", "SIGBREAK")
+
+_received_signals: list[int] = []
+"""The signals that this module has handled. A command's exit code does not tell: it may be that of a child."""
+
 
 def signal_exit_code(signum: int) -> int:
     """Return the exit code that a shell reports for a process killed by this signal."""
@@ -59,6 +64,47 @@ def until_ctrl_c() -> Iterator[None]:
             raise
 
 
+@contextmanager
+def interrupt_on_signals() -> Iterator[Callable[[], None]]:
+    """Let a signal end a block that runs several commands, by raising `Interrupted`.
+
+    A running command handles the signal itself, and returns. So after each, call the function that this yields.
+    """
+
+    def interrupt(signum: int, _frame: object) -> None:
+        _received_signals.append(signum)
+        raise KeyboardInterrupt  # on which `cli` and asyncio clean up, also for other signals
+
+    def raise_if_signalled() -> None:
+        if _received_signals:
+            raise Interrupted(_received_signals[0])
+
+    _received_signals.clear()
+    try:
+        with _handling(_INTERRUPTING_SIGNALS, interrupt):
+            yield raise_if_signalled
+    finally:
+        raise_if_signalled()
+
+
+def interrupt_exit_code() -> int:
+    """Return the exit code after a `KeyboardInterrupt`, which `interrupt_on_signals` raises for any signal."""
+    handler_is_python_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if handler_is_python_default or not _received_signals:
+        return signal_exit_code(signal.SIGINT)
+    return signal_exit_code(_received_signals[0])
+
+
+@contextmanager
+def _handling(signums: Iterable[int], handler: Callable[[int, object], None]) -> Iterator[None]:
+    previous_handlers = {signum: signal.signal(signum, handler) for signum in signums}
+    try:
+        yield
+    finally:
+        for signum, previous in previous_handlers.items():
+            signal.signal(signum, previous)
+
+
 def run_async(work: Callable[[], Awaitable[T]], signal_handler: SignalHandler) -> T:
     """Run `work` in an event loop. The first signal cancels it, and lets it clean up.
 
@@ -75,12 +121,8 @@ def run_async(work: Callable[[], Awaitable[T]], signal_handler: SignalHandler) -
 
     # Install process-level handlers, not event loop handlers. The loop removes its own before it has closed, so a
     # second signal at that moment would cause a traceback.
-    previous_handlers = {signum: signal.signal(signum, signal_handler) for signum in signal_handler.signals}
-    try:
+    with _handling(signal_handler.signals, signal_handler):
         return anyio.run(main)
-    finally:
-        for signum, handler in previous_handlers.items():
-            signal.signal(signum, handler)
 
 
 class SignalHandler:
@@ -92,7 +134,7 @@ class SignalHandler:
 
     def __init__(self, progress: Progress) -> None:
         self.signum = 0
-        self.signals = platforms.available_signals("SIGINT", "SIGTERM", "SIGBREAK")
+        self.signals = _INTERRUPTING_SIGNALS
         self.abort_hint = ""
         self._progress = progress
         self._first_callback: Callable[[], object] = lambda: None
@@ -123,6 +165,7 @@ class SignalHandler:
             self._receiver = None
 
     def __call__(self, signum: int, _frame: object) -> None:
+        _received_signals.append(signum)
         if self._receiver is not None:
             self._receiver(signum)
             return

@@ -1,4 +1,4 @@
-"""Handles failures to write to stdout or stderr."""
+"""Replaces the standard streams: to handle failures to write, or to capture the output of a command."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import errno
 import io
 import os
 import sys
-from collections.abc import Callable
-from typing import TYPE_CHECKING, TextIO
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, TextIO
 
 from valkey_bootstrap import platforms
 from valkey_bootstrap.cli.context import Exit
-from valkey_bootstrap.errors import BootstrapError
+from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.text import mid_sentence
 
 if TYPE_CHECKING:
@@ -30,7 +33,7 @@ def wrap_std_streams() -> None:
     stdout_fd = _reserve_descriptor(sys.stdout)
     stderr_fd = _reserve_descriptor(sys.stderr)
     sys.stdout = _text_stream(sys.stdout, _FailSafeFile(stdout_fd, _on_stdout_error))
-    sys.stderr = _text_stream(sys.stderr, _FailSafeFile(stderr_fd, lambda _: None))
+    sys.stderr = _text_stream(sys.stderr, _FailSafeFile(stderr_fd, _ignore_error))
 
 
 def _reserve_descriptor(stream: TextIO | None) -> int:
@@ -82,6 +85,10 @@ def _text_stream(original: TextIO | None, output: _FailSafeFile) -> TextIO:
     )
 
 
+def _ignore_error(_error: OSError) -> None:
+    pass
+
+
 def _on_stdout_error(error: OSError) -> None:
     if platforms.is_broken_pipe(error):
         # The reader has read enough, as in `| head`.
@@ -90,3 +97,65 @@ def _on_stdout_error(error: OSError) -> None:
     if error.errno == errno.EBADF:
         reason = "it is closed"
     raise BootstrapError(f"the result cannot be written to stdout: {reason}", code="result-lost") from error
+
+
+def discard_stdout() -> None:
+    """Drop all further output, including what is still buffered."""
+    with Path(os.devnull).open("wb") as null:
+        os.dup2(null.fileno(), sys.stdout.fileno())
+
+
+@dataclass(slots=True)
+class CapturedOutput:
+    stdout: str = ""
+    stderr: str = ""
+
+
+@contextmanager
+def capture_output() -> Iterator[CapturedOutput]:
+    """Give the block an empty stdin, and capture stdout and stderr as UTF-8. The result is filled in at the end.
+
+    The descriptors are replaced too, since child processes and paths such as /dev/stdin use them.
+    """
+    output = CapturedOutput()
+    with _temporary_file() as stdout, _temporary_file() as stderr, Path(os.devnull).open("rb") as stdin:
+        with _redirect("stdin", stdin), _redirect("stdout", stdout), _redirect("stderr", stderr):
+            yield output
+        output.stdout = _read_text(stdout)
+        output.stderr = _read_text(stderr)
+
+
+def _temporary_file() -> IO[bytes]:
+    import tempfile
+
+    try:
+        return tempfile.TemporaryFile("a+b")
+    except OSError as error:
+        message = f"cannot create a temporary file for the output: {mid_sentence(error.strerror or str(error))}"
+        raise UsageError(message, code="bad-folder", hint="set TMPDIR to a writable directory") from error
+
+
+@contextmanager
+def _redirect(name: str, file: IO[bytes]) -> Iterator[None]:
+    """Point the descriptor of the standard stream `name` at a file, and give `sys` a new stream for it."""
+    descriptor = ("stdin", "stdout", "stderr").index(name)
+    buffer: io.BufferedReader | io.BufferedWriter
+    with ExitStack() as stack:
+        original = os.dup(descriptor)
+        stack.callback(os.close, original)
+        stack.callback(os.dup2, original, descriptor)
+        stack.callback(setattr, sys, name, getattr(sys, name))
+        os.dup2(file.fileno(), descriptor)
+        if name == "stdin":
+            buffer = io.BufferedReader(io.FileIO(descriptor, closefd=False))
+        else:
+            on_error = _on_stdout_error if name == "stdout" else _ignore_error
+            buffer = io.BufferedWriter(_FailSafeFile(descriptor, on_error))
+        stream = io.TextIOWrapper(buffer, encoding="utf-8", errors="backslashreplace", newline="\n")
+        setattr(sys, name, stack.enter_context(stream))
+        yield
+
+
+def _read_text(file: IO[bytes]) -> str:
+    file.seek(0)
+    return file.read().decode(errors="replace")

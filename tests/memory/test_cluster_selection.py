@@ -30,7 +30,7 @@ DESTRUCTIVE_WITH_NODE = [
 ]  # fmt: skip
 HARMLESS = {
     "create", "form", "run", "serve", "list", "status", "wait", "logs", "doctor", "export", "completion", "announce",
-    "start", "add-node", "save",
+    "start", "add-node", "save", "batch",
 }  # fmt: skip
 
 KEPT = "kept-0123456789p"

@@ -43,15 +43,15 @@ def test_without_a_handler_nothing_is_printed(logger, capsys):
 
 def test_the_command_line_logs_only_the_event():
     stream = io.StringIO()
-    log_events(stream)
-    Reporter("shop").warn("no replica")
+    with log_events(stream):
+        Reporter("shop").warn("no replica")
     [line] = stream.getvalue().splitlines()
     assert "warning.raised" in line
 
 
 def test_the_command_line_logs_each_field_as_a_key_redacted_and_escaped():
     stream = io.StringIO()
-    log_events(stream)
-    Reporter("shop").emit("phase.progressed", phase="meet", done=2, reason="redis://:secret@db\n\x1b[2J")
+    with log_events(stream):
+        Reporter("shop").emit("phase.progressed", phase="meet", done=2, reason="redis://:secret@db\n\x1b[2J")
     [line] = stream.getvalue().splitlines()
     assert line.endswith(r"cluster='shop' done=2 phase='meet' reason='redis://***@db\n\\x1b[2J'")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.commands.batch import refuse_in_batch
 from valkey_bootstrap.cli.context import (
     ClusterCliContext,
     Exit,
@@ -57,9 +59,13 @@ def cli(
     if flag_error:
         raise flag_error
     from valkey_bootstrap.cli.repl import ReplyPrinter, run_session
+    from valkey_bootstrap.operations.connect.routing import STREAMING, match_command
     from valkey_bootstrap.operations.connect.session import SessionOptions
     from valkey_bootstrap.operations.lookup.discover_sentinel import SentinelSeeds
 
+    streaming = match_command([os.fsencode(arg) for arg in command], STREAMING) if command else ""
+    if streaming:
+        refuse_in_batch(f"`cli {streaming}`", hint="use a client library")
     ctx = ClusterCliContext(flags, *filter(None, [node]))
     # `every_seed` also accepts external servers without cluster mode.
     deployment = ctx.run(lambda: ctx.find_deployment(every_seed=True))

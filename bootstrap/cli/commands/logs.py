@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.commands.batch import refuse_in_batch
 from valkey_bootstrap.cli.context import ClusterCliContext, pop_optional_nodes
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import until_ctrl_c
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
 @options.output_options("text", quiet="Print only the logs.")
 def logs(follow: bool, tail: int | None, export: str | None, **flags: Any) -> None:
     """Print node logs, by default for all nodes. With several nodes, each line starts with the node name."""
+    if follow and export is None:
+        refuse_in_batch("`logs --follow`", hint="omit --follow")
     nodes = [node for node in pop_optional_nodes(flags) if node]
     ctx = ClusterCliContext(flags, *nodes, only_displays=True)
 

@@ -10,6 +10,7 @@ import click
 
 from valkey_bootstrap._compat import RESERVED_SERVE_NAMES
 from valkey_bootstrap.cli import options, style
+from valkey_bootstrap.cli.commands.batch import refuse_in_batch
 from valkey_bootstrap.cli.commands.create import pop_name
 from valkey_bootstrap.cli.commands.logs import follow_log
 from valkey_bootstrap.cli.context import CliContext, print_lines
@@ -52,6 +53,7 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
 
     A server that exits stays down until `start` brings it back. The command fails when no servers are left running.
     """
+    refuse_in_batch("`serve`", hint="use `create`")
     positionals = flags["words"]
     flags["name"] = pop_name(flags)
     ctx = CliContext(flags)
@@ -104,18 +106,22 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
         with noting_conflicting_cluster(spec, output):
             ctx.run(work, abort_hint=_abort_hint(spec.name, output))
     except Conflict as error:
-        if error.code in ("spec-differs", "login-differs") and _is_main_process_of_container():
-            # No command can run in a container that has exited.
-            error.cli_hint = (
-                "use the old values; or run `docker compose down -v`, which deletes the data in all volumes of the"
-                " project; without Compose, remove the container and its volume"
-            )
+        _adapt_hint_to_container(error)
         raise
     except Interrupted:
         # A signal is the normal way to stop a cluster that is in use, so it is not an error.
         if not tracker.in_use:
             raise
         output.print_message(f'Stopped {noun} "{spec.name}" and kept its data')
+
+
+def _adapt_hint_to_container(error: Conflict) -> None:
+    """No command can run in a container that has exited."""
+    if error.code in ("spec-differs", "login-differs") and _is_main_process_of_container():
+        error.cli_hint = (
+            "use the old values; or run `docker compose down -v`, which deletes the data in all volumes of the"
+            " project; without Compose, remove the container and its volume"
+        )
 
 
 def _abort_hint(name: str, output: OutputOptions) -> str:

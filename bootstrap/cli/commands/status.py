@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options, render
+from valkey_bootstrap.cli.commands.batch import refuse_in_batch
 from valkey_bootstrap.cli.context import (
     EXIT_NOT_HEALTHY,
     CliContext,
@@ -93,6 +94,8 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     """
     from valkey_bootstrap.operations.observe.status import read_status
 
+    if watch:
+        refuse_in_batch("`top` and `status --watch`", hint="use `status` without --watch")
     # The other formats, including that of --quiet, give addresses to clients.
     is_table = flags["format"] == "text" and not flags["quiet"]
     is_json = flags["format"] == "json" or flags["as_json"]

@@ -111,6 +111,7 @@ _NEAREST_FAULT_HINTS = {
 
 EXEMPT_COMMANDS: Mapping[str, str] = {
     "run": "is `create`, and then `delete`",
+    "batch": "runs other commands",
     "delete": "has to work in every state, also in one that cannot be read",
     "form": "is for external servers, which have no record",
     **dict.fromkeys(("call", "cli"), "sends what the user says, and takes no lock"),

@@ -27,7 +27,7 @@ SUBCOMMANDS = (
     "create", "form", "run", "serve", "stop", "start", "restart", "status", "list", "wait", "doctor", "logs", "call",
     "failover", "announce", "export", "delete", "scale", "add-node", "remove-node", "rebalance", "reshard",
     "set", "upgrade", "save", "load", "kill", "freeze", "cut", "partition", "fill-memory", "hold-slot", "heal",
-    "completion",
+    "completion", "batch",
 )  # fmt: skip
 
 

@@ -117,6 +117,8 @@ def _look(session: Session) -> None:
     session.note_json(f"call {NAME} PING")
     session.note_json(f"call {NAME} NONSENSE", case="refused")
     session.note_text(f"cli {NAME} PING", case="one command")
+    if session.knows("batch"):
+        session.note_output("batch", case="one command", stdin='["cli", "--name", "surface", "PING"]\n')
     session.note_json(f"delete {NAME} --dry-run", case="dry run")
     session.note_json(f"export {NAME}")
     session.note_json("export --format compose", case="compose")
