@@ -123,6 +123,7 @@ def cluster_client(addresses: Iterable[Address], **options: Any) -> redis.asynci
     arguments: dict[str, Any] = {**_async_defaults(client_class), "startup_nodes": nodes, **options}
     client = client_class(**arguments)
     _allow_refresh_under_frozen_clock(client)
+    _forget_first_refresh_once_initialized(client)
     return client
 
 
@@ -143,7 +144,33 @@ def blocking_cluster_client(
     if connect_timeout is not None:
         convert_connect_timeouts(client)
     _allow_refresh_under_frozen_clock(client)
+    _forget_first_refresh(client)
     return client
+
+
+def _forget_first_refresh(client: Any) -> None:
+    """Let a new client follow a failover immediately.
+
+    redis-py 8.2 waits a second between two topology refreshes, and counts the one that initializes the client. Later
+    ones still wait.
+    """
+    with suppress(AttributeError):
+        if isinstance(client.nodes_manager._last_refresh_at, float):  # noqa: SLF001 - no argument does this
+            client.nodes_manager._last_refresh_at = None  # noqa: SLF001
+
+
+def _forget_first_refresh_once_initialized(client: Any) -> None:
+    """An async client is initialized by its first command, or by ``async with``."""
+
+    async def initialize(*args: Any, **kwargs: Any) -> Any:
+        result = await type(client).initialize(client, *args, **kwargs)
+        if vars(client).pop("initialize", None):
+            _forget_first_refresh(client)
+        return result
+
+    with suppress(AttributeError):
+        if client.nodes_manager._last_refresh_at is None:  # noqa: SLF001 - older versions and mocks stay as they are
+            client.initialize = initialize
 
 
 def _allow_refresh_under_frozen_clock(client: Any) -> None:

@@ -16,6 +16,9 @@ from valkey_bootstrap import blocking
 
 LIBRARIES = ("redis-py", "ioredis", "node-redis")
 
+RARE_REFRESHES = {"topology_refresh_min_interval": 3600} if redis.VERSION >= (8, 2) else {}
+"""Such a client follows a failover only if the refresh that initialized it does not count."""
+
 BEFORE_THE_KERNEL_GIVES_UP = 30
 """A deadline in seconds. Without a connect timeout, a connection to a killed container fails after about 35."""
 
@@ -53,9 +56,10 @@ def test_some_snippets_find_the_successor_of_a_frozen_primary(processes, librari
     assert_snippets_find_the_successor(cluster, cluster.frozen, libraries, tmp_path)
 
 
-@pytest.mark.parametrize("options", [{}, {"retry": Retry(ConstantBackoff(0.2), 10)}], ids=["default", "documented"])
+@pytest.mark.parametrize(
+    "options", [RARE_REFRESHES, {"retry": Retry(ConstantBackoff(0.2), 10)}], ids=["first-refresh", "documented"]
+)
 def test_the_retries_of_a_new_client_outlast_a_promotion(processes, options):
-    """redis-py 8.2 does not refresh its topology in a client's first second."""
     cluster = blocking.create(**processes.spec(nodes=2, replicas=1))
     with cluster.client(**options) as client:
         client.set("key", "value")
@@ -65,7 +69,7 @@ def test_the_retries_of_a_new_client_outlast_a_promotion(processes, options):
 
 async def test_the_retries_of_a_new_async_client_outlast_a_promotion(processes):
     cluster = await valkey_bootstrap.create(**processes.spec(nodes=2, replicas=1))
-    async with cluster.client() as client:
+    async with cluster.client(**RARE_REFRESHES) as client:
         await client.set("key", "value")
         await cluster.kill(promote=True)
         assert await client.get("key") == b"value"
