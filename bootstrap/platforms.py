@@ -375,7 +375,7 @@ def not_executable_hint(path: str) -> str:
 
 
 def prepare_command(argv: Sequence[str]) -> Sequence[str] | str:
-    """Return a command in the form for `anyio.open_process`: arguments, or a line for cmd.exe if it is a batch file.
+    """Return a command in the form for `subprocess`: arguments, or a line for cmd.exe if it is a batch file.
 
     Raises:
         UsageError: cmd.exe would interpret an argument.

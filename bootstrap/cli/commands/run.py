@@ -30,7 +30,7 @@ from valkey_bootstrap.planning.spec import RuntimeKind, StateRoot
 from valkey_bootstrap.reconcile.connections.urls import format_url
 
 if TYPE_CHECKING:
-    from anyio.abc import Process
+    from asyncio.subprocess import Process
 
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.cli.output import OutputOptions
@@ -247,7 +247,7 @@ def _make_run_cluster(
 
 
 class ChildProcess:
-    """The process that runs the user's command. It shares this process's standard streams and process group.
+    """The process that runs the user's command. It shares this process's inherited descriptors and process group.
 
     Raises:
         UsageError: the command is missing or cannot be run.
@@ -276,12 +276,8 @@ class ChildProcess:
 
         This does not wait for processes that the command leaves running.
         """
-        import anyio
-
         try:
-            self._process = await anyio.open_process(
-                self._command, stdin=None, stdout=None, stderr=None, env=environment
-            )
+            self._process = await self._start(environment)
         except OSError as error:
             raise _exec_error(self._argv[0], error) from error
         while self._pending_signals:
@@ -291,6 +287,17 @@ class ChildProcess:
         if signum is not None:
             return signals.signal_exit_code(signum)
         return code
+
+    async def _start(self, environment: Mapping[str, str]) -> Process:
+        """Start the command with the descriptors that `run` inherited, such as the job server of make.
+
+        Those that Python opens are not inheritable. anyio would close all of them.
+        """
+        import asyncio
+
+        if isinstance(self._command, str):
+            return await asyncio.create_subprocess_shell(self._command, env=environment, close_fds=False)
+        return await asyncio.create_subprocess_exec(*self._command, env=environment, close_fds=False)
 
     @staticmethod
     def _send_signal(pid: int, signum: int) -> None:

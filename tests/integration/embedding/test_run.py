@@ -193,6 +193,15 @@ def test_stdin_is_passed_through_and_quiet_is_quiet(kept: Command) -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, "a\nb\n", "")
 
 
+def test_the_command_gets_the_descriptors_that_run_inherited_and_no_others(kept: Command) -> None:
+    script = '"$@" sh -c "cat <&7; ls /proc/\\$\\$/fd" 7<<<hello'
+    done = subprocess.run(
+        ["bash", "-c", script, "-", *kept.argv("run", "-q", "--name", "kept")],
+        env=kept.env(), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120, check=False,
+    )  # fmt: skip
+    assert done.stdout.split() == ["hello", "0", "1", "2", "7"], done.stderr
+
+
 def test_background_processes_of_the_command_are_not_awaited(kept: Command, tmp_path: Path) -> None:
     output = tmp_path / "output"
     with output.open("w") as stdout:
