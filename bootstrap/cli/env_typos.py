@@ -18,7 +18,8 @@ VARIABLES = (
 """The environment variables of all commands, without the prefix. Collecting them from the commands would be slow."""
 
 _USER_VARIABLES = [name for name in VARIABLES if name != "RUN"]
-_SUGGESTIONS = {**{name: name for name in _USER_VARIABLES}, "CLUSTER": "NAME", "PORT": "BASE_PORT", "SETTINGS": "SET"}
+_SYNONYMS = {"CLUSTER": "NAME", "PORT": "BASE_PORT", "SEED": "FROM", "SETTINGS": "SET"}
+_SUGGESTIONS = {name: name for name in _USER_VARIABLES} | _SYNONYMS
 """Likely spelling -> the variable to suggest."""
 
 _MIN_SIMILARITY = 0.68

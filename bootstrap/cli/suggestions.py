@@ -14,6 +14,7 @@ from valkey_bootstrap.cli.options import CLUSTER_FLAGS
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint, misplaced_cluster_error
 from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE
+from valkey_bootstrap.planning.spec_parsing import SEED_DATA_GUESSES
 
 _MIN_SIMILARITY = 0.8
 """How closely an argument must match a command. It may be a cluster name: "shop" is not a typo for `stop`."""
@@ -105,6 +106,8 @@ def _unknown_flag_hint(command: str | None, flag: str, argv: Sequence[str]) -> s
         return _CLIENT_FLAG_HINTS.get(flag, "")
     if command in ("start", "restart", "set"):
         return _other_command_hint(flag, argv)
+    if command in ("create", "run", "serve", "reset") and flag[2:].removesuffix("-file") in SEED_DATA_GUESSES:
+        return "pass the seed data with `--from FILE`"
     return _creation_flag_hint(command, flag, flag_value(argv, flag) or "")
 
 

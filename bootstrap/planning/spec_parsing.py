@@ -26,7 +26,7 @@ UNKNOWN_FIELD = "no such field"
 
 _PRIMARIES_FOR_FAILOVER = 3
 
-_SEED_DATA_GUESSES = ("seed", "load", "data")
+SEED_DATA_GUESSES = ("seed", "load", "data")
 
 
 def parse_spec(raw: Mapping[str, object]) -> ClusterSpec:
@@ -56,7 +56,7 @@ def override_spec(spec: ClusterSpec, arguments: Mapping[str, Any]) -> ClusterSpe
 def refuse_creation_arguments(arguments: Mapping[str, Any]) -> None:
     """Raise `TypeError` for the secrets and seed data that `create` takes, but `plan` does not."""
     for name in arguments:
-        if name in ("from_", "from_login", *_SEED_DATA_GUESSES):
+        if name in ("from_", "from_login", *SEED_DATA_GUESSES):
             hint = "omit it, since seed data does not change a plan"
         elif name in ("login", "certificates") or _is_secret_field(name):
             hint = 'a plan has no secrets; use user="default" for authentication, and tls=True for TLS'
@@ -158,7 +158,7 @@ def _unknown_field_hint(name: str) -> str:
             "secrets cannot be set in this file: pass them with flags, as in `valkey-bootstrap --generate-password`, or"
             " with the pytest fixture `valkey_cluster_login`"
         )
-    if name in _SEED_DATA_GUESSES:
+    if name in SEED_DATA_GUESSES:
         return "seed data is `from` in a file, and `from_` in Python"
     if name in ("reuse", "valkey_reuse"):
         return "to keep a cluster for the next test run, use `pytest --valkey-reuse` or `valkey-bootstrap run --reuse`"

@@ -127,6 +127,8 @@ def test_the_host_flag_of_valkey_cli_is_not_a_request_for_help(command, start):
         ("run --redis-version 7.2 -- pytest", "`--image redis:7.2`"),
         ("upgrade --version 9", "`--image valkey/valkey:9`"),
         ("serve --version 8", "version with `--server PATH`"),
+        ("run --seed seed.txt -- pytest", "`--from FILE`"),
+        ("reset shop --data seed.txt", "`--from FILE`"),
         ("--shards 4", "`--primaries 4`"),
         ("scale --shards", "`--primaries N`"),
         ("--network app", "`docker network connect NAME-net CONTAINER`"),

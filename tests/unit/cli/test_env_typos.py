@@ -21,7 +21,7 @@ def test_the_variables_of_all_commands_are_known() -> None:
     ("written", "meant"),
     [
         ("NODE", "NODES"), ("PORT", "BASE_PORT"), ("CLUSTER", "NAME"), ("SETTINGS", "SET"), ("MODULES", "MODULE"),
-        ("TLS_CERTIFICATE", "TLS_CERT"), ("STATEROOT", "STATE_ROOT"),
+        ("TLS_CERTIFICATE", "TLS_CERT"), ("STATEROOT", "STATE_ROOT"), ("SEED", "FROM"),
     ],
 )  # fmt: skip
 def test_a_mistyped_variable(written: str, meant: str) -> None:
