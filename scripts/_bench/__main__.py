@@ -14,6 +14,7 @@ from typing import Any
 import click
 
 from scripts._bench import machine
+from scripts._bench.batch import run_batch
 from scripts._bench.cancel import HEADER as CANCEL_HEADER
 from scripts._bench.cancel import CancelPoint, run_cancel
 from scripts._bench.churn import run_churn
@@ -248,8 +249,9 @@ def rerun(runs: int, server: str | None) -> None:
 @server_option
 @image_option
 def per_test(kinds: tuple[Kind, ...], runs: int, **where: str | None) -> None:
-    """Measure the time per test with the client fixtures, compared with fixtures that only send FLUSHALL."""
-    for line in run_per_test([spec for _, spec in _available_specs(kinds, **where)], runs, log_progress):
+    """Measure the time per test with the client fixtures, with the `reset` command, and through `batch`."""
+    specs = [spec for _, spec in _available_specs(kinds, **where)]
+    for line in (*run_per_test(specs, runs, log_progress), "", *run_batch(specs, runs, log_progress)):
         click.echo(line)
 
 

@@ -69,8 +69,10 @@ def test_measures_the_fixture_and_resets() -> None:
     header, row = bench("fixture", "--runs", "1").splitlines()
     assert header.split()[-1] == "written"
     assert float(row.split()[-2]) > 0
-    _, *rows = bench("per-test", "--runs", "1", "--runtime", "process").splitlines()
-    assert [row.split()[1] for row in rows] == ["cluster", "attached", "standalone", "sentinel", "seeded"]
+    tables = bench("per-test", "--runs", "1", "--runtime", "process").split("\n\n")
+    fixtures, resets = ([row.split()[1] for row in table.splitlines()[1:]] for table in tables)
+    assert fixtures == ["cluster", "attached", "standalone", "sentinel", "seeded"]
+    assert resets == ["handle", "command", "batch"]
     header, row = bench("reset", "--runs", "1", "--runtime", "process").splitlines()
     assert header.split()[0] == "runtime"
     assert row.split()[0] == "process"
