@@ -58,6 +58,7 @@ nav:
       - integrations/fastapi.md
       - integrations/django.md
       - integrations/celery.md
+      - integrations/go.md
       - integrations/nodejs.md
       - integrations/compose.md
       - integrations/github-actions.md

@@ -5,7 +5,7 @@ import { createCluster } from "redis";
 // There is no default, which could lead the tests to a development cluster.
 const addresses = process.env.VALKEY_CLUSTER_NODES?.split(",");
 if (!addresses) {
-  throw new Error("VALKEY_CLUSTER_NODES is not set: use `npm test` or `valkey-bootstrap run`");
+  throw new Error("VALKEY_CLUSTER_NODES is not set");
 }
 
 export const client = createCluster({

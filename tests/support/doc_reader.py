@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.clients.libraries import CLIENTS, node_binary
 from tests.support.commands.real import Command
 from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.paths import PROJECT
@@ -21,6 +22,7 @@ from valkey_bootstrap.runtimes.owners import is_kept
 
 EXAMPLES = PROJECT / "examples"
 FILE_BLOCK = re.compile(r'^```\w+ title="([^"]+)"\n(.*?)^```', re.DOTALL | re.MULTILINE)
+SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```", re.DOTALL | re.MULTILINE)
 
 
 def documented_files(page: str) -> dict[str, str]:
@@ -93,6 +95,18 @@ def open_reader(directory: Path) -> Iterator[DocReader]:
         blocking.delete(record.name, runtime="process", state_root=str(reader.state))
     assert [record.name for record in leftovers if not is_kept(record.name)] == []
     Command(reader.state).assert_nothing_left()
+
+
+def command_in_readme(directory: Path) -> str:
+    """The last line of the commands in a project's README. Those before it install packages."""
+    return (directory / "README.md").read_text().split("```")[1].splitlines()[-1]
+
+
+def prepare_node(reader: DocReader) -> dict[str, str]:
+    """Give the reader the packages of the tests, and return the environment variables for Node.js."""
+    (reader.directory / "node_modules").symlink_to(CLIENTS / "node_modules")
+    path = f"{Path(node_binary()).parent}:{reader.env()['PATH']}"
+    return {"PATH": path, "npm_config_offline": "true"}
 
 
 def run_suite(

@@ -23,7 +23,7 @@ THOROUGH = bool(os.environ.get("VALKEY_BOOTSTRAP_TESTS_THOROUGH"))
 PROGRAMS = PROJECT / ".programs"
 """The directory into which `scripts/programs` installs the servers."""
 
-FROM_DEBIAN = ("valkey-8.1", "docker-registry", "wine")
+FROM_DEBIAN = ("valkey-8.1", "docker-registry", "go-redis", "wine")
 """What `scripts/programs` cannot install from conda-forge."""
 
 VERSIONS = ("valkey-9.1", "valkey-8.1", "redis-7.0")

@@ -125,6 +125,15 @@ def test_a_batch_file_gets_its_arguments_as_text(windows):
     assert json.loads(done.stdout) == arguments
 
 
+def test_batch_replies_in_utf_8_and_continues_after_a_failure(windows):
+    requests = [["cli", "SET", "a key", "é✓"], ["cli", "GET", "a key"], ["load", "-"], ["reset"], ["cli", "DBSIZE"]]
+    (windows.directory / "requests").write_text("".join(f"{json.dumps(args)}\r\n" for args in requests))
+    send = "import subprocess; subprocess.run('valkey-bootstrap batch', input=open('requests', 'rb').read())"
+    done = windows.cli("run", "-q", "--mode", "standalone", "--", "python", "-c", send)
+    replies = [(reply["exit_code"], reply["stdout"]) for reply in map(json.loads, done.stdout.splitlines())]
+    assert replies == [(0, "OK\n"), (0, "é✓\n"), (2, ""), (0, ""), (0, "0\n")]
+
+
 def test_a_missing_named_pipe_means_no_engine(windows):
     assert "(no-engine)" in windows.cli("create", exit_code=3, **NO_ENGINE).stderr
 

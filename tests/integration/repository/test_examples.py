@@ -1,8 +1,7 @@
-"""Every example works unchanged."""
+"""Every example works unchanged. test_other_languages.py runs those in Go and Node.js."""
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import subprocess
@@ -17,8 +16,15 @@ import docker
 import pytest
 import yaml
 
-from tests.support.clients.libraries import CLIENTS, node_binary
-from tests.support.doc_reader import EXAMPLES, PROJECT, DocReader, documented_files, run_suite, with_failover_timeout
+from tests.support.doc_reader import (
+    EXAMPLES,
+    PROJECT,
+    DocReader,
+    command_in_readme,
+    documented_files,
+    run_suite,
+    with_failover_timeout,
+)
 from tests.support.engine.containers import image_of
 from tests.support.network.free_ports import free_block
 from tests.support.prerequisites import PROGRAMS, not_installed, require_binary
@@ -150,11 +156,6 @@ def test_the_python_code_of_the_readme(reader: DocReader) -> None:
 # Projects whose tests run under `run`.
 
 
-def command_in_readme(directory: Path) -> str:
-    """The last line of the commands in a project's README. Those before it install packages."""
-    return (directory / "README.md").read_text().split("```")[1].splitlines()[-1]
-
-
 def test_the_django_project(reader: DocReader) -> None:
     directory = reader.copy("django_shop")
     plugins = {
@@ -175,22 +176,6 @@ def test_the_django_project(reader: DocReader) -> None:
     done = reader.run("bash", "-c", script, cwd=directory, more=plugins)
     assert done.stdout == "2 1\n", done.stderr
     assert 'refusing to empty "django-dev"' in done.stderr
-
-
-@pytest.mark.parametrize("runtime", ["process", pytest.param("docker", marks=pytest.mark.docker)])
-def test_the_node_js_project(reader: DocReader, runtime: str) -> None:
-    """Containers announce other addresses than those at which they are published."""
-    directory = reader.copy("node_shop")
-    needed = json.loads((directory / "package.json").read_text())["dependencies"]
-    assert needed.items() <= json.loads((CLIENTS / "package.json").read_text())["dependencies"].items()
-    (directory / "node_modules").symlink_to(CLIENTS / "node_modules")
-    path = f"{Path(node_binary()).parent}:{reader.env()['PATH']}"
-    variables = {"PATH": path}
-    if runtime == "docker":
-        variables |= {"DOCKER_HOST": engine_endpoint(), "VALKEY_BOOTSTRAP_IMAGE": image_of("valkey-9.1")}
-    done = reader.run("bash", "-c", command_in_readme(directory), cwd=directory, more=variables)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "pass 3" in done.stdout
 
 
 @pytest.mark.thorough

@@ -1,15 +1,12 @@
-"""The recipes in docs/integrations/ work as printed. test_image.py runs those for Compose and Testcontainers."""
+"""The recipes in docs/integrations/ work as printed. See also test_image.py and test_other_languages.py."""
 
 import re
-from pathlib import Path
 
 import pytest
 
-from tests.support.clients.libraries import CLIENTS, node_binary
-from tests.support.doc_reader import EXAMPLES, PROJECT, documented_files, run_suite
+from tests.support.doc_reader import EXAMPLES, PROJECT, SHELL_BLOCK, documented_files, prepare_node, run_suite
 from tests.support.tls import server_with_tls
 
-SHELL_BLOCK = re.compile(r"^```sh\n(.*?)^```", re.DOTALL | re.MULTILINE)
 PLUGINS = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "valkey_bootstrap.pytest_plugin"}
 
 pytestmark = pytest.mark.servers
@@ -38,20 +35,10 @@ def test_python_recipes(reader, name, summary):
     assert summary in run_recipe(reader, name, PLUGINS)
 
 
-def prepare_node(reader):
-    """Give the reader the packages of the tests, and return the environment variables for Node.js."""
-    (reader.directory / "node_modules").symlink_to(CLIENTS / "node_modules")
-    path = f"{Path(node_binary()).parent}:{reader.env()['PATH']}"
-    return {"PATH": path, "npm_config_offline": "true"}
-
-
-def test_vitest(reader):
-    assert "2 passed" in run_recipe(reader, "nodejs", prepare_node(reader))
-
-
 def test_no_recipe_leads_tests_to_the_development_cluster():
     files = [*PROJECT.glob("docs/**/*.md"), *EXAMPLES.glob("**/*.py"), *EXAMPLES.glob("*/*.js")]
-    risky = re.compile(r"export VALKEY_BOOTSTRAP_NAME|(environ|getenv|process\.env)\b.*6379")
+    files += EXAMPLES.glob("**/*.go")
+    risky = re.compile(r"export VALKEY_BOOTSTRAP_NAME|(environ|[gG]etenv|process\.env)\b.*6379")
     assert [file for file in files if risky.search(file.read_text())] == []
 
 

@@ -1,27 +1,15 @@
 import assert from "node:assert/strict";
-import { execFile } from "node:child_process";
 import { after, before, beforeEach, test } from "node:test";
-import { promisify } from "node:util";
 
-import { client, count, takeOne } from "./shop.js";
+import { cluster, release, reset } from "./valkey.js";
 
-// Runs a command on the cluster of `run`, and returns its result.
-async function cluster(...words) {
-  const { stdout } = await promisify(execFile)("valkey-bootstrap", [...words, "--json"]);
-  return JSON.parse(stdout);
-}
+// A static import would read the environment before valkey.js has set it.
+const { client, count, takeOne } = await import("./shop.js");
 
 before(() => client.connect());
+beforeEach(reset);
 after(() => client.destroy());
-// Restore the data in seed.txt before each test. Without a name, `reset` accepts only a cluster that `run` created.
-beforeEach(() => cluster("reset"));
-
-for (const attempt of [1, 2]) {
-  test(`every test begins with the seed data, attempt ${attempt}`, async () => {
-    assert.equal(await count("tea"), 10);
-    assert.equal(await takeOne("tea"), 9);
-  });
-}
+after(release);
 
 // Returns the addresses that the application's own client takes for primaries.
 function primariesInUse() {
@@ -29,7 +17,7 @@ function primariesInUse() {
 }
 
 test("customers can buy after a primary has died", async (t) => {
-  const { nodes } = await cluster("status");
+  const { nodes } = JSON.parse(await cluster("status", "--json"));
   const addressOf = (node) => {
     // Containers announce an address of their own to clients. Local processes do not.
     const { announced, host } = nodes.find((each) => each.name === node).addresses;
@@ -37,7 +25,7 @@ test("customers can buy after a primary has died", async (t) => {
   };
   const atFirst = primariesInUse();
 
-  const fault = await cluster("kill", "--key", "stock:tea", "--promote");
+  const fault = JSON.parse(await cluster("kill", "--key", "stock:tea", "--promote", "--json"));
   const [[dead, successor]] = Object.entries(fault.successors);
   assert.ok(atFirst.includes(addressOf(dead)));
 
