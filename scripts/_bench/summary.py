@@ -41,6 +41,7 @@ HEADLINES = (
     Headline("Per test: reset a cluster, and open a client", "{:.0f} ms", "per-test", "process  cluster", 0),
     Headline("Per test, in containers", "{:.0f} ms", "per-test", "docker   cluster", 0),
     Headline("Per test, with a standalone server", "{:.0f} ms", "per-test", "process  standalone", 0),
+    Headline("Per test in Go or Node.js: a reset through `batch`", "{:.0f} ms", "per-test", "process  batch", 0),
     Headline("A whole failover test: write, kill, read and heal", "{:.1f} s", "failover", "process  cluster", 3),
     Headline("A whole failover test, in containers", "{:.1f} s", "failover", "docker   cluster", 3),
     Headline("Start and form 6 containers, until ready", SPEEDUP, "cold", "containers and valkey-cli", 2),
