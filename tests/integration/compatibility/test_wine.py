@@ -74,8 +74,9 @@ def test_the_commands_of_the_readme(windows):
     (windows.directory / "ping.js").write_text(PING_FROM_NODE)
     lines = re.findall(r"(?m)^valkey-bootstrap .*", README)
     output = "".join(windows.run(*shlex.split(line, comments=True)).stdout for line in lines)
+    windows.cli("delete", "--orphans")  # the cluster of `run --reuse`
     assert "\nOK\n" in output
-    assert output.count("+PONG") == 2
+    assert output.count("+PONG") == 3
 
 
 def test_the_failover_test_of_the_readme(windows):
