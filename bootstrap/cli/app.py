@@ -216,8 +216,8 @@ def run_cli(argv: Sequence[str] | None) -> int:
         return _handle_error(suggestions.explain_click_error(error, args, COMMAND_NAMES), args)
     except (signals.Interrupted, Exit) as exit_request:
         return exit_request.code
-    except (KeyboardInterrupt, click.Abort):
-        return signals.interrupt_exit_code()
+    except (KeyboardInterrupt, click.Abort) as interrupt:
+        return signals.interrupt_exit_code(interrupt)
     except Exception:  # noqa: BLE001 - any other exception is a bug, shown with its traceback
         sys.stderr.write(f"{redact(traceback.format_exc())}\n")
         sys.stderr.write(f"error: this is a bug in {PROGRAM}, please report it with the lines above (unexpected)\n")

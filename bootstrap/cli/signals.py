@@ -66,33 +66,31 @@ def until_ctrl_c() -> Iterator[None]:
 
 @contextmanager
 def interrupt_on_signals() -> Iterator[Callable[[], None]]:
-    """Let a signal end a block that runs several commands, by raising `Interrupted`.
+    """Let a signal end a block that runs several commands. It raises `KeyboardInterrupt`, on which `cli` cleans up.
 
     A running command handles the signal itself, and returns. So after each, call the function that this yields.
     """
 
     def interrupt(signum: int, _frame: object) -> None:
         _received_signals.append(signum)
-        raise KeyboardInterrupt  # on which `cli` and asyncio clean up, also for other signals
+        raise KeyboardInterrupt(signum)
 
     def raise_if_signalled() -> None:
         if _received_signals:
             raise Interrupted(_received_signals[0])
 
     _received_signals.clear()
-    try:
-        with _handling(_INTERRUPTING_SIGNALS, interrupt):
-            yield raise_if_signalled
-    finally:
-        raise_if_signalled()
+    with _handling(_INTERRUPTING_SIGNALS, interrupt):
+        yield raise_if_signalled
 
 
-def interrupt_exit_code() -> int:
-    """Return the exit code after a `KeyboardInterrupt`, which `interrupt_on_signals` raises for any signal."""
-    handler_is_python_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    if handler_is_python_default or not _received_signals:
-        return signal_exit_code(signal.SIGINT)
-    return signal_exit_code(_received_signals[0])
+def interrupt_exit_code(interrupt: BaseException) -> int:
+    """Return the exit code for a `KeyboardInterrupt`, or for the `click.Abort` that it has caused."""
+    match (interrupt.__cause__ or interrupt).args:
+        case [int(signum)]:  # see `interrupt_on_signals`
+            return signal_exit_code(signum)
+        case _:
+            return signal_exit_code(signal.SIGINT)
 
 
 @contextmanager

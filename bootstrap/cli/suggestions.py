@@ -179,6 +179,8 @@ def unknown_command_error(
     matches = get_close_matches(name, commands, n=1, cutoff=_MIN_SIMILARITY)
     if name == "help":
         hint = f"use {format_command_hint(*rest[:1], '--help')}"
+    elif name == "valkey-bootstrap":  # likely in a line for `batch`
+        hint = "omit the program's name, and begin with the command"
     elif name == "config":
         assignment = "=".join(rest[1:]) if rest[:1] == ["set"] and len(rest) == 3 else "KEY=VALUE"
         hint = f"`valkey-bootstrap set` lists the settings; to change one, use {format_command_hint('set', assignment)}"

@@ -72,6 +72,11 @@ def test_a_malformed_line_gets_a_usage_error(batch, line):
     assert "secret" not in refused["stderr"]
 
 
+def test_a_line_that_begins_with_the_program_gets_a_hint(batch):
+    (reply,) = batch(["valkey-bootstrap", "status"])
+    assert "omit the program's name" in reply["stderr"]
+
+
 @pytest.mark.parametrize("line", [b'\xef\xbb\xbf["--version"]\r\n', b'["--version"]'], ids=["Windows", "unterminated"])
 def test_other_spellings_of_a_line(batch, line):
     (reply,) = batch(line)

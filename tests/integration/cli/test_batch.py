@@ -111,6 +111,17 @@ def test_a_signal_ends_it(command, tmp_path, signum, state):
         assert batch.stderr.read() == ""
 
 
+def test_ctrl_c_that_also_ends_its_writer_prints_nothing(command):
+    """While it is suspended, both arrive."""
+    with started(command, "batch") as batch:
+        ok(batch, "--version")
+        for signum in (signal.SIGSTOP, signal.SIGINT):
+            batch.send_signal(signum)
+        batch.stdin.close()
+        batch.send_signal(signal.SIGCONT)
+        assert (batch.wait(60), batch.stderr.read()) == (130, "")
+
+
 def test_it_exits_quietly_if_its_reader_is_gone(command):
     with started(command, "batch") as batch:
         batch.stdout.close()
