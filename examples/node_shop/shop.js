@@ -13,7 +13,7 @@ export const client = createCluster({
   // Give up on a dead node after a second.
   defaults: { socket: { connectTimeout: 1000 } },
   // Ask the other nodes for the new primary when a lost one has not come back for this many milliseconds.
-  topologyRefreshOnReconnectionAttemptStrategy: 200,
+  topologyRefreshOnReconnectionAttemptStrategy: 100,
 });
 // Without a listener, a lost connection ends the program.
 client.on("error", (error) => console.error(error.message));

@@ -2,7 +2,12 @@
 // The valkey.toml beside this file describes it, and valkey-bootstrap must be on the PATH.
 
 import { spawn } from "node:child_process";
+import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
+
+if (/^\s*url[-_]env\b/m.test(readFileSync(`${import.meta.dirname}/valkey.toml`, "utf8"))) {
+  throw new Error("url_env does not reach these tests: remove it, and copy process.env.VALKEY_URL");
+}
 
 // Closing stdin releases the cluster, also if the test is killed.
 const run = spawn(
@@ -26,6 +31,7 @@ function stayAliveFor(promise) {
 
 // Runs a command of valkey-bootstrap on this file's cluster, and returns its stdout.
 export async function cluster(...args) {
+  if (run.stdin.writableEnded) throw new Error("the cluster was released: each test file needs its own process");
   run.stdin.write(`${JSON.stringify(args.map(String))}\n`);
   const line = await stayAliveFor(replies.next());
   if (line.done) throw new Error(`valkey-bootstrap ${await stayAliveFor(ended)}`);
@@ -46,6 +52,9 @@ export async function release() {
   await cluster("heal").finally(() => run.stdin.end());
   await stayAliveFor(ended);
 }
+
+// Each mode sets only some of these. An inherited one would name your development cluster.
+for (const name of ["VALKEY_CLUSTER_NODES", "VALKEY_REPLICAS", "VALKEY_SENTINELS"]) delete process.env[name];
 
 // The values are quoted as for a shell.
 for (const [, name, value] of (await cluster("status", "--output", "env")).matchAll(/^(\w+)=(.*)$/gm)) {

@@ -192,6 +192,11 @@ def test_the_go_example(reader, directory, go):
     assert "(cached)" in project.run(one_package)
     project.edit("valkey.toml", "nodes = 6", 'name = "dev"')
     assert "--reuse cannot be combined with `name`" in project.run(one_package, passes=False)
+    project.edit("valkey.toml", 'name = "dev"', 'url_env = "REDIS_URL"')
+    assert "url_env does not reach these tests" in project.run(one_package, passes=False)
+    project.edit("valkey.toml", 'url_env = "REDIS_URL"', 'mode = "standalone"')
+    inherited = {"VALKEY_CLUSTER_NODES": "127.0.0.1:1"}
+    assert "VALKEY_CLUSTER_NODES is not set" in project.run(one_package, passes=False, **inherited)
 
 
 @go_group
@@ -271,3 +276,27 @@ def test_the_node_js_helper_reports_why_it_has_no_cluster(reader, directory):
     assert "valkey-bootstrap has exited with 2" in output
     without_path = 'node=$(command -v node); PATH=/missing "$node" valkey.js'
     assert "valkey-bootstrap cannot be started" in project.run(without_path, passes=False)
+    project.edit("valkey.toml", "nodes = 6", 'url_env = "REDIS_URL"')
+    assert "url_env does not reach these tests" in project.run(passes=False)
+
+
+def test_the_node_js_helper_sets_only_the_variables_of_its_cluster(reader, directory):
+    copy_example("node_shop", directory)
+    (directory / "valkey.toml").write_text('mode = "standalone"')
+    (directory / "show.js").write_text("""
+        import { release, reset } from "./valkey.js";
+        await release();
+        const late = await reset().catch((error) => error.message);
+        console.log(JSON.stringify([process.env.VALKEY_CLUSTER_NODES, process.env.VALKEY_PASSWORD_FILE, late]));
+    """)
+    state = reader.directory / "it's state"
+    variables = {"VALKEY_CLUSTER_NODES": "127.0.0.1:1", "VALKEY_BOOTSTRAP_GENERATE_PASSWORD": "1"}
+    variables |= {"VALKEY_BOOTSTRAP_STATE_ROOT": str(state), **prepare_node(reader)}
+    project = Project(reader, directory, "node show.js", variables)
+    try:
+        nodes, password_file, late = json.loads(project.run())
+        assert nodes is None
+        assert state in Path(password_file).parents
+        assert "the cluster was released" in late
+    finally:
+        project.run("valkey-bootstrap delete --orphans")

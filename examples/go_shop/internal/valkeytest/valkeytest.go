@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -23,19 +24,10 @@ func Reset(t testing.TB) {
 	for name, value := range c.env {
 		t.Setenv(name, value) // this rules out t.Parallel, since a package's tests share its cluster
 	}
-	var result struct {
-		Name    string
-		Sources []string
-	}
-	if err := json.Unmarshal([]byte(Run(t, "reset", "--json")), &result); err != nil {
-		t.Fatal(err)
-	}
-	for _, source := range result.Sources {
-		track(source)
-	}
+	Run(t, "reset")
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Logf("if this test ran alone, look at its data: valkey-bootstrap cli -c %s", result.Name)
+			t.Logf("if this test ran alone, look at its data: valkey-bootstrap cli -c %s", c.env["VALKEY_CLUSTER_NAME"])
 		}
 	})
 }
@@ -94,8 +86,29 @@ func start() (*cluster, error) {
 	}
 	c := &cluster{requests: json.NewEncoder(stdin), replies: json.NewDecoder(stdout)}
 	assignments, err := c.run("status", "--output", "env")
+	if err != nil {
+		return nil, err
+	}
 	c.env = parseEnv(assignments)
-	return c, err
+	return c, c.trackSeedData()
+}
+
+// trackSeedData opens the seed files, so that go test discards a cached result once they change.
+func (c *cluster) trackSeedData() error {
+	stdout, err := c.run("reset", "--json")
+	if err != nil {
+		return err
+	}
+	var result struct{ Sources []string }
+	if err := json.Unmarshal([]byte(stdout), &result); err != nil {
+		return err
+	}
+	for _, source := range result.Sources {
+		if file, err := os.Open(source); err == nil { // a source may be a server
+			file.Close()
+		}
+	}
+	return nil
 }
 
 func (c *cluster) run(args ...string) (string, error) {
@@ -120,7 +133,8 @@ func (c *cluster) run(args ...string) (string, error) {
 
 // parseEnv reads NAME=VALUE lines, which are quoted as for a shell.
 func parseEnv(assignments string) map[string]string {
-	env := map[string]string{}
+	// Each mode sets only some of these. An inherited one would name your development cluster.
+	env := map[string]string{"VALKEY_CLUSTER_NODES": "", "VALKEY_REPLICAS": "", "VALKEY_SENTINELS": ""}
 	for line := range strings.Lines(assignments) {
 		name, value, _ := strings.Cut(strings.TrimSpace(line), "=")
 		if strings.HasPrefix(value, "'") {
@@ -131,22 +145,22 @@ func parseEnv(assignments string) map[string]string {
 	return env
 }
 
+// findConfigDirectory also reads the file, so that go test discards a cached result once it changes.
 func findConfigDirectory() (string, error) {
 	directory, err := os.Getwd()
 	if err != nil {
 		return "", err
 	}
-	for !track(filepath.Join(directory, configFile)) {
-		if directory == filepath.Dir(directory) {
+	for {
+		config, err := os.ReadFile(filepath.Join(directory, configFile))
+		switch {
+		case regexp.MustCompile(`(?m)^\s*url[-_]env\b`).Match(config):
+			return "", errors.New("url_env does not reach these tests: remove it, and copy VALKEY_URL after Reset")
+		case !errors.Is(err, os.ErrNotExist):
+			return directory, err
+		case directory == filepath.Dir(directory):
 			return "", fmt.Errorf("no %s in the package's directory or above it", configFile)
 		}
 		directory = filepath.Dir(directory)
 	}
-	return directory, nil
-}
-
-// track opens a file, so that go test discards a cached result once it changes. It reports whether that worked.
-func track(path string) bool {
-	file, err := os.Open(path)
-	return err == nil && file.Close() == nil
 }
