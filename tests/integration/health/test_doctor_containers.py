@@ -183,24 +183,36 @@ def test_a_data_port_behind_a_firewall(ours: ManagedCase) -> None:
         ours.compare("data-port-blocked", "the data port is blocked by a firewall")
 
 
-async def test_without_root_sidecars_run_the_probes(ours: ManagedCase, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def without_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("valkey_bootstrap.runtimes.engine.runtime.can_enter_netns", lambda _pids: False)
+
+
+@pytest.mark.usefixtures("without_root")
+async def test_without_root_healthy_links_are_not_probed(ours: ManagedCase) -> None:
     cluster = await valkey_bootstrap.attach(ours.containers.name, runtime="docker")
     healthy = await cluster.doctor()
     assert healthy.findings == ()
     assert "as root" in healthy.evidence.skipped_checks[0]
-    names = [node.name for node in cluster.nodes]
-    with blocked(ours.containers.container(4), ours.ports[4] + 10000):
+
+
+@pytest.mark.usefixtures("without_root")
+async def test_without_root_sidecars_run_the_probes(containers: ContainerRig) -> None:
+    require_root()
+    containers.ok("--nodes", 3, "--replicas", 2, "--set", "cluster-blacklist-ttl=600")
+    ports = containers.ports()
+    cluster = await valkey_bootstrap.attach(containers.name, runtime="docker")
+    last = containers.node(2)
+    with blocked(containers.container(2), ports[2] + 10000):
         # Each probe needs a new container, so only nodes without a link are probed. A link to a blocked port flaps, but
-        # a node that others have forgotten cannot return through it.
-        ours.set(1, "cluster-blacklist-ttl", "2")
-        ask(ours.ports[1], "CLUSTER", "FORGET", ask(ours.ports[4], "CLUSTER", "MYID"))
+        # a forgotten node has none until its ban ends. That must outlast the doctor, so this cluster is not shared.
+        ask(ports[0], "CLUSTER", "FORGET", ask(ports[2], "CLUSTER", "MYID"))
         diagnosis = await cluster.doctor()
-    assert [(finding.node, finding.cause) for finding in diagnosis.errors] == [(names[4], "bus-port-blocked")]
+    assert [(finding.node, finding.cause) for finding in diagnosis.errors] == [(last, "bus-port-blocked")]
     beside = [probe for probe in diagnosis.evidence.probes if probe.origin.startswith("the network of")]
-    assert {probe.outcome for probe in beside if (probe.node, probe.port) == (names[4], "bus")} == {"silent"}
-    assert {probe.outcome for probe in beside if (probe.node, probe.port) == (names[4], "data")} == {"open"}
-    assert ours.containers.engine.containers.list(all=True, filters={"label": PROBE_LABEL}) == []
+    assert {probe.outcome for probe in beside if (probe.node, probe.port) == (last, "bus")} == {"silent"}
+    assert {probe.outcome for probe in beside if (probe.node, probe.port) == (last, "data")} == {"open"}
+    assert containers.engine.containers.list(all=True, filters={"label": PROBE_LABEL}) == []
 
 
 @pytest.mark.thorough
