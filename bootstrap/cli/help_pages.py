@@ -74,7 +74,6 @@ _EXAMPLES: Mapping[str, Sequence[str]] = {
     "cli": ("SET greeting hello", "shop KEYS 'order:*'", "--node shop3 INFO replication"),
     "export": ("shop --client ioredis", "--format compose --nodes 3", "--format kubernetes --single-machine"),
     "call": ("--primaries DBSIZE", "-c shop CONFIG GET maxmemory"),
-    "batch": ("< commands.jsonl",),
     "set": ("shop maxmemory=100mb", "shop --unset maxmemory", "shop --generate-password"),
     "upgrade": ("shop --image valkey/valkey:9.1", "shop --server /opt/valkey/bin/valkey-server"),
     "failover": ("shop3", "10.0.0.2:7001"),
