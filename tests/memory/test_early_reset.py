@@ -30,3 +30,15 @@ async def test_a_fault_that_leaves_the_cluster_healthy_is_undone(cluster):
     await cluster.fill_memory(0)
     await cluster.reset()
     assert (await cluster.status()).faults == ()
+
+
+async def test_the_roles_from_before_an_ended_fault_are_forgotten(command, cluster):
+    async def stored_roles():
+        (record,) = await command.runtime.inventory("shop")
+        return record.state.before_faults.shards
+
+    await cluster.kill(5)
+    await cluster.start()
+    assert await stored_roles()
+    await cluster.reset()
+    assert not await stored_roles()
