@@ -94,8 +94,6 @@ def status(exit_code: bool, watch: bool, **flags: Any) -> None:
     """
     from valkey_bootstrap.operations.observe.status import read_status
 
-    if watch:
-        refuse_in_batch("`top` and `status --watch`", hint="use `status` without --watch")
     # The other formats, including that of --quiet, give addresses to clients.
     is_table = flags["format"] == "text" and not flags["quiet"]
     is_json = flags["format"] == "json" or flags["as_json"]
@@ -129,6 +127,7 @@ def _watch_status(ctx: ClusterCliContext) -> None:
     from valkey_bootstrap.cli.screen import Screen
     from valkey_bootstrap.operations.observe.watch import watch
 
+    refuse_in_batch("`top` and `status --watch`", hint="use `status` without --watch")
     if ctx.output.format != "text":
         raise UsageError("--watch only supports text output", hint="omit --watch and run the command in a loop")
     screen = Screen(ctx.stdout, terminal=ctx.stdout.stream.isatty() and os.environ.get("TERM") != "dumb")
