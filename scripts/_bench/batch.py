@@ -19,11 +19,11 @@ import click
 import psutil
 
 from scripts._bench.failures import BenchmarkError
+from scripts._bench.page import PROJECT
 from scripts._bench.results import spread
 from valkey_bootstrap import ClusterSpec, blocking
 
 _CLI = (sys.executable, "-m", "valkey_bootstrap")
-_PROJECT = Path(__file__).parents[2]
 
 _BLOCKS_PER_RUN = 10
 """The three ways alternate in blocks, so that a change in the machine's speed affects all of them."""
@@ -66,7 +66,7 @@ def _measure_under_run(spec: ClusterSpec, runs: int) -> list[Run]:
         fields |= {name: getattr(spec, name) for name in ("runtime", "server", "image") if getattr(spec, name)}
         flags = [f"--{name.strip('_').replace('_', '-')}={value}" for name, value in fields.items()]
         argv = [*_CLI, "run", "-q", *flags, "--", sys.executable, "-m", __name__, str(runs), json.dumps(fields)]
-        done = subprocess.run(argv, cwd=_PROJECT, capture_output=True, text=True, check=False)
+        done = subprocess.run(argv, cwd=PROJECT, capture_output=True, text=True, check=False)
     if done.returncode:
         raise BenchmarkError(f"the suite under `run` has failed:\n{done.stderr}", "see its error above")
     return [Run(*json.loads(line)) for line in done.stdout.splitlines()]
