@@ -207,6 +207,24 @@ def test_the_go_page(reader, directory, go):
     check_go_project(Project(reader, directory, command, go), packages=1)
 
 
+GO_TEST_WITHOUT_RESET = """package shop
+import ("testing"; "example.com/shop/internal/valkeytest")
+func TestIt(t *testing.T) {
+    if got := valkeytest.Run(t, "cli", "GET", "stock:tea"); got != "10\\n" { t.Fatal(got) }
+}
+"""
+
+
+@go_group
+def test_changed_seed_data_also_fails_a_go_test_without_a_reset(reader, directory, go):
+    copy_example("go_shop", directory)
+    (directory / "shop_test.go").write_text(GO_TEST_WITHOUT_RESET)
+    project = Project(reader, directory, "go test .", go)
+    project.run()
+    assert "(cached)" in project.run()
+    project.assert_changed_seed_data_fails()
+
+
 @go_group
 def test_the_go_line_without_the_helper_is_never_cached(reader, directory, go):
     directory.mkdir()
