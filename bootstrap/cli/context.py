@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from valkey_bootstrap.cli import options, render, signals, style
+from valkey_bootstrap.cli import flag_values, options, render, signals, style
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import log_events, make_progress, show_warning
 from valkey_bootstrap.config.project import find_named_project
@@ -177,7 +177,7 @@ class ClusterCliContext(CliContext):
         self.urls = [ref for ref in (*(clusters or [default]), *nodes) if is_url(ref)]
         # A command without credential flags rejects external servers without connecting to them.
         self._only_managed = "password_file" not in flags
-        self._credentials = options.pop_credentials(flags)
+        self._credentials = flag_values.pop_credentials(flags)
         if not self._only_managed:
             self._credentials = with_url_credentials(self._credentials, self.urls)
         self._runtime, self._state_root = pop_location(flags, self.query)
@@ -411,7 +411,7 @@ def pop_optional_nodes(flags: dict[str, Any]) -> tuple[str, ...]:
         if not name[-1:].isdecimal() and is_existing_cluster(name, flags):
             flags["words"] = (name,)
             flags["node_words"] = positionals[1:]
-    return options.pop_nodes(flags)
+    return flag_values.pop_nodes(flags)
 
 
 def reject_multiple_clusters(names: Sequence[str]) -> None:

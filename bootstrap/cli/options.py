@@ -1,10 +1,9 @@
-"""Defines the flags that several commands share, and builds a specification from flags, environment and a file."""
+"""Defines the flags that several commands share. `flag_values.py` reads them."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -12,19 +11,12 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 import click
 
-from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.config.config_file import ConfigFile
-from valkey_bootstrap.config.input_files import read_first_line, read_text
-from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
+from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.planning.modes import DEFAULT_PRIMARY_NAME, DEFAULT_SENTINEL_PORT, DEFAULT_SENTINELS
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec, RuntimeKind
-from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, parse_spec
+from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, RuntimeKind
 
 if TYPE_CHECKING:
-    from valkey_bootstrap.operations.security.protection import Login
-    from valkey_bootstrap.operations.security.tls_files import Certificates
-    from valkey_bootstrap.reconcile.connections.credentials import Credentials
     from valkey_bootstrap.runtimes.base import Record
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -353,11 +345,6 @@ def node_arguments(metavar: str) -> Callable[[F], F]:
     )
 
 
-def pop_nodes(flags: dict[str, Any]) -> tuple[str, ...]:
-    """Pop the nodes of `node_arguments` from `flags`."""
-    return (*flags.pop("node_words"), *flags.pop("nodes"))
-
-
 def node_option(help_text: str) -> Callable[[F], F]:
     """Add the repeatable ``--node`` flag as the parameter `nodes`."""
     return click.option("--node", "nodes", multiple=True, metavar="NODE", help=help_text, shell_complete=complete_nodes)
@@ -459,190 +446,3 @@ def output_options(*outputs: str, quiet: str = "Print only the node addresses.")
         return combine(format_option, shared)
     json_option = click.option("--json", "as_json", is_flag=True, help="Shorthand for --output json.")
     return combine(format_option, json_option, shared)
-
-
-def read_spec(
-    flags: Mapping[str, Any], output: OutputOptions, defaults: Mapping[str, Any] | None = None
-) -> tuple[ClusterSpec, frozenset[str]]:
-    """Build a spec from flags, environment variables and a file, and report all its problems together.
-
-    Args:
-        flags: field -> value of its flag or environment variable. Fields that are missing or None are taken from the
-            `ConfigFile` under the key `config`.
-        output: the output options for warnings about lines of the file that have no effect.
-        defaults: values for unset fields, overriding the defaults of `ClusterSpec`.
-
-    Returns:
-        The spec, and the names of the fields that the user set explicitly.
-    """
-    values: dict[str, Any] = {}
-    config: ConfigFile | None = flags.get("config")
-    if config is not None:
-        values.update(config.fields)
-        for message in config.warnings:
-            show_warning(output, message)
-    file_values = dict(values)
-    overrides = {name: value for name, value in flags.items() if name in INPUT_FIELDS and value not in (None, ())}
-    values |= overrides
-    # These are two ways to set the size, so the one from the stronger source replaces the other.
-    weaker, stronger = sorted(("nodes", "primaries"), key=partial(_precedence, flags))
-    if _precedence(flags, weaker) < _precedence(flags, stronger):
-        values.pop(weaker, None)
-    if flags.get("no_publish") is not None:
-        values["publish"] = not flags["no_publish"]
-    problems: list[Problem] = []
-    for name in ("settings", "sentinel_settings"):
-        if isinstance(values.get(name), tuple):
-            settings, setting_problems = _parse_settings(name, values[name])
-            problems += setting_problems
-            if isinstance(file_values.get(name), dict):
-                settings = file_values[name] | settings
-            values[name] = settings
-
-    try:
-        with config.locating_problems(overrides) if config else nullcontext():
-            spec = parse_spec({**(defaults or {}), **values})
-    except SpecError as error:
-        raise SpecError([*problems, *error.problems]) from None
-    if problems:
-        raise SpecError(problems)
-    if config is not None:
-        config.check_used_values(spec)
-    return spec, frozenset(values)
-
-
-def _precedence(flags: Mapping[str, Any], name: str) -> int:
-    """Rank the source of a value: 2 for a flag, 1 for an environment variable, otherwise 0."""
-    if flags.get(name) is None:
-        return 0
-    source = click.get_current_context().get_parameter_source(name)
-    return 1 if source is click.core.ParameterSource.ENVIRONMENT else 2
-
-
-def _parse_settings(field: str, assignments: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:
-    settings = {}
-    problems = []
-    for assignment in assignments:
-        key, equals_sign, value = assignment.partition("=")
-        if equals_sign:
-            settings[key.strip().lower()] = value
-        else:
-            problems.append(Problem(field, f"{key!r} has no value", "use KEY=VALUE"))
-    return settings, problems
-
-
-def read_password(file: Path | None) -> str | None:
-    """Return the password from the first line of a file or, without a file, from the environment."""
-    if file is None:
-        return os.environ.get(f"{PREFIX}_PASSWORD") or None
-    return read_first_line(file)
-
-
-def pop_login(flags: dict[str, Any]) -> Login:
-    """Pop the authentication settings of a new cluster from `flags`."""
-    from valkey_bootstrap.operations.security.protection import Login
-
-    password_file = flags.pop("password_file")
-    acl_file = flags.pop("acl_file")
-    generate = flags.pop("generate_password")
-    acl = read_text(acl_file, code="bad-acl-file") if acl_file else None
-    return Login(read_password(password_file), generate, acl)
-
-
-def pop_certificates(flags: dict[str, Any]) -> Certificates | None:
-    """Pop the certificates of a new cluster from `flags`. Return None if there are none."""
-    from valkey_bootstrap.operations.security.tls_files import Certificates
-
-    files = {name: flags.pop(name) for name in ("tls_ca", "tls_cert", "tls_key")}
-    passphrase = _read_secret(flags.pop("tls_key_password_file"))
-    if not any(files.values()) and passphrase is None:
-        return None
-    missing = [name for name, file in files.items() if file is None]
-    if missing:
-        flags_missing = " and ".join(f"--{name.replace('_', '-')}" for name in missing)
-        raise UsageError(f"missing {flags_missing}", code="bad-certificates", hint="pass all three or none of them")
-    flags["tls"] = True
-    ca, certificate, key = map(_read_pem_file, files.values())
-    return Certificates(ca, certificate, key, passphrase)
-
-
-def pop_credentials(flags: dict[str, Any]) -> Credentials:
-    """Pop the credentials and TLS settings for running servers from `flags`."""
-    from valkey_bootstrap.reconcile.connections.credentials import Credentials
-
-    password_file = flags.pop("password_file", None)
-    password = read_password(password_file)
-    ca = flags.pop("tls_ca", None)
-    passphrase_file = flags.pop("tls_key_password_file", None)
-    return Credentials(
-        password,
-        flags.pop("user", None),
-        _absolute_path(password_file),
-        tls=flags.pop("tls", False) or ca is not None,
-        ca=_read_ca_file(ca),
-        ca_file=_absolute_path(ca),
-        certificate=_absolute_path(flags.pop("tls_cert", None)),
-        key=_absolute_path(flags.pop("tls_key", None)),
-        key_password=_read_secret(passphrase_file),
-        key_password_file=_absolute_path(passphrase_file),
-    )
-
-
-def pop_source_credentials(flags: dict[str, Any]) -> Credentials:
-    """Pop the credentials of `source_auth_options` from `flags`."""
-    from valkey_bootstrap.reconcile.connections.credentials import Credentials
-
-    password_file = flags.pop("from_password_file")
-    ca = flags.pop("from_tls_ca")
-    certificate = flags.pop("from_tls_cert")
-    return Credentials(
-        _read_secret(password_file),
-        flags.pop("from_user"),
-        _absolute_path(password_file),
-        tls=bool(ca or certificate),
-        ca=_read_ca_file(ca),
-        ca_file=_absolute_path(ca),
-        certificate=_absolute_path(certificate),
-        key=_absolute_path(flags.pop("from_tls_key")),
-    )
-
-
-def pop_sources(flags: dict[str, Any]) -> dict[str, Any]:
-    """Pop the seed data of a new cluster from `flags`, and return it as keyword arguments for the API."""
-    sources: Sequence[str] = flags.pop("from_")
-    if click.get_current_context().get_parameter_source("from_") is click.core.ParameterSource.ENVIRONMENT:
-        # The image sets this to a directory that is empty unless the user mounts one.
-        sources = [source for source in sources if not _is_empty_dir(source)]
-    config: ConfigFile | None = flags["config"]
-    if not sources and config is not None:
-        sources = config.sources or ()
-    return {"from_": sources, "from_login": pop_source_credentials(flags)}
-
-
-def _is_empty_dir(path: str) -> bool:
-    try:
-        return not any(Path(path).iterdir())
-    except OSError:
-        # It is a file or a server, or else loading will report why it is unreadable.
-        return False
-
-
-def _read_pem_file(file: Path) -> str:
-    text = read_text(file, code="bad-certificates")
-    if "-----BEGIN " not in text:
-        hint = "pass a file that has a line such as `-----BEGIN CERTIFICATE-----`"
-        raise UsageError(f"`{file}` is not in PEM format", code="bad-certificates", hint=hint)
-    return text
-
-
-def _read_ca_file(file: Path | None) -> str:
-    return read_text(file, code="bad-certificates") if file else ""
-
-
-def _read_secret(file: Path | None) -> str | None:
-    return read_first_line(file) if file else None
-
-
-def _absolute_path(file: Path | None) -> str:
-    """Return the absolute path of a file, since printed commands may be run from another directory."""
-    return str(file.absolute()) if file else ""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli import flag_values, options
 from valkey_bootstrap.cli.context import (
     CliContext,
     ClusterCliContext,
@@ -55,10 +55,10 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     flags["name"] = pop_name(flags)
     ctx = CliContext(flags)
     flags["config"] = choose_config(flags, ctx)
-    login = options.pop_login(flags)
-    certificates = options.pop_certificates(flags)
-    sources = options.pop_sources(flags)
-    spec, explicit_fields = options.read_spec(flags, ctx.output)
+    login = flag_values.pop_login(flags)
+    certificates = flag_values.pop_certificates(flags)
+    sources = flag_values.pop_sources(flags)
+    spec, explicit_fields = flag_values.read_spec(flags, ctx.output)
     if survey and not dry_run:
         raise UsageError("--survey needs --dry-run", hint="add --dry-run")
     from valkey_bootstrap import api
@@ -122,7 +122,7 @@ def form(
     if not (servers or shards):
         raise UsageError("no servers specified", hint="pass the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
     ctx = CliContext(flags)
-    credentials = options.pop_credentials(flags)
+    credentials = flag_values.pop_credentials(flags)
     targets = parse_servers(servers, shards, replicas)
     if dry_run:
         from valkey_bootstrap.operations.lifecycle.form_external import plan_form

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli import flag_values, options
 from valkey_bootstrap.cli.context import ClusterCliContext, is_existing_cluster, raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.errors import UsageError
@@ -83,7 +83,7 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     The first argument is treated as CLUSTER only if it matches a cluster name and is not an existing path. Otherwise
     use -c.
     """
-    credentials = options.pop_source_credentials(flags)
+    credentials = flag_values.pop_source_credentials(flags)
     allow_eviction = bool(flags.pop("allow_eviction"))
     if len(sources) > 1 and _is_cluster_name(sources[0], flags):
         flags["words"], sources = sources[:1], sources[1:]

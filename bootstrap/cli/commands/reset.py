@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli import flag_values, options
 from valkey_bootstrap.cli.context import ClusterCliContext, is_from_command_line, raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_note
@@ -57,7 +57,7 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     if given and empty:
         raise UsageError("--from and --empty cannot be combined", hint="pass only one of them")
     config: ConfigFile | None = flags["config"]
-    request = _SeedRequest(given if given or empty else None, config, options.pop_source_credentials(flags))
+    request = _SeedRequest(given if given or empty else None, config, flag_values.pop_source_credentials(flags))
     allow_eviction = flags.pop("allow_eviction")
     if allow_eviction is None:
         allow_eviction = config is not None and config.allows_eviction()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from valkey_bootstrap.cli import options, render, style
+from valkey_bootstrap.cli import flag_values, options, render, style
 from valkey_bootstrap.cli.context import ClusterCliContext, raw_args, reject_positional_count
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import RERUN_HINT, Interrupted
@@ -106,7 +106,7 @@ def remove_node(fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
 
     Servers that this tool started are deleted. External servers keep running, but are flushed and reset.
     """
-    nodes = options.pop_nodes(flags)
+    nodes = flag_values.pop_nodes(flags)
 
     async def remove(cluster: Cluster, kwargs: Changing) -> ShapeChange:
         if not nodes:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap._compat import RESERVED_SERVE_NAMES
-from valkey_bootstrap.cli import options, style
+from valkey_bootstrap.cli import flag_values, options, style
 from valkey_bootstrap.cli.commands.batch import refuse_in_batch
 from valkey_bootstrap.cli.commands.create import pop_name
 from valkey_bootstrap.cli.commands.logs import follow_log
@@ -61,11 +61,11 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
         _check_positional_name(positionals[0], ctx.output)
     flags["runtime"] = "process"
     flags["config"] = choose_config(flags, ctx)
-    login = options.pop_login(flags)
-    certificates = options.pop_certificates(flags)
-    sources = options.pop_sources(flags)
+    login = flag_values.pop_login(flags)
+    certificates = flag_values.pop_certificates(flags)
+    sources = flag_values.pop_sources(flags)
     output = ctx.output
-    spec, explicit_fields = options.read_spec(flags, output)
+    spec, explicit_fields = flag_values.read_spec(flags, output)
     marker = HealthyFile(healthy_file)
     from valkey_bootstrap.api import Cluster, make_access, make_sources
     from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
