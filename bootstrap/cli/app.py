@@ -15,10 +15,11 @@ import click
 
 from valkey_bootstrap._compat import OLD_FLAGS, replace_old_flags
 from valkey_bootstrap.cli import options, signals, streams, suggestions
-from valkey_bootstrap.cli.context import PROGRAM, Exit, print_lines
+from valkey_bootstrap.cli.context import PROGRAM, Exit
 from valkey_bootstrap.cli.env_typos import find_env_typos
 from valkey_bootstrap.cli.help_format import HelpContext
 from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.printing import print_lines
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.redaction import redact
@@ -160,7 +161,7 @@ class LazyGroup(click.Group):
         return super().shell_complete(ctx, incomplete)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Insert the command if it was omitted. `context.raw_args` still returns the original arguments."""
+        """Insert the command if it was omitted. `raw_args` still returns the original arguments."""
         ctx.obj = tuple(args)
         if not args:
             args = ["--help"]

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 
 from valkey_bootstrap.cli import render, style
 from valkey_bootstrap.cli.connection_hints import connection_hint_lines
-from valkey_bootstrap.cli.context import CliContext, print_json, print_lines
+from valkey_bootstrap.cli.context import CliContext
 from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.printing import print_json, print_lines
 from valkey_bootstrap.events import LEGACY_READY_FIELDS
 from valkey_bootstrap.exports.environment import deployment_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.text import plural

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from valkey_bootstrap.cli import render, style
-from valkey_bootstrap.cli.context import print_json, print_lines
 from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.printing import print_json, print_lines
 from valkey_bootstrap.exports.environment import client_env_vars, format_env_vars, hosts_line
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.quoting import quote_arg

@@ -80,8 +80,7 @@ def _precedence(flags: Mapping[str, Any], name: str) -> int:
     """Rank the source of a value: 2 for a flag, 1 for an environment variable, otherwise 0."""
     if flags.get(name) is None:
         return 0
-    source = click.get_current_context().get_parameter_source(name)
-    return 1 if source is click.core.ParameterSource.ENVIRONMENT else 2
+    return 1 if is_from_environment(name) else 2
 
 
 def _parse_settings(field: str, assignments: Sequence[str]) -> tuple[dict[str, str], list[Problem]]:
@@ -175,7 +174,7 @@ def pop_source_credentials(flags: dict[str, Any]) -> Credentials:
 def pop_sources(flags: dict[str, Any]) -> dict[str, Any]:
     """Pop the seed data of a new cluster from `flags`, and return it as keyword arguments for the API."""
     sources: Sequence[str] = flags.pop("from_")
-    if click.get_current_context().get_parameter_source("from_") is click.core.ParameterSource.ENVIRONMENT:
+    if is_from_environment("from_"):
         # The image sets this to a directory that is empty unless the user mounts one.
         sources = [source for source in sources if not _is_empty_dir(source)]
     config: ConfigFile | None = flags["config"]
@@ -216,3 +215,19 @@ def _read_secret(file: Path | None) -> str | None:
 def _absolute_path(file: Path | None) -> str:
     """Return the absolute path of a file, since printed commands may be run from another directory."""
     return str(file.absolute()) if file else ""
+
+
+def raw_args() -> tuple[str, ...]:
+    """Return the command-line arguments as typed, without the program name."""
+    args: tuple[str, ...] = click.get_current_context().obj
+    return args
+
+
+def is_from_environment(parameter: str) -> bool:
+    source = click.get_current_context().get_parameter_source(parameter)
+    return source is click.core.ParameterSource.ENVIRONMENT
+
+
+def is_from_command_line(parameter: str) -> bool:
+    source = click.get_current_context().get_parameter_source(parameter)
+    return source is click.core.ParameterSource.COMMANDLINE

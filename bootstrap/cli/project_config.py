@@ -7,7 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from valkey_bootstrap.cli.context import CliContext, is_existing_cluster
+from valkey_bootstrap.cli.cluster_arguments import is_existing_cluster
+from valkey_bootstrap.cli.context import CliContext
 from valkey_bootstrap.cli.progress import show_note, show_warning
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.project import find_project_config, refuse_insecure

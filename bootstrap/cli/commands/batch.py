@@ -15,9 +15,9 @@ from typing import BinaryIO
 import click
 
 from valkey_bootstrap.cli import signals, streams
-from valkey_bootstrap.cli.context import print_verbatim
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.printing import print_verbatim
 from valkey_bootstrap.errors import UsageError
 
 _MIB = 2**20

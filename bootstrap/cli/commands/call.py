@@ -10,7 +10,9 @@ import click
 
 from valkey_bootstrap._compat import REFUSED_AFTER_COMMAND
 from valkey_bootstrap.cli import options, style
-from valkey_bootstrap.cli.context import ClusterCliContext, Exit, begins_with_cluster, raw_args
+from valkey_bootstrap.cli.cluster_arguments import begins_with_cluster
+from valkey_bootstrap.cli.context import ClusterCliContext, Exit
+from valkey_bootstrap.cli.flag_values import raw_args
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.suggestions import ClientCommand, misplaced_options_error
 from valkey_bootstrap.errors import NodeFailed, UsageError

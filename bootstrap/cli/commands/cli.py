@@ -10,13 +10,10 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.cluster_arguments import begins_with_cluster
 from valkey_bootstrap.cli.commands.batch import refuse_in_batch
-from valkey_bootstrap.cli.context import (
-    ClusterCliContext,
-    Exit,
-    begins_with_cluster,
-    raw_args,
-)
+from valkey_bootstrap.cli.context import ClusterCliContext, Exit
+from valkey_bootstrap.cli.flag_values import raw_args
 from valkey_bootstrap.cli.suggestions import ClientCommand, misplaced_options_error
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.reconcile.connections.urls import parse_url

@@ -11,9 +11,10 @@ from pathlib import Path
 import click
 from click.shell_completion import get_completion_class
 
-from valkey_bootstrap.cli.context import PROGRAM, print_verbatim
+from valkey_bootstrap.cli.context import PROGRAM
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.output import OutputOptions
+from valkey_bootstrap.cli.printing import print_verbatim
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
 

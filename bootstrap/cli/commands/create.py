@@ -7,18 +7,21 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from valkey_bootstrap.cli import flag_values, options
-from valkey_bootstrap.cli.context import (
-    CliContext,
-    ClusterCliContext,
-    is_from_command_line,
-    is_from_environment,
-    raw_args,
-    reject_multiple_clusters,
-    reject_positional_count,
-)
+from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.cluster_arguments import reject_multiple_clusters, reject_positional_count
+from valkey_bootstrap.cli.context import CliContext, ClusterCliContext
 from valkey_bootstrap.cli.create_output import get_create_result, observe_creation, show_created
 from valkey_bootstrap.cli.dry_run import show_plan
+from valkey_bootstrap.cli.flag_values import (
+    is_from_command_line,
+    is_from_environment,
+    pop_certificates,
+    pop_credentials,
+    pop_login,
+    pop_sources,
+    raw_args,
+    read_spec,
+)
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.project_notes import note_reused_cluster, noting_conflicting_cluster
@@ -55,10 +58,10 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     flags["name"] = pop_name(flags)
     ctx = CliContext(flags)
     flags["config"] = choose_config(flags, ctx)
-    login = flag_values.pop_login(flags)
-    certificates = flag_values.pop_certificates(flags)
-    sources = flag_values.pop_sources(flags)
-    spec, explicit_fields = flag_values.read_spec(flags, ctx.output)
+    login = pop_login(flags)
+    certificates = pop_certificates(flags)
+    sources = pop_sources(flags)
+    spec, explicit_fields = read_spec(flags, ctx.output)
     if survey and not dry_run:
         raise UsageError("--survey needs --dry-run", hint="add --dry-run")
     from valkey_bootstrap import api
@@ -122,7 +125,7 @@ def form(
     if not (servers or shards):
         raise UsageError("no servers specified", hint="pass the HOST:PORT of each, or --shard HOST:PORT,HOST:PORT")
     ctx = CliContext(flags)
-    credentials = flag_values.pop_credentials(flags)
+    credentials = pop_credentials(flags)
     targets = parse_servers(servers, shards, replicas)
     if dry_run:
         from valkey_bootstrap.operations.lifecycle.form_external import plan_form

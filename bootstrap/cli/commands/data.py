@@ -9,8 +9,10 @@ from typing import Any
 
 import click
 
-from valkey_bootstrap.cli import flag_values, options
-from valkey_bootstrap.cli.context import ClusterCliContext, is_existing_cluster, raw_args
+from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.cluster_arguments import is_existing_cluster
+from valkey_bootstrap.cli.context import ClusterCliContext
+from valkey_bootstrap.cli.flag_values import pop_source_credentials, raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import format_command_hint
@@ -83,7 +85,7 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     The first argument is treated as CLUSTER only if it matches a cluster name and is not an existing path. Otherwise
     use -c.
     """
-    credentials = flag_values.pop_source_credentials(flags)
+    credentials = pop_source_credentials(flags)
     allow_eviction = bool(flags.pop("allow_eviction"))
     if len(sources) > 1 and _is_cluster_name(sources[0], flags):
         flags["words"], sources = sources[:1], sources[1:]

@@ -9,7 +9,9 @@ from typing import Any, NamedTuple
 import click
 
 from valkey_bootstrap.cli import options, style
-from valkey_bootstrap.cli.context import CliContext, pop_clusters, pop_location, raw_args, with_scope
+from valkey_bootstrap.cli.cluster_arguments import pop_clusters, pop_location, with_scope
+from valkey_bootstrap.cli.context import CliContext
+from valkey_bootstrap.cli.flag_values import raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import print_error
 from valkey_bootstrap.cli.style import Prose

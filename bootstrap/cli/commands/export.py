@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, get_args
 
 import click
 
-from valkey_bootstrap.cli import flag_values, options
-from valkey_bootstrap.cli.context import CliContext, ClusterCliContext, pop_clusters, reject_multiple_clusters
+from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.cluster_arguments import pop_clusters, reject_multiple_clusters
+from valkey_bootstrap.cli.context import CliContext, ClusterCliContext
+from valkey_bootstrap.cli.flag_values import read_spec
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.project_config import choose_config
@@ -206,7 +208,7 @@ def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> Cluster
     config = choose_config({**flags, "name": values["name"], "runtime": None}, ctx)
     if config is not None:
         values["config"] = config.restrict_to({"name", *fields})
-    spec, explicit_fields = flag_values.read_spec(values, ctx.output)
+    spec, explicit_fields = read_spec(values, ctx.output)
     if names:
         ctx.run(partial(_check_existing, spec, flags, ctx, has_mode="mode" in explicit_fields))
     return spec

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.context import ClusterCliContext, pop_optional_nodes
+from valkey_bootstrap.cli.cluster_arguments import pop_optional_nodes
+from valkey_bootstrap.cli.context import ClusterCliContext
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import missing_node_error

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.cluster_arguments import pop_optional_nodes
 from valkey_bootstrap.cli.commands.batch import refuse_in_batch
-from valkey_bootstrap.cli.context import ClusterCliContext, pop_optional_nodes
+from valkey_bootstrap.cli.context import ClusterCliContext
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.concurrency import run_concurrently

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from valkey_bootstrap.cli import flag_values, options
-from valkey_bootstrap.cli.context import ClusterCliContext, is_from_command_line, raw_args
+from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.context import ClusterCliContext
+from valkey_bootstrap.cli.flag_values import is_from_command_line, pop_source_credentials, raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_note
 from valkey_bootstrap.cli.project_notes import find_table_with_other_seed_data
@@ -57,7 +58,7 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     if given and empty:
         raise UsageError("--from and --empty cannot be combined", hint="pass only one of them")
     config: ConfigFile | None = flags["config"]
-    request = _SeedRequest(given if given or empty else None, config, flag_values.pop_source_credentials(flags))
+    request = _SeedRequest(given if given or empty else None, config, pop_source_credentials(flags))
     allow_eviction = flags.pop("allow_eviction")
     if allow_eviction is None:
         allow_eviction = config is not None and config.allows_eviction()

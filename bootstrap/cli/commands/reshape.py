@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from valkey_bootstrap.cli import flag_values, options, render, style
-from valkey_bootstrap.cli.context import ClusterCliContext, raw_args, reject_positional_count
+from valkey_bootstrap.cli import options, render, style
+from valkey_bootstrap.cli.cluster_arguments import reject_positional_count
+from valkey_bootstrap.cli.context import ClusterCliContext
+from valkey_bootstrap.cli.flag_values import pop_nodes, raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import RERUN_HINT, Interrupted
 from valkey_bootstrap.cli.style import Prose
@@ -106,7 +108,7 @@ def remove_node(fewer_replicas: bool, lose_data: bool, **flags: Any) -> None:
 
     Servers that this tool started are deleted. External servers keep running, but are flushed and reset.
     """
-    nodes = flag_values.pop_nodes(flags)
+    nodes = pop_nodes(flags)
 
     async def remove(cluster: Cluster, kwargs: Changing) -> ShapeChange:
         if not nodes:

@@ -17,8 +17,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap import clock, platforms
-from valkey_bootstrap.cli import create_output, flag_values, options, signals
-from valkey_bootstrap.cli.context import CliContext, Exit, is_from_command_line, is_from_environment
+from valkey_bootstrap.cli import create_output, options, signals
+from valkey_bootstrap.cli.context import CliContext, Exit
+from valkey_bootstrap.cli.flag_values import (
+    is_from_command_line,
+    is_from_environment,
+    pop_certificates,
+    pop_login,
+    pop_sources,
+    read_spec,
+)
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_note, show_warning
 from valkey_bootstrap.cli.project_config import choose_config
@@ -92,19 +100,17 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
         flags["config"] = config.for_another_cluster()
     if config is not None and not url_variables:
         url_variables = config.url_variables
-    login = flag_values.pop_login(flags)
-    certificates = flag_values.pop_certificates(flags)
+    login = pop_login(flags)
+    certificates = pop_certificates(flags)
     _check_variable_names(url_variables)
     child = ChildProcess(command)
-    sources = flag_values.pop_sources(flags)
+    sources = pop_sources(flags)
     from valkey_bootstrap import api
     from valkey_bootstrap.cli.run_cluster import ClusterProvider
     from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 
     embedded = api.make_spec(None, {})
-    spec, explicit_fields = flag_values.read_spec(
-        flags, ctx.output, {"name": embedded.name, "base_port": embedded.base_port}
-    )
+    spec, explicit_fields = read_spec(flags, ctx.output, {"name": embedded.name, "base_port": embedded.base_port})
     # Signals that were ignored at startup stay ignored, in the child too, so that `nohup` keeps working.
     ignored = {signum for signum in _IGNORABLE_SIGNALS if signal.getsignal(signum) is signal.SIG_IGN}
     ctx.signal_handler.signals = tuple(signum for signum in FORWARDED_SIGNALS if signum not in ignored)

@@ -9,13 +9,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap._compat import RESERVED_SERVE_NAMES
-from valkey_bootstrap.cli import flag_values, options, style
+from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.commands.batch import refuse_in_batch
 from valkey_bootstrap.cli.commands.create import pop_name
 from valkey_bootstrap.cli.commands.logs import follow_log
-from valkey_bootstrap.cli.context import CliContext, print_lines
+from valkey_bootstrap.cli.context import CliContext
 from valkey_bootstrap.cli.create_output import show_created
+from valkey_bootstrap.cli.flag_values import pop_certificates, pop_login, pop_sources, read_spec
 from valkey_bootstrap.cli.help_format import GroupedCommand
+from valkey_bootstrap.cli.printing import print_lines
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.project_notes import note_reused_cluster, noting_conflicting_cluster
@@ -61,11 +63,11 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
         _check_positional_name(positionals[0], ctx.output)
     flags["runtime"] = "process"
     flags["config"] = choose_config(flags, ctx)
-    login = flag_values.pop_login(flags)
-    certificates = flag_values.pop_certificates(flags)
-    sources = flag_values.pop_sources(flags)
+    login = pop_login(flags)
+    certificates = pop_certificates(flags)
+    sources = pop_sources(flags)
     output = ctx.output
-    spec, explicit_fields = flag_values.read_spec(flags, output)
+    spec, explicit_fields = read_spec(flags, output)
     marker = HealthyFile(healthy_file)
     from valkey_bootstrap.api import Cluster, make_access, make_sources
     from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions

@@ -9,16 +9,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options, render
+from valkey_bootstrap.cli.cluster_arguments import reject_positional_count
 from valkey_bootstrap.cli.commands.batch import refuse_in_batch
-from valkey_bootstrap.cli.context import (
-    EXIT_NOT_HEALTHY,
-    CliContext,
-    ClusterCliContext,
-    Exit,
-    print_lines,
-    reject_positional_count,
-)
+from valkey_bootstrap.cli.context import EXIT_NOT_HEALTHY, CliContext, ClusterCliContext, Exit
 from valkey_bootstrap.cli.help_format import GroupedCommand
+from valkey_bootstrap.cli.printing import print_lines
 from valkey_bootstrap.cli.signals import until_ctrl_c
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
