@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
-
-import click
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.flag_values import is_from_command_line, is_from_environment, pop_nodes, raw_args
@@ -33,6 +31,7 @@ from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.config.config_file import ConfigFile
+    from valkey_bootstrap.runtimes import Inventory
 
 
 def with_scope(query: ClusterQuery, output: OutputOptions) -> ClusterQuery:
@@ -120,7 +119,7 @@ _NEVER_CLUSTER_NAMES = {"cluster", "sentinel"}
 """Server commands that are also likely names of clusters. As the first argument, they mean the command."""
 
 
-def begins_with_cluster(args: Sequence[str], flags: Mapping[str, Any]) -> bool:
+def begins_with_cluster(args: Sequence[str], flags: dict[str, Any]) -> bool:
     """Return whether the arguments of `call` or `cli` begin with a cluster instead of the server command."""
     if not args or is_from_command_line("cluster") or flags["config"] or args[0] in _NEVER_CLUSTER_NAMES:
         return False
@@ -129,8 +128,19 @@ def begins_with_cluster(args: Sequence[str], flags: Mapping[str, Any]) -> bool:
     return is_address(args[0]) or is_existing_cluster(args[0], flags)
 
 
-def is_existing_cluster(name: str, flags: Mapping[str, Any], *, optional_engine: bool = False) -> bool:
-    """Return whether a managed cluster has this name. See `list_clusters` for `optional_engine`."""
+class _Listing(NamedTuple):
+    """An inventory, and where it was taken."""
+
+    runtime: RuntimeKind
+    state_root: str | None
+    inventory: Inventory
+
+
+def is_existing_cluster(name: str, flags: dict[str, Any], *, optional_engine: bool = False) -> bool:
+    """Return whether a managed cluster has this name. See `list_clusters` for `optional_engine`.
+
+    The list of clusters is added to `flags`, so that the command need not ask the runtimes again: see `pop_inventory`.
+    """
     import anyio
 
     from valkey_bootstrap.runtimes import list_clusters
@@ -142,13 +152,16 @@ def is_existing_cluster(name: str, flags: Mapping[str, Any], *, optional_engine:
         return True
     list_all = partial(list_clusters, flags["runtime"], state_root=flags["state_root"], optional_engine=optional_engine)
     inventory = anyio.run(list_all)
-    click.get_current_context().meta[inventory_key(flags["runtime"], flags["state_root"])] = inventory
+    flags["listing"] = _Listing(flags["runtime"], flags["state_root"], inventory)
     return any(listed.record.name == name for listed in inventory.clusters)
 
 
-def inventory_key(runtime: str, state_root: str | None) -> str:
-    """Return the key in click's `meta` under which `is_existing_cluster` leaves its list for the first lookup."""
-    return f"{__name__}.inventory {runtime} {state_root}"
+def pop_inventory(flags: dict[str, Any], runtime: RuntimeKind, state_root: str | None) -> Inventory | None:
+    """Pop the list of `is_existing_cluster` from `flags`. Return None unless it is for this runtime and state root."""
+    listed: _Listing | None = flags.pop("listing", None)
+    if listed is None or (listed.runtime, listed.state_root) != (runtime, state_root):
+        return None
+    return listed.inventory
 
 
 def pop_optional_nodes(flags: dict[str, Any]) -> tuple[str, ...]:

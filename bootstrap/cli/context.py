@@ -21,8 +21,8 @@ import click
 
 from valkey_bootstrap.cli import render, signals, style
 from valkey_bootstrap.cli.cluster_arguments import (
-    inventory_key,
     pop_clusters,
+    pop_inventory,
     pop_location,
     reject_multiple_clusters,
     with_scope,
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.observe.status import Status
     from valkey_bootstrap.operations.state.preview import Preview
     from valkey_bootstrap.reconcile.deployment import Deployment
-    from valkey_bootstrap.runtimes import Inventory, ListedCluster
+    from valkey_bootstrap.runtimes import ListedCluster
 
 T = TypeVar("T")
 
@@ -173,8 +173,7 @@ class ClusterCliContext(CliContext):
         if not self._only_managed:
             self._credentials = with_url_credentials(self._credentials, self.urls)
         self._runtime, self._state_root = pop_location(flags, self.query)
-        meta = click.get_current_context().meta
-        self._inventory: Inventory | None = meta.pop(inventory_key(self._runtime, self._state_root), None)
+        self._inventory = pop_inventory(flags, self._runtime, self._state_root)
         self._external_seeds: tuple[str, ...] = ()
         self._warn_on_other_cluster = not (clusters or default)
 

@@ -381,3 +381,16 @@ def test_a_line_for_valkey_cli_suggests_the_one_that_works(command: InMemoryCli,
 
 def test_a_line_without_arguments_of_its_own_is_a_usage_error(command):
     assert "(usage)" in command.fails(2, "--", "--zz")
+
+
+@pytest.mark.parametrize("line", ["logs shop", "kill shop 0 --no-wait", "cli shop PING", "cli shop --raw PING"])
+def test_a_leading_cluster_name_needs_only_one_listing(
+    two: InMemoryCli, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    async def look_up_again(*_: object, **__: object) -> None:
+        raise RuntimeUnavailable("the clusters were listed again")
+
+    monkeypatch.setattr("valkey_bootstrap.operations.lookup.find.find_cluster_or_seeds", look_up_again)
+    assert "listed again" not in two(*line.split()).stderr
+    # The first list was for another directory.
+    assert "listed again" in two("cli", "shop", "--state-root", "other", "PING").stderr

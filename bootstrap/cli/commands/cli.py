@@ -49,7 +49,7 @@ def cli(
     Flags must come before the server command. The exit code is 5 if a reply is an error, except at the prompt.
     """
     if begins_with_cluster(command, flags):
-        _reparse_with_cluster_flag(command)
+        _reparse_with_cluster_flag(command, flags.get("listing"))
         return
     long_flags = [flag for param in cli.params for flag in (*param.opts, *param.secondary_opts) if flag[:2] == "--"]
     flag_error = misplaced_options_error(command, raw_args(), ["-c", *long_flags])
@@ -81,8 +81,9 @@ def cli(
         raise Exit(NodeFailed.exit_code)
 
 
-def _reparse_with_cluster_flag(positionals: Sequence[str]) -> None:
+def _reparse_with_cluster_flag(positionals: Sequence[str], listing: object) -> None:
     """Run ``cli shop ...`` as ``cli -c shop ...``. click has stopped at the name, but flags may follow it."""
     argv = [*raw_args()[: -len(positionals)], "-c", *positionals]
     with cli.make_context("cli", argv[1:], click.get_current_context().parent, obj=tuple(argv)) as context:
+        context.params["listing"] = listing  # see `is_existing_cluster`
         cli.invoke(context)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -122,6 +122,6 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     ctx.show(result.as_dict(), messages=messages)
 
 
-def _is_cluster_name(arg: str, flags: Mapping[str, Any]) -> bool:
+def _is_cluster_name(arg: str, flags: dict[str, Any]) -> bool:
     """Return whether an argument of `load` is a cluster name. A file of the same name takes precedence."""
     return not os.path.lexists(arg) and is_existing_cluster(arg, flags)
