@@ -268,12 +268,9 @@ def _own_arguments(argv: Sequence[str]) -> Sequence[str]:
     args = list(takewhile(lambda arg: arg != "--", argv))
     if args[:1] not in (["run"], ["call"], ["cli"]):
         return args
-    command = cli.get_command(click.Context(cli), args[0])
-    assert command is not None
-    own_options = [param for param in command.params if isinstance(param, click.Option)]
-    flags_with_value = {flag for param in own_options if not (param.is_flag or param.count) for flag in param.opts}
-    flags_with_value |= {old for old, new in OLD_FLAGS.items() if new in flags_with_value}
+    value_flags = flags_with_values(args[0])
+    value_flags += [old for old, new in OLD_FLAGS.items() if new in value_flags]
     index = 1
     while index < len(args) and args[index].startswith("-"):
-        index += 2 if args[index] in flags_with_value else 1
+        index += 2 if args[index] in value_flags else 1
     return args[:index]
