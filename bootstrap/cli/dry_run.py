@@ -93,8 +93,8 @@ def cluster_commands(plan: Plan, *, has_acl_file: bool = False) -> list[dict[str
         meet_commands,
         replicate_commands,
     )
+    from valkey_bootstrap.reconcile.config_overrides import managed_override
     from valkey_bootstrap.reconcile.rules.placeholder_primary import hide_state, show_state
-    from valkey_bootstrap.reconcile.tuning import managed_override
 
     is_managed = bool(plan.creations)
     hiding = plan.nodes if is_managed and not has_acl_file else ()
@@ -123,8 +123,8 @@ def cluster_commands(plan: Plan, *, has_acl_file: bool = False) -> list[dict[str
 def _replication_commands(plan: Plan) -> list[dict[str, str]]:
     """Return the equivalent of `cluster_commands` without cluster mode. The nodes' files name the primary."""
     from valkey_bootstrap.operations.drivers.replication.sentinels import STARTUP_PERIODS, STEADY_PERIODS
+    from valkey_bootstrap.reconcile.config_overrides import fast_sync_override
     from valkey_bootstrap.reconcile.readiness import write_check_commands
-    from valkey_bootstrap.reconcile.tuning import fast_sync_override
 
     [primary] = plan.primaries
     address = primary_address(plan, primary.name)
@@ -181,7 +181,7 @@ def _readiness_check_commands(plan: Plan) -> Iterator[_NodeCommand]:
 
 
 def _restore_commands(plan: Plan, keys: Sequence[str], *, is_managed: bool) -> Iterator[_NodeCommand]:
-    from valkey_bootstrap.reconcile.tuning import DEFAULTS
+    from valkey_bootstrap.reconcile.node_settings import DEFAULTS
 
     for node in plan.nodes:
         for key in keys:

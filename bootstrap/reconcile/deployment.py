@@ -26,7 +26,7 @@ from valkey_bootstrap.reconcile.connections.urls import url_to_address
 from valkey_bootstrap.reconcile.health_checkers.base import HealthChecker
 from valkey_bootstrap.reconcile.health_checkers.cluster import ClusterHealthChecker
 from valkey_bootstrap.reconcile.journal import read_entries, unrestored_settings
-from valkey_bootstrap.reconcile.tuning import DEFAULTS, fetch_run_ids
+from valkey_bootstrap.reconcile.node_settings import DEFAULTS, fetch_run_ids
 from valkey_bootstrap.runtimes.base import Record, Runtime, find_record
 from valkey_bootstrap.runtimes.records import spec_from_record
 from valkey_bootstrap.text import listing

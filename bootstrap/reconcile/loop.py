@@ -30,7 +30,7 @@ from valkey_bootstrap.reconcile.stalls import StallDetector
 
 if TYPE_CHECKING:
     from valkey_bootstrap.planning.moves import SlotMove
-    from valkey_bootstrap.reconcile.tuning import PingTuner
+    from valkey_bootstrap.reconcile.ping_tuner import PingTuner
 
 FAILOVER_SECONDS = 6.0
 """Seconds until a failover is requested again. Servers give up after five seconds (`CLUSTER_MF_TIMEOUT`)."""

@@ -19,15 +19,12 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import client_port_setting, client_settings
 from valkey_bootstrap.planning.site import ServerInfo
+from valkey_bootstrap.reconcile.config_overrides import apply_override, live_change_settings, managed_override
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.deployment import (
-    Deployment,
-    require_managed,
-)
+from valkey_bootstrap.reconcile.deployment import Deployment, require_managed
 from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
-from valkey_bootstrap.reconcile.tuning import apply_override, live_change_settings, managed_override
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.text import plural
 

@@ -30,8 +30,8 @@ from valkey_bootstrap.planning.slots import gaps
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats, selected_databases
+from valkey_bootstrap.reconcile.node_settings import read_settings
 from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, primary_stats
-from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.text import plural
 
 

@@ -13,8 +13,8 @@ from valkey_bootstrap.operations.nodes.persistence import enable_aof
 from valkey_bootstrap.operations.nodes.unsaved_settings import find_outdated_nodes
 from valkey_bootstrap.operations.security.protection import write_configuration
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.node_settings import fetch_run_ids, read_settings
 from valkey_bootstrap.reconcile.rules.commands import config_set
-from valkey_bootstrap.reconcile.tuning import fetch_run_ids, read_settings
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,10 +35,7 @@ from valkey_bootstrap.planning.build_common import shared_socket_warnings
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS, warned_settings
 from valkey_bootstrap.planning.secret_values import SecretValues, is_concealed
-from valkey_bootstrap.planning.server_config import (
-    aof_enabled,
-    relies_on_snapshots,
-)
+from valkey_bootstrap.planning.server_config import aof_enabled, relies_on_snapshots
 from valkey_bootstrap.planning.settings import (
     FILE_SETTINGS,
     canonical_name,
@@ -50,9 +47,9 @@ from valkey_bootstrap.planning.settings import (
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
+from valkey_bootstrap.reconcile.node_settings import read_settings
 from valkey_bootstrap.reconcile.rules.commands import config_set
 from valkey_bootstrap.reconcile.rules.views import NodeView, PollFailure, responding_servers
-from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.redaction import REDACTED, escape_control_chars, is_secret_name, mask_secrets
 from valkey_bootstrap.runtimes.stored_state import UnfinishedSet
 from valkey_bootstrap.text import listing, plural

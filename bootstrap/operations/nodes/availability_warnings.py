@@ -10,7 +10,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.failure_domains import FailureDomain, new_outages
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.tuning import read_settings
+from valkey_bootstrap.reconcile.node_settings import read_settings
 from valkey_bootstrap.text import listing, plural
 
 _MIN_REPLICAS = "min-replicas-to-write"

@@ -15,8 +15,8 @@ from valkey_bootstrap.operations.nodes.persistence import cannot_save_error, is_
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
+from valkey_bootstrap.reconcile.node_settings import read_settings
 from valkey_bootstrap.reconcile.rules.views import parse_info
-from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.runtimes.base import STOP_SECONDS, Runtime
 from valkey_bootstrap.text import listing
 

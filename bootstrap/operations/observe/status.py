@@ -32,6 +32,7 @@ from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.connections.urls import format_public_url
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, find_interrupted_command
 from valkey_bootstrap.reconcile.health_checkers.base import RoleInfo
+from valkey_bootstrap.reconcile.node_settings import DEFAULTS, read_settings
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, summarize
@@ -47,7 +48,6 @@ from valkey_bootstrap.reconcile.rules.views import (
     responding_nodes,
     responding_servers,
 )
-from valkey_bootstrap.reconcile.tuning import DEFAULTS, read_settings
 from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:

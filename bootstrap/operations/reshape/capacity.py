@@ -18,9 +18,9 @@ from valkey_bootstrap.planning.slots import common, expand
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.keyspace_stats import fetch_keyspace_stats
+from valkey_bootstrap.reconcile.node_settings import read_settings
 from valkey_bootstrap.reconcile.rules.capacity import KeyCounts, Overflow, find_overflows
 from valkey_bootstrap.reconcile.rules.keyspace_stats import KeyspaceStats, primary_stats
-from valkey_bootstrap.reconcile.tuning import read_settings
 from valkey_bootstrap.text import MEGABYTE, megabytes, plural
 
 _COUNT_SECONDS = 10.0

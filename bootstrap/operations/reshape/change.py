@@ -49,13 +49,13 @@ from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.scaling import Change
 from valkey_bootstrap.reconcile.capabilities import with_rdb_versions
+from valkey_bootstrap.reconcile.config_overrides import apply_migration_override, apply_override
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.migration.move_slots import RETRY_HINT, MoveFailed, check_moves, finish_pending_moves
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.topology import lost_nodes, node_domains
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
-from valkey_bootstrap.reconcile.tuning import apply_migration_override, apply_override
 
 STABILIZE_SECONDS = 10.0
 """How long a change waits for restarted servers to learn the current roles, and for replicas to be in sync."""
@@ -311,8 +311,8 @@ async def _apply_goal(
         await stack.enter_async_context(servers.monitor_exits(members.names))
         if servers.inputs.newcomers:
             await copy_users(members, options.reporter, managed=cluster.runtime is not None)
-        async with apply_override(await servers.config_override(members), members, options.reporter) as tuner:
-            return await reach_goal(cluster, clients, goal, tuner, servers.remove, options)
+        async with apply_override(await servers.config_override(members), members, options.reporter) as override:
+            return await reach_goal(cluster, clients, goal, override, servers.remove, options)
 
 
 @contextmanager

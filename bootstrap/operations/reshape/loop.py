@@ -17,14 +17,15 @@ from valkey_bootstrap.operations.observe.status import goal_timeout_error
 from valkey_bootstrap.operations.reshape.servers import ChangeOptions
 from valkey_bootstrap.planning.moves import SlotMove
 from valkey_bootstrap.planning.server_config import relies_on_snapshots
+from valkey_bootstrap.reconcile.config_overrides import ConfigOverride, extended_timeout
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
 from valkey_bootstrap.reconcile.migration.move_slots import move_slots
+from valkey_bootstrap.reconcile.ping_tuner import PingTuner
 from valkey_bootstrap.reconcile.progress import PhaseSequence, change_phases
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import Views
-from valkey_bootstrap.reconcile.tuning import PingTuner
 from valkey_bootstrap.text import plural
 
 
@@ -32,16 +33,18 @@ async def reach_goal(
     cluster: Deployment,
     clients: Clients,
     goal: Goal,
-    tuner: PingTuner,
+    override: ConfigOverride,
     remove_servers: Callable[[Sequence[str]], Awaitable[None]],
     options: ChangeOptions,
 ) -> Views:
     """Reconcile until all members match the goal, and return the latest views. New servers must be running.
 
-    `cluster` and `clients` cover all nodes, including the joining and the leaving ones.
+    `cluster` and `clients` cover all nodes, including the joining and the leaving ones. `override` is applied to the
+    members.
     """
     reporter = options.reporter
     timeout = options.timeout
+    members = clients.only([node.name for node in goal.members])
     phases = PhaseSequence(reporter)
     scope = anyio.move_on_after(timeout)
 
@@ -52,7 +55,7 @@ async def reach_goal(
         phases.close()
         # `move_slots` has its own timeout.
         scope.deadline = math.inf
-        async with tuner.extended_timeout(loop.last_views):
+        async with extended_timeout(override, members, loop.last_views):
             await _migrate_slots(cluster, loop, moves, options)
         extend_deadline()
 
@@ -72,7 +75,7 @@ async def reach_goal(
         reporter,
         on_round,
         cluster.announced,
-        tuner,
+        PingTuner(override, members, reporter),
         move=move,
         remove_servers=remove_servers,
         on_progress=extend_deadline,

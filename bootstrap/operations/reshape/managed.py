@@ -34,11 +34,11 @@ from valkey_bootstrap.planning.placement import choose_zone
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import next_ports
 from valkey_bootstrap.planning.site import Site
+from valkey_bootstrap.reconcile.config_overrides import ConfigOverride, live_change_settings, managed_override
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import Views
-from valkey_bootstrap.reconcile.tuning import ConfigOverride, live_change_settings, managed_override
 from valkey_bootstrap.text import listing
 
 

@@ -30,12 +30,17 @@ from valkey_bootstrap.operations.reshape.requests import (
 from valkey_bootstrap.planning.addressing import Address, external_addresses
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.plan import Node, PlannedNode
+from valkey_bootstrap.reconcile.config_overrides import (
+    ConfigOverride,
+    external_override,
+    live_change_settings,
+    read_journals,
+)
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
 from valkey_bootstrap.reconcile.rules.views import ClusterView, NodeView, Views, cluster_views, responding_servers
-from valkey_bootstrap.reconcile.tuning import ConfigOverride, external_override, live_change_settings, read_journals
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.lookup.server_addresses import ServerAddress

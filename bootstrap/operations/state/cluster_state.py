@@ -15,8 +15,8 @@ from valkey_bootstrap.planning.plan import UnfinishedChange
 from valkey_bootstrap.planning.settings import format_set_command, merge_settings
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
+from valkey_bootstrap.reconcile.node_settings import fetch_run_ids
 from valkey_bootstrap.reconcile.rules.users import hash_password
-from valkey_bootstrap.reconcile.tuning import fetch_run_ids
 from valkey_bootstrap.runtimes.base import Secrets
 from valkey_bootstrap.runtimes.stored_state import InjectedFault, StoredState, UnfinishedSet, load_faults
 

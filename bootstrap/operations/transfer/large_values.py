@@ -7,11 +7,12 @@ from contextlib import asynccontextmanager
 
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.transfer.source_summary import SourceData
+from valkey_bootstrap.reconcile.config_overrides import apply_override, external_override
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.node_settings import NODE_TIMEOUT, PING_INTERVAL
 from valkey_bootstrap.reconcile.rules.ping_interval import MIGRATION_NODE_TIMEOUT, SLOW_GOSSIP
 from valkey_bootstrap.reconcile.rules.views import responding_servers
-from valkey_bootstrap.reconcile.tuning import NODE_TIMEOUT, PING_INTERVAL, apply_override, external_override
 
 LARGE_BYTES = 1 << 18
 """The size at which a value may block a server for a tenth of a second. A set of small numbers is slowest."""

@@ -26,11 +26,11 @@ from valkey_bootstrap.operations.observe.status import not_healthy_error
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.slots import is_partition
+from valkey_bootstrap.reconcile.config_overrides import apply_override, external_override, read_journals
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, write_pause_command
 from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers
-from valkey_bootstrap.reconcile.tuning import apply_override, external_override, read_journals
 from valkey_bootstrap.text import listing, plural
 
 MANIFEST_FILE = "saved.json"

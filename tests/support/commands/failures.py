@@ -17,7 +17,7 @@ from tests.support.commands.real import Command
 from tests.support.commands.rigs import Rig
 from valkey_bootstrap.operations.lifecycle.rollback import ROLLBACK_SECONDS
 from valkey_bootstrap.operations.observe.timeout_causes import EVIDENCE_SECONDS
-from valkey_bootstrap.reconcile.tuning import RESTORE_SECONDS
+from valkey_bootstrap.reconcile.config_overrides import RESTORE_SECONDS
 
 CLEANUP_SECONDS = RESTORE_SECONDS + EVIDENCE_SECONDS + ROLLBACK_SECONDS
 """How long a command may run past its deadline to restore settings, diagnose the failure and roll back."""

@@ -16,16 +16,7 @@ from valkey_bootstrap.operations.nodes.write_check import check_writes
 from valkey_bootstrap.operations.observe.polling import poll_until, still_loading
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.slots import expand, slots_text
-from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.loop import ReconcileLoop
-from valkey_bootstrap.reconcile.probe import find_key_holders
-from valkey_bootstrap.reconcile.progress import formation_phases
-from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, check_converged
-from valkey_bootstrap.reconcile.rules.next_steps import Goal
-from valkey_bootstrap.reconcile.rules.topology import unowned_slots
-from valkey_bootstrap.reconcile.rules.views import Views, is_only_loading, responding_servers
-from valkey_bootstrap.reconcile.tuning import (
+from valkey_bootstrap.reconcile.config_overrides import (
     ConfigOverride,
     OverrideFactory,
     apply_migration_override,
@@ -36,6 +27,16 @@ from valkey_bootstrap.reconcile.tuning import (
     managed_override,
     restore_settings,
 )
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.deployment import Deployment
+from valkey_bootstrap.reconcile.loop import ReconcileLoop
+from valkey_bootstrap.reconcile.ping_tuner import PingTuner
+from valkey_bootstrap.reconcile.probe import find_key_holders
+from valkey_bootstrap.reconcile.progress import formation_phases
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, check_converged
+from valkey_bootstrap.reconcile.rules.next_steps import Goal
+from valkey_bootstrap.reconcile.rules.topology import unowned_slots
+from valkey_bootstrap.reconcile.rules.views import Views, is_only_loading, responding_servers
 
 _DEFERRED_ISSUES: tuple[HealthIssueKind, ...] = ("forbidden", "hidden", "open")
 """Issues resolved after the bootstrap: a hidden `cluster_state`, replicas missing from `CLUSTER SLOTS`, open slots."""
@@ -58,7 +59,8 @@ async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards
             await restore_settings(override, ctx.clients, ctx.reporter)
             return FormResult(before, changed=False, new=False, allows_test_key=False)
         goal = Goal(ctx.plan.nodes, holders=await _find_slot_holders(ctx, before))
-        async with apply_override(override, ctx.clients, ctx.reporter) as tuner:
+        async with apply_override(override, ctx.clients, ctx.reporter) as applied:
+            tuner = PingTuner(applied, ctx.clients, ctx.reporter)
             with formation_phases(ctx.plan, ctx.reporter) as on_round:
                 loop = ReconcileLoop(
                     ctx.clients, ctx.reporter, on_round, ctx.plan.announced, tuner, _DEFERRED_ISSUES, stalls=stalls

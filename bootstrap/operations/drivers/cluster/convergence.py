@@ -13,6 +13,7 @@ from valkey_bootstrap.operations.context import D, ManagedContext, OperationCont
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import goal_timeout_error
 from valkey_bootstrap.planning.layout import Layout
+from valkey_bootstrap.reconcile.config_overrides import apply_override, live_change_settings, managed_override
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.loop import ReconcileLoop
@@ -21,7 +22,6 @@ from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, Health
 from valkey_bootstrap.reconcile.rules.next_steps import Goal, NextSteps
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector
-from valkey_bootstrap.reconcile.tuning import apply_override, live_change_settings, managed_override
 from valkey_bootstrap.runtimes.port_probes import LocalOrigin
 from valkey_bootstrap.text import listing
 

@@ -14,9 +14,9 @@ from valkey_bootstrap.operations.security.protection import server_files
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import CONFIG_FILE, ConfigLine
 from valkey_bootstrap.planning.server_versions import delays_disk_load
+from valkey_bootstrap.reconcile.config_overrides import managed_override, rejoin_settings, restore_settings
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, is_owned_elsewhere
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
-from valkey_bootstrap.reconcile.tuning import managed_override, rejoin_settings, restore_settings
 from valkey_bootstrap.text import listing
 
 _MAX_KEYS = 10_000

@@ -7,11 +7,11 @@ from valkey_bootstrap.operations.drivers.base import FormResult
 from valkey_bootstrap.operations.drivers.replication.convergence import await_ready
 from valkey_bootstrap.operations.drivers.replication.sentinels import set_steady_periods
 from valkey_bootstrap.operations.nodes.write_check import check_writes
+from valkey_bootstrap.reconcile.config_overrides import fast_sync_override, restore_settings
 from valkey_bootstrap.reconcile.progress import CONVERGENCE_PHASE, PhaseSequence
 from valkey_bootstrap.reconcile.readiness import check_modules, verify_writes
 from valkey_bootstrap.reconcile.rules.topology import current_layout
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
-from valkey_bootstrap.reconcile.tuning import fast_sync_override, restore_settings
 
 
 async def form_replication(ctx: ManagedContext) -> FormResult:

@@ -13,12 +13,12 @@ from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, primary_address
 from valkey_bootstrap.planning.server_config import CONFIG_FILE
+from valkey_bootstrap.reconcile.config_overrides import apply_override, fast_sync_override
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, Command
 from valkey_bootstrap.reconcile.rules.replication_views import ServerView, server_views
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.reconcile.sentinel_commands import DROP_CLIENTS
-from valkey_bootstrap.reconcile.tuning import apply_override, fast_sync_override
 from valkey_bootstrap.text import listing
 
 _NO_SERVER = Address(LOOPBACK, 0)

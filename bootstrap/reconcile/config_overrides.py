@@ -14,32 +14,25 @@ from typing import NamedTuple
 
 import anyio
 
-from valkey_bootstrap.concurrency import in_thread, run_concurrently, run_per_node, run_shielded
+from valkey_bootstrap.concurrency import in_thread, run_per_node, run_shielded
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_versions import supports_atomic_migration
 from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message, nodes_failed_error
-from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.reconcile.journal import Journal, JournalEntry, SettingValues, read_entries, unrestored_settings
-from valkey_bootstrap.reconcile.rules.convergence import HealthReport
+from valkey_bootstrap.reconcile.node_settings import DEFAULTS, NODE_TIMEOUT, PING_INTERVAL, fetch_run_ids, read_settings
 from valkey_bootstrap.reconcile.rules.ping_interval import (
     FAST_GOSSIP,
     MIGRATION_NODE_TIMEOUT,
-    SLOW_GOSSIP,
-    SLOW_SECONDS,
-    TIMEOUTS,
     GossipTiming,
     confirmed_leftovers,
     initial_timing,
-    is_overloaded,
     leftover_overrides,
-    max_concurrent_pingers,
-    nodes_awaiting_timeout,
-    select_pingers,
 )
-from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, Views, parse_info, responding_servers
+from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, Views, responding_servers
 from valkey_bootstrap.text import listing
 
 RESTORE_SECONDS = 10.0
@@ -47,26 +40,9 @@ RESTORE_SECONDS = 10.0
 RESTORE_PAUSE_SECONDS = 0.1
 """The interval between attempts to restore the settings of a busy node."""
 
-ROUND_TRIPS_IN_TIMEOUT = 10
-"""The minimum for a lowered node timeout, as a multiple of the poll round trip."""
-
-PING_BURST_SECONDS = 0.15
-"""How long a node keeps the low ping interval. Its ping timer fires every 0.1 s (`clusterCron`)."""
-
-NODE_TIMEOUT = "cluster-node-timeout"
-PING_INTERVAL = "cluster-ping-interval"
 
 _UNKNOWN_SETTING = "Unknown option"
 """The error from a server that is older than planned and lacks a setting. It keeps its normal timing."""
-
-DEFAULTS: Mapping[str, str] = {
-    # The values of settings that a server's configuration does not mention. A ping interval of 0 means half the node
-    # timeout.
-    NODE_TIMEOUT: "15000",
-    PING_INTERVAL: "0",
-    "repl-diskless-sync-delay": "5",
-    "repl-diskless-load": "disabled",
-}
 
 
 def formation_settings(timing: GossipTiming) -> Mapping[str, str]:
@@ -214,21 +190,19 @@ def _warn_refused(names: Sequence[str], reporter: Reporter) -> None:
         reporter.warn(f"`CONFIG` is not allowed on {listing(names)}: this will take longer than usual")
 
 
-async def fetch_run_ids(clients: Clients) -> dict[str, str]:
-    """Return the `run_id` of each responding node. It changes on every server start."""
-    results, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("INFO", "server")))
-    ids = {name: parse_info(str(reply)).get("run_id", "") for name, (reply,) in results.items()}
-    return {name: run_id for name, run_id in ids.items() if run_id}
-
-
 @asynccontextmanager
-async def apply_override(override: ConfigOverride, clients: Clients, reporter: Reporter) -> AsyncIterator[PingTuner]:
-    """Override the settings within the block. Restore and verify the originals on exit, even after an error."""
+async def apply_override(
+    override: ConfigOverride, clients: Clients, reporter: Reporter
+) -> AsyncIterator[ConfigOverride]:
+    """Override the settings within the block. Restore and verify the originals on exit, even after an error.
+
+    Yields the override as it was applied, which may touch fewer settings.
+    """
     if override.journal is None:
         override = await _narrow_override(override, clients)
     try:
         await _set_overrides(override, clients, reporter)
-        yield PingTuner(override, clients, reporter)
+        yield override
     except BaseException:
         # Try only once: an unresponsive node has already had enough time, and will most likely be removed.
         failures = await run_shielded(partial(_restore, override, clients, reporter, retry=False))
@@ -242,106 +216,41 @@ async def apply_override(override: ConfigOverride, clients: Clients, reporter: R
 async def apply_migration_override(
     override: ConfigOverride, clients: Clients, reporter: Reporter, views: Views
 ) -> AsyncIterator[None]:
-    """Combine `apply_override` and `PingTuner.extended_timeout`, for a block that finishes interrupted migrations."""
-    async with apply_override(override, clients, reporter) as tuner, tuner.extended_timeout(views):
+    """Combine `apply_override` and `extended_timeout`, for a block that finishes interrupted migrations."""
+    async with apply_override(override, clients, reporter) as applied, extended_timeout(applied, clients, views):
         yield
 
 
-class PingTuner:
-    """Adjusts the ping interval and the node timeout while a cluster forms.
+@asynccontextmanager
+async def extended_timeout(override: ConfigOverride, clients: Clients, views: Views) -> AsyncIterator[None]:
+    """Raise the node timeout within the block, so that key-by-key migration gets no node flagged as failing.
 
-    It lowers them on nodes that others are waiting for, and raises them on all nodes if the machine is overloaded.
+    If the block fails, the node timeouts are restored when the applied `override` ends.
     """
-
-    def __init__(self, override: ConfigOverride, clients: Clients, reporter: Reporter) -> None:
-        self._override = override
-        self._clients = clients
-        self._reporter = reporter
-        self._timing = override.timing
-        self._lowered: set[str] = set()
-        self._round_trip = 0.0
-
-    async def adjust(self, views: Views, report: HealthReport, *, met: bool, round_trip: float) -> bool:
-        """Adjust the settings after a poll. Return whether nodes sent extra pings, which makes the next poll due.
-
-        No extra pings are needed if nodes have `met` since that poll. `round_trip` is the poll's latency in seconds.
-        """
-        self._round_trip = round_trip
-        if self._timing != SLOW_GOSSIP and is_overloaded(report, round_trip):
-            await self._slow_down()
-        if self._timing != SLOW_GOSSIP or met:
-            return False
-        await self._lower_timeouts(nodes_awaiting_timeout(views, report))
-        names = select_pingers(views, report)
-        limiter = anyio.CapacityLimiter(max_concurrent_pingers(len(views)))
-        await run_concurrently(partial(self._ping_all_from, name, limiter) for name in names)
-        return bool(names)
-
-    async def _ping_all_from(self, name: str, limiter: anyio.CapacityLimiter) -> None:
-        async with limiter:
-            await self._set_ping_interval(name, FAST_GOSSIP.ping, self._lowest_timeout())
-            await anyio.sleep(PING_BURST_SECONDS)
-            await self._set_ping_interval(name, SLOW_GOSSIP.ping, SLOW_GOSSIP.timeout)
-
-    @asynccontextmanager
-    async def extended_timeout(self, views: Views) -> AsyncIterator[None]:
-        """Raise the node timeout within the block, so that key-by-key migration gets no node flagged as failing.
-
-        If the block fails, the node timeouts are restored when the config override ends.
-        """
-        if all(supports_atomic_migration(view.flavor, view.version) for view in responding_servers(views).values()):
-            yield
-            return
-        originals = self._override.originals
-        for name, settings in (await _read_all_settings(self._clients, [NODE_TIMEOUT])).items():
-            originals[name] = {**(settings or {}), **originals[name]}
-        if self._override.journal is not None:
-            run_ids = await fetch_run_ids(self._clients)
-            await in_thread(self._override.journal.add, {run_id: originals[name] for name, run_id in run_ids.items()})
-        names = [name for name in self._clients.names if NODE_TIMEOUT in originals[name]]
-        await self._set_config(names, NODE_TIMEOUT, MIGRATION_NODE_TIMEOUT)
+    if all(supports_atomic_migration(view.flavor, view.version) for view in responding_servers(views).values()):
         yield
-        for name in names:
-            await self._set_config([name], NODE_TIMEOUT, int(originals[name][NODE_TIMEOUT]))
+        return
+    originals = override.originals
+    for name, settings in (await _read_all_settings(clients, [NODE_TIMEOUT])).items():
+        originals[name] = {**(settings or {}), **originals[name]}
+    if override.journal is not None:
+        run_ids = await fetch_run_ids(clients)
+        await in_thread(override.journal.add, {run_id: originals[name] for name, run_id in run_ids.items()})
+    names = [name for name in clients.names if NODE_TIMEOUT in originals[name]]
+    await adjust_setting(override, clients, names, NODE_TIMEOUT, MIGRATION_NODE_TIMEOUT)
+    yield
+    for name in names:
+        await adjust_setting(override, clients, [name], NODE_TIMEOUT, int(originals[name][NODE_TIMEOUT]))
 
-    async def _set_ping_interval(self, name: str, ping: int, timeout: int) -> None:
-        """Set the ping interval of a node.
 
-        Redis 7.0 has no such setting, and pings after half the node timeout. So its node timeout is set instead.
-        """
-        if self._override.is_overridden(name, PING_INTERVAL):
-            await self._set_config([name], PING_INTERVAL, ping)
-        elif self._override.is_overridden(name, NODE_TIMEOUT):
-            await self._set_config([name], NODE_TIMEOUT, timeout)
-
-    async def _slow_down(self) -> None:
-        self._timing = SLOW_GOSSIP
-        reason = "some nodes suspect others of having failed"
-        if self._round_trip > SLOW_SECONDS:
-            reason = f"the servers are overloaded (the last responses took {self._round_trip:.2f} s)"
-        self._reporter.emit("note.made", message=f"{reason}: slowing down")
-        for key, value in ((NODE_TIMEOUT, SLOW_GOSSIP.timeout), (PING_INTERVAL, SLOW_GOSSIP.ping)):
-            await self._set_config(
-                [name for name in self._clients.names if self._override.is_overridden(name, key)], key, value
-            )
-
-    async def _lower_timeouts(self, waiting: Sequence[str]) -> None:
-        """Lower the node timeout on the `nodes_awaiting_timeout`, and raise it again on nodes that no longer wait."""
-        names = {name for name in waiting if self._override.is_overridden(name, NODE_TIMEOUT)}
-        await self._set_config(self._lowered - names, NODE_TIMEOUT, SLOW_GOSSIP.timeout)
-        await self._set_config(names, NODE_TIMEOUT, self._lowest_timeout())
-        self._lowered = names
-
-    def _lowest_timeout(self) -> int:
-        """Return the lowest node timeout at which nodes do not flag each other as failing at the current latency."""
-        needed_ms = min(ROUND_TRIPS_IN_TIMEOUT * 1000 * self._round_trip, SLOW_GOSSIP.timeout)
-        return next(timeout for timeout in TIMEOUTS if timeout >= needed_ms)
-
-    async def _set_config(self, names: Iterable[str], key: str, value: int) -> None:
-        journaled = await _ensure_journaled(list(names), self._override, self._clients)
-        if journaled:
-            # Errors are harmless here: the node just keeps its current value.
-            await run_per_node(journaled, lambda name: self._clients.run(name, ("CONFIG", "SET", key, str(value))))
+async def adjust_setting(
+    override: ConfigOverride, clients: Clients, names: Iterable[str], key: str, value: int
+) -> None:
+    """Change a setting that the applied `override` will restore."""
+    journaled = await _ensure_journaled(list(names), override, clients)
+    if journaled:
+        # Errors are harmless here: the node just keeps its current value.
+        await run_per_node(journaled, lambda name: clients.run(name, ("CONFIG", "SET", key, str(value))))
 
 
 async def restore_settings(override: ConfigOverride, clients: Clients, reporter: Reporter) -> None:
@@ -484,18 +393,3 @@ async def _read_all_settings(clients: Clients, keys: Iterable[str]) -> dict[str,
         reasons = {name: node_error_message(name, error) for name, error in unreachable.items()}
         raise nodes_failed_error(reasons, next(iter(unreachable.values())).code)
     return {name: results.get(name, {}) for name in clients.names}
-
-
-async def read_settings(name: str, clients: Clients, keys: Iterable[str]) -> dict[str, str] | None:
-    """Return a node's values for these settings, omitting unknown ones. Return None if it rejects CONFIG.
-
-    Raises `Unreachable` if the node cannot be queried. Being busy with a script counts as a timeout (``no-answer``).
-    """
-    replies = await clients.run(name, *(("CONFIG", "GET", key) for key in keys))
-    refusals = [str(reply) for reply in replies if isinstance(reply, ServerError)]
-    if any(message.startswith("BUSY") for message in refusals):
-        raise Unreachable(f"{name} responds with {refusals[0]}", code="no-answer")
-    if refusals:
-        return None
-    # The reply for an unknown setting is an empty list.
-    return {reply[0]: reply[1] for reply in replies if reply}

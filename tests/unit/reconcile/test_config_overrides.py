@@ -20,23 +20,23 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import ClusterSpec
-from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
-from valkey_bootstrap.reconcile.connections.base import Reply, Unreachable
-from valkey_bootstrap.reconcile.connections.credentials import Credentials
-from valkey_bootstrap.reconcile.deployment import Access, Deployment, find_interrupted_command
-from valkey_bootstrap.reconcile.journal import Journal, read_entries
-from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.convergence import check_converged
-from valkey_bootstrap.reconcile.rules.ping_interval import FAST_GOSSIP, SLOW_GOSSIP
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views
-from valkey_bootstrap.reconcile.tuning import (
-    PingTuner,
+from valkey_bootstrap.reconcile.config_overrides import (
     apply_override,
     external_override,
     live_change_settings,
     managed_override,
     restore_settings,
 )
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients, open_clients
+from valkey_bootstrap.reconcile.connections.base import Reply, Unreachable
+from valkey_bootstrap.reconcile.connections.credentials import Credentials
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, find_interrupted_command
+from valkey_bootstrap.reconcile.journal import Journal, read_entries
+from valkey_bootstrap.reconcile.ping_tuner import PingTuner
+from valkey_bootstrap.reconcile.rules.commands import Command
+from valkey_bootstrap.reconcile.rules.convergence import check_converged
+from valkey_bootstrap.reconcile.rules.ping_interval import FAST_GOSSIP, SLOW_GOSSIP
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views
 from valkey_bootstrap.testing import FakeServers
 
 pytestmark = pytest.mark.usefixtures("simulated_time")
@@ -198,7 +198,7 @@ async def test_settings_of_a_server_that_is_busy_at_the_end_are_restored_later(
         busy = servers["valkey1"]
         override = await external_override(clients, Reporter("test"), "again")
         with monkeypatch.context() as patched:
-            patched.setattr("valkey_bootstrap.reconcile.tuning.RESTORE_SECONDS", 0.5)
+            patched.setattr("valkey_bootstrap.reconcile.config_overrides.RESTORE_SECONDS", 0.5)
             with pytest.raises(NodeFailed, match="temporary settings were not restored on valkey1"):
                 async with apply_override(override, clients, Reporter("test")):
                     busy.refuse(("CONFIG",), "BUSY Valkey is busy running a script.")
@@ -262,7 +262,8 @@ async def test_primaries_get_a_low_timeout_while_they_wait_and_then_their_own() 
     primaries = {node.name for node in PLAN.primaries}
     async with formed() as (servers, clients):
         override = replace(managed_override(PLAN), timing=SLOW_GOSSIP)
-        async with apply_override(override, clients, Reporter("test")) as tuner:
+        async with apply_override(override, clients, Reporter("test")) as applied:
+            tuner = PingTuner(applied, clients, Reporter("test"))
             opened = len(timeouts(servers))
             waiting = not_ok(await clients.poll())
             await tuner.adjust(waiting, check_converged(waiting), met=False, round_trip=0)
@@ -284,7 +285,7 @@ async def test_an_overloaded_machine_gets_slower_pings_once() -> None:
 
 async def test_only_a_few_nodes_ping_all_others_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("valkey_bootstrap.reconcile.rules.ping_interval.CONCURRENT_PINGERS", 2)
-    monkeypatch.setattr("valkey_bootstrap.reconcile.tuning.select_pingers", lambda views, _: tuple(views))
+    monkeypatch.setattr("valkey_bootstrap.reconcile.ping_tuner.select_pingers", lambda views, _: tuple(views))
     async with formed() as (servers, clients):
         tuner = PingTuner(replace(managed_override(PLAN), timing=SLOW_GOSSIP), clients, Reporter("test"))
         views = await clients.poll()

@@ -1,0 +1,47 @@
+"""Reads the settings and the run IDs of running servers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from valkey_bootstrap.concurrency import run_per_node
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
+from valkey_bootstrap.reconcile.rules.views import parse_info
+
+NODE_TIMEOUT = "cluster-node-timeout"
+
+
+PING_INTERVAL = "cluster-ping-interval"
+
+
+DEFAULTS: Mapping[str, str] = {
+    # The values of settings that a server's configuration does not mention. A ping interval of 0 means half the node
+    # timeout.
+    NODE_TIMEOUT: "15000",
+    PING_INTERVAL: "0",
+    "repl-diskless-sync-delay": "5",
+    "repl-diskless-load": "disabled",
+}
+
+
+async def read_settings(name: str, clients: Clients, keys: Iterable[str]) -> dict[str, str] | None:
+    """Return a node's values for these settings, omitting unknown ones. Return None if it rejects CONFIG.
+
+    Raises `Unreachable` if the node cannot be queried. Being busy with a script counts as a timeout (``no-answer``).
+    """
+    replies = await clients.run(name, *(("CONFIG", "GET", key) for key in keys))
+    refusals = [str(reply) for reply in replies if isinstance(reply, ServerError)]
+    if any(message.startswith("BUSY") for message in refusals):
+        raise Unreachable(f"{name} responds with {refusals[0]}", code="no-answer")
+    if refusals:
+        return None
+    # The reply for an unknown setting is an empty list.
+    return {reply[0]: reply[1] for reply in replies if reply}
+
+
+async def fetch_run_ids(clients: Clients) -> dict[str, str]:
+    """Return the `run_id` of each responding node. It changes on every server start."""
+    results, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("INFO", "server")))
+    ids = {name: parse_info(str(reply)).get("run_id", "") for name, (reply,) in results.items()}
+    return {name: run_id for name, run_id in ids.items() if run_id}
