@@ -25,8 +25,8 @@ from valkey_bootstrap.operations.reuse.prune import NEEDS_PORTS, Pruner
 from valkey_bootstrap.operations.reuse.request import RUN_REQUESTER, ReuseRequest, make_key, project_of, project_prefix
 from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
 from valkey_bootstrap.reconcile.deployment import require_managed
-from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 from valkey_bootstrap.runtimes.owners import is_kept
+from valkey_bootstrap.runtimes.state_root import resolve_state_root
 
 _ALL_IN_USE = (
     f"using a temporary cluster, because the {retention.MAX_RUN_CLUSTERS} that this project may keep are in use;"

@@ -14,7 +14,7 @@ from valkey_bootstrap.pytest_plugin.reports import format_command, format_state_
 from valkey_bootstrap.pytest_plugin.summary import add_note, get_kept_entry
 from valkey_bootstrap.reconcile.deployment import require_managed
 from valkey_bootstrap.redaction import redact
-from valkey_bootstrap.runtimes.file_locks import resolve_state_root
+from valkey_bootstrap.runtimes.state_root import resolve_state_root
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

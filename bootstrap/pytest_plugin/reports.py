@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 from valkey_bootstrap.errors import BootstrapError, SpecError
 from valkey_bootstrap.pytest_plugin.options import SERVER_FIELDS
 from valkey_bootstrap.python_hints import flags_to_arguments
-from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 from valkey_bootstrap.runtimes.owners import is_kept
+from valkey_bootstrap.runtimes.state_root import resolve_state_root
 
 if TYPE_CHECKING:
     from valkey_bootstrap.blocking import Cluster

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from valkey_bootstrap import platforms
-from valkey_bootstrap.runtimes.file_locks import create_state_root, default_state_root, state_error
+from valkey_bootstrap.runtimes.state_root import create_state_root, default_state_root, state_error
 
 PATTERN = ".changed-*.json"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from valkey_bootstrap.planning.spec import StateRoot
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import Secrets
-from valkey_bootstrap.runtimes.file_locks import create_state_root, resolve_state_root, state_error, state_errors
+from valkey_bootstrap.runtimes.state_root import create_state_root, resolve_state_root, state_error, state_errors
 
 SECRETS_DIR = "secrets"
 

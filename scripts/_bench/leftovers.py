@@ -12,7 +12,7 @@ import psutil
 
 from scripts._bench.cold import Kind
 from valkey_bootstrap.runtimes.engine.labels import CLUSTER
-from valkey_bootstrap.runtimes.file_locks import default_state_root
+from valkey_bootstrap.runtimes.state_root import default_state_root
 
 BUS_PORT_OFFSET = 10000
 SETTLE_SECONDS = 1.0

@@ -15,8 +15,8 @@ from valkey_bootstrap import RuntimeUnavailable, UsageError, blocking, clock, ru
 from valkey_bootstrap.cli.app import COMMANDS
 from valkey_bootstrap.operations.lookup.enclosing_run import RUN_ENV_VAR, current_run_cluster
 from valkey_bootstrap.runtimes import owners
-from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 from valkey_bootstrap.runtimes.records import dump_record
+from valkey_bootstrap.runtimes.state_root import resolve_state_root
 
 ASKS = None
 

@@ -12,8 +12,8 @@ from valkey_bootstrap.operations.reuse.prune import Pruner
 from valkey_bootstrap.operations.reuse.request import project_prefix
 from valkey_bootstrap.pytest_plugin.pool import Pool, Run
 from valkey_bootstrap.pytest_plugin.summary import flush_warnings
-from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 from valkey_bootstrap.runtimes.secret_files import container_secrets_dir
+from valkey_bootstrap.runtimes.state_root import resolve_state_root
 
 FIXED_PORT = ("--base-port", 7001)
 

@@ -235,7 +235,7 @@ def _make_run_cluster(
     provided: ProvidedCluster, state_root: StateRoot, started_at: str, *, named_by_flag: bool
 ) -> RunCluster:
     from valkey_bootstrap.reconcile.deployment import require_managed
-    from valkey_bootstrap.runtimes.file_locks import resolve_state_root
+    from valkey_bootstrap.runtimes.state_root import resolve_state_root
 
     record = require_managed(provided.result.deployment).record
     runtime: RuntimeKind = "docker" if record.runtime == "docker" else "process"

@@ -22,7 +22,7 @@ from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.addresses import is_foreign_address
 from valkey_bootstrap.runtimes.base import Record, Runtime, find_record
-from valkey_bootstrap.runtimes.file_locks import check_state_root, resolve_state_root
+from valkey_bootstrap.runtimes.state_root import check_state_root, resolve_state_root
 from valkey_bootstrap.text import plural
 
 

@@ -12,9 +12,9 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable
 from valkey_bootstrap.operations.reuse.retention import describe_expiry
 from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind, StateRoot, process_only_field
 from valkey_bootstrap.runtimes.base import Record, Runtime
-from valkey_bootstrap.runtimes.file_locks import resolve_state_root
 from valkey_bootstrap.runtimes.owners import KEPT_PREFIX, is_kept
 from valkey_bootstrap.runtimes.secret_files import has_container_secrets
+from valkey_bootstrap.runtimes.state_root import resolve_state_root
 from valkey_bootstrap.text import listing, plural
 
 NEEDS_PORTS = "a new cluster needs the same ports"

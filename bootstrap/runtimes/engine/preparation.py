@@ -22,14 +22,13 @@ from valkey_bootstrap.planning.plan import Plan, PlannedNode, SymbolValues, fill
 from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.subnets import Network
 from valkey_bootstrap.runtimes import owners
-from valkey_bootstrap.runtimes.base import Record
+from valkey_bootstrap.runtimes.base import Record, cluster_deleted_error
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.engine.client import EngineClient
 from valkey_bootstrap.runtimes.engine.facts import describe_networks, detect_location, taken_ports
 from valkey_bootstrap.runtimes.engine.images import Images
 from valkey_bootstrap.runtimes.engine.inventory import find_network, list_records
 from valkey_bootstrap.runtimes.engine.sdk_errors import engine_errors, engine_message, name_taken_error
-from valkey_bootstrap.runtimes.file_locks import cluster_deleted_error
 from valkey_bootstrap.runtimes.records import dump_amended_record, record_to_json, unrecorded_nodes
 from valkey_bootstrap.text import listing
 

@@ -27,9 +27,9 @@ from valkey_bootstrap.planning.ports import TIME_WAIT_HOLDER, without_time_wait
 from valkey_bootstrap.planning.site import Host, ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import daemons, exit_wait, local_ports, owners, process
-from valkey_bootstrap.runtimes.file_locks import state_error
 from valkey_bootstrap.runtimes.process import ProcessRuntime
 from valkey_bootstrap.runtimes.records import reserved_ports
+from valkey_bootstrap.runtimes.state_root import state_error
 
 
 async def prepared(root: Path, name: str = "t") -> ProcessRuntime:
