@@ -19,7 +19,8 @@ from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Observer, Reporter
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult, report_cluster_ready
-from valkey_bootstrap.operations.lifecycle.reset import are_all_running, reset
+from valkey_bootstrap.operations.lifecycle.reset import reset
+from valkey_bootstrap.operations.lifecycle.unblock import are_all_running
 from valkey_bootstrap.operations.plan_inputs import plan_with_current_server, prepare_resources
 from valkey_bootstrap.operations.reuse import differences, retention
 from valkey_bootstrap.operations.reuse.fingerprint import read_fingerprint
