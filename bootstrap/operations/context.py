@@ -33,7 +33,6 @@ from valkey_bootstrap.operations.state.lost_address import admit_without_address
 from valkey_bootstrap.operations.state.policy_table import (
     SKIP_DATA_LOSS_CHECK,
     Admission,
-    Condition,
     Intent,
     admit_command,
     require_supported_mode,
@@ -43,6 +42,7 @@ from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.spec import SpecFields
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
+from valkey_bootstrap.reconcile.rules.pending_state import Condition
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.runtimes.base import Secrets

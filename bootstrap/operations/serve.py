@@ -30,7 +30,7 @@ from valkey_bootstrap.operations.nodes.unsaved_users import warn_of_lost_users
 from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources, require_matching_spec
 from valkey_bootstrap.operations.security.protection import open_deployment, with_stored_credentials
 from valkey_bootstrap.operations.state.cluster_state import read_state
-from valkey_bootstrap.operations.state.policy_table import Condition, Intent
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.build_common import with_default_announce_host
 from valkey_bootstrap.planning.config_risks import find_startup_risks, format_set_flags
@@ -39,14 +39,9 @@ from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.settings import FILE_SETTINGS, canonical_name, normalize_settings, require_utf8_values
 from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec
-from valkey_bootstrap.reconcile.deployment import (
-    Access,
-    Deployment,
-    ManagedDeployment,
-    require_managed,
-    require_record,
-)
+from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, require_managed, require_record
 from valkey_bootstrap.reconcile.probe import check_health
+from valkey_bootstrap.reconcile.rules.pending_state import Condition
 from valkey_bootstrap.reconcile.rules.views import Views
 from valkey_bootstrap.runtimes import choose_runtime
 from valkey_bootstrap.runtimes.base import Record, Runtime, find_record

@@ -1,13 +1,17 @@
-"""Reports changes around a managed cluster: its host has lost an address, or its Docker network was removed."""
+"""Reports changes around a managed cluster: its host has lost an address or its name, or its network was removed."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
 from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualAction
 from valkey_bootstrap.planning.addressing import lost_address_hint, lost_address_message, lost_bind_address_warning
 from valkey_bootstrap.planning.subnets import removed_network_message
+
+_STALE_HOST_SYMPTOMS = ("announce-host-unresolvable", "announced-unreachable")
 
 
 def report_lost_address(evidence: Evidence) -> Finding:
@@ -41,3 +45,12 @@ def check_removed_network(evidence: Evidence) -> Iterator[Finding]:
         yield Finding("", "subnet-taken", error.message, error.cli_hint)
     message = removed_network_message(evidence.cluster)
     yield Finding("", "network-missing", message, needs=(CompleteFormation("recreate the network"),))
+
+
+def with_stale_host(findings: Sequence[Finding], message: str, repair: str) -> tuple[Finding, ...]:
+    """Name the cause and the repair in the findings about failed probes. Without such findings, add a warning."""
+    actions = (ManualAction(repair),)
+    if not any(finding.cause in _STALE_HOST_SYMPTOMS for finding in findings):
+        return (*findings, Finding("", "announce-host-unresolvable", message, level="warning", needs=actions))
+    explain = partial(replace, text=message, repair="", needs=actions)
+    return tuple(explain(finding) if finding.cause in _STALE_HOST_SYMPTOMS else finding for finding in findings)

@@ -14,7 +14,7 @@ from valkey_bootstrap.operations.reshape.change import intent_of
 from valkey_bootstrap.operations.reshape.decision import ChangeInputs, decide_change
 from valkey_bootstrap.operations.reshape.managed import recorded_plan
 from valkey_bootstrap.operations.reshape.requests import RemoveNodes
-from valkey_bootstrap.operations.state.policy_table import Intent, PendingState, admit_command
+from valkey_bootstrap.operations.state.policy_table import Intent, admit_command
 from valkey_bootstrap.planning.build import build_external_plan
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.layout import Layout
@@ -24,6 +24,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment,
 from valkey_bootstrap.reconcile.rules.admission import check_can_form
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica
+from valkey_bootstrap.reconcile.rules.pending_state import PendingState
 from valkey_bootstrap.reconcile.rules.shards import with_current_slots
 from valkey_bootstrap.reconcile.rules.views import NodeView, Views
 

@@ -13,17 +13,13 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations import plan_inputs
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import converge
-from valkey_bootstrap.operations.maintain.restart import (
-    RollingRestart,
-    refuse_unhealthy,
-    restart_steps,
-)
+from valkey_bootstrap.operations.maintain.restart import RollingRestart, refuse_unhealthy, restart_steps
 from valkey_bootstrap.operations.nodes.binary_compat import VersionCheck
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_changes
 from valkey_bootstrap.operations.observe.status import Status, make_status
 from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources
 from valkey_bootstrap.operations.security.protection import write_configuration
-from valkey_bootstrap.operations.state.policy_table import Condition, Intent
+from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
@@ -32,6 +28,7 @@ from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import Pull
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
+from valkey_bootstrap.reconcile.rules.pending_state import Condition
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.text import listing

@@ -17,7 +17,6 @@ from valkey_bootstrap.operations.security.auth_check import find_open_nodes, ope
 from valkey_bootstrap.operations.state.cluster_state import ClusterState, read_state
 from valkey_bootstrap.operations.state.fault_kinds import describe_fault
 from valkey_bootstrap.operations.state.lost_address import describe_lost_bind_address, restore_address_hint
-from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.planning.addressing import lost_address_message
 from valkey_bootstrap.planning.modes import ModeInfo
 from valkey_bootstrap.planning.plan import FORMAT_VERSION, Node
@@ -37,6 +36,7 @@ from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, summarize
 from valkey_bootstrap.reconcile.rules.failure_causes import REJECTED_CERTIFICATE_HINT
+from valkey_bootstrap.reconcile.rules.pending_state import Condition
 from valkey_bootstrap.reconcile.rules.ping_interval import confirmed_leftovers
 from valkey_bootstrap.reconcile.rules.placeholder_primary import is_unformed
 from valkey_bootstrap.reconcile.rules.views import (

@@ -10,11 +10,11 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import run_concurrently, run_per_node
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.state.policy_table import Condition
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment, find_frozen_nodes
 from valkey_bootstrap.reconcile.node_settings import read_settings
 from valkey_bootstrap.reconcile.rules.commands import Command, config_set
+from valkey_bootstrap.reconcile.rules.pending_state import Condition
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 from valkey_bootstrap.runtimes.stored_state import FaultName, InjectedFault
 from valkey_bootstrap.text import listing

@@ -4,14 +4,8 @@ import pytest
 
 from valkey_bootstrap import Conflict
 from valkey_bootstrap.cli.app import COMMANDS
-from valkey_bootstrap.operations.state.policy_table import (
-    EXEMPT_COMMANDS,
-    POLICY_TABLE,
-    Condition,
-    Intent,
-    PendingState,
-    admit_command,
-)
+from valkey_bootstrap.operations.state.policy_table import EXEMPT_COMMANDS, POLICY_TABLE, Intent, admit_command
+from valkey_bootstrap.reconcile.rules.pending_state import Condition, PendingState
 
 
 def pending_state(condition, subject=""):
