@@ -92,7 +92,7 @@ class OperationContext(Generic[D]):
     Attributes:
         deployment: the deployment, with its most recently read record.
         dry_run: the command only runs its checks, and does not hold the lock.
-        fresh: the cluster is new, so its servers have never run before.
+        is_first_start: no server of the cluster has run before.
         all_clients: the connections to all nodes, including Sentinels. Available inside `connected`.
         running: the nodes that were running when the record was read, updated by the steps that start and kill nodes.
         secrets: the secret files, None until `load_secrets` is called.
@@ -103,7 +103,7 @@ class OperationContext(Generic[D]):
         self.reporter = reporter
         self.deadline = deadline
         self.dry_run = dry_run
-        self.fresh = False
+        self.is_first_start = False
         self.all_clients = Clients({}, {})
         self.running = set(deployment.running_nodes)
         self.secrets: Secrets | None = None
@@ -267,7 +267,7 @@ class OperationContext(Generic[D]):
         if unreachable and self.deployment.runtime is not None:
             from valkey_bootstrap.operations.observe.liveness import check_alive
 
-            await check_alive(self.plan, unreachable, self.deployment.runtime, fresh=self.fresh)
+            await check_alive(self.plan, unreachable, self.deployment.runtime, is_first_start=self.is_first_start)
         raise_if_refused(self.deployment, failures)
 
     # The recorded state.

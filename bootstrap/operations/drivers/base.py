@@ -22,7 +22,7 @@ class FormResult(NamedTuple):
 
     views: Views
     changed: bool  # the deployment was not complete before
-    new: bool  # no server had a role before, so the shards must be exactly the planned ones
+    is_first_formation: bool  # no server had a role before, so the shards must be exactly the planned ones
     allows_test_key: bool  # no client uses it yet, so `verify` may write and delete a key
 
 

@@ -95,7 +95,7 @@ def _require_module_files(inputs: CreateInputs, node: PlannedNode) -> None:
 def _acl_assumptions(inputs: CreateInputs) -> Iterator[str]:
     content = inputs.secrets.files.get(ACL_FILE)
     user = inputs.plan.spec.user or DEFAULT_USER
-    if content is None or not inputs.fresh:
+    if content is None or not inputs.is_first_start:
         return
     if not can_probe_extensions(inputs.plan):
         yield "the server accepts the ACL file (not checked: with modules, or before version 7.2)"
@@ -106,7 +106,7 @@ def _acl_assumptions(inputs: CreateInputs) -> Iterator[str]:
 def predicted_exit_error(inputs: CreateInputs, node: PlannedNode, cause: ExitCause, *, log: str = "") -> NodeFailed:
     """Return an error with the code and the hint that `create` reports for a server that exits."""
     message = f"{node.name} would not start"
-    hint = exit_hint(cause.name, inputs.plan, node, fresh=inputs.fresh)
+    hint = exit_hint(cause.name, inputs.plan, node, is_first_start=inputs.is_first_start)
     if cause.name == "died":
         hint = "fix the setting that the log names; a module's setting also needs --module"
     else:

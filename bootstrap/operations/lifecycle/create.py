@@ -105,19 +105,19 @@ async def create_locked(
         await delete_locked(runtime, spec.name, reporter)
         record = None
     creator = _ClusterCreator(spec, access, runtime, reporter, options, Deadline.after(options.timeout))
-    ctx = await creator.admit(record) if record else None
+    existing = await creator.admit(record) if record else None
     # The pull time depends on the image registry and the connection, so the timeout starts afterwards.
     await runtime.fetch(record, reporter)
     creator.deadline.restart()
     async with naming_orphans(spec.name, runtime, spec.state_root):
-        return await creator.run_on_free_ports(ctx)
+        return await creator.run_on_free_ports(existing)
 
 
 @dataclass(frozen=True, slots=True)
 class _ClusterCreator:
     """Carries out one call of `create`. The caller holds the cluster's lock.
 
-    The methods take the context of an existing cluster, or None for a new one.
+    `existing` is the context of an existing cluster, or None for a new one.
     """
 
     spec: ClusterSpec
@@ -127,13 +127,15 @@ class _ClusterCreator:
     options: CreateOptions
     deadline: Deadline
 
-    async def run(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> CreateResult:
+    async def run(self, existing: ManagedContext | None, busy_ports: Mapping[int, str]) -> CreateResult:
         """Plan, start, form, verify and load. If a step fails, a new cluster is rolled back."""
-        inputs = await self._plan(ctx, busy_ports)
-        policy = RollbackPolicy(created=inputs.new, retain=self.options.retain, in_use=self.options.in_use)
+        inputs = await self._plan(existing, busy_ports)
+        policy = RollbackPolicy(is_new=inputs.is_new, retain=self.options.retain, in_use=self.options.in_use)
         async with rollback(self.runtime, self.spec.name, self.reporter, policy):
-            ctx = await self._prepare(ctx, inputs)
-            driver = driver_for(ctx.deployment)
+            inputs = await self._prepare(inputs)
+            ctx = await self._open_context(existing, inputs)
+            await self._record_sources(ctx)
+            driver = driver_for(ctx.deployment)  # for cluster mode, or for replication
             async with ctx.connected():
                 started = await self._start(ctx, inputs)
                 async with monitor_liveness(ctx.plan, self.runtime):
@@ -141,11 +143,12 @@ class _ClusterCreator:
                     views = await driver.verify(ctx, formed)
                     await verify_client_auth(ctx.deployment)
             if ctx.deployment.needs_lost_address:
+                # This machine no longer has the IP address that the nodes announce, so clients could not connect.
                 require_host_address(await ctx.deployment.refreshed())
             await self._load(ctx, inputs)
             changed = started or formed.changed or inputs.data is not None
-            # The observer may raise here, too. Then the rollback removes the cluster.
-            return await self._report(ctx, views, new=inputs.new, changed=changed)
+            # The caller's observer may raise here, too. Then the rollback removes the cluster.
+            return await self._report(ctx, views, is_new=inputs.is_new, changed=changed)
 
     async def admit(self, record: Record) -> ManagedContext:
         """Read the state of an existing cluster. Raises `Conflict` if other work has to be finished first."""
@@ -154,12 +157,12 @@ class _ClusterCreator:
         await ctx.admit(await self.options.intent())
         return ctx
 
-    async def run_on_free_ports(self, ctx: ManagedContext | None) -> CreateResult:
+    async def run_on_free_ports(self, existing: ManagedContext | None) -> CreateResult:
         """Call `run`. If another process takes a planned port or subnet first, retry with a new plan."""
         busy_ports: dict[int, str] = {}
         for _ in range(PORT_ATTEMPTS - 1):
             try:
-                return await self.run(ctx, busy_ports)
+                return await self.run(existing, busy_ports)
             except Taken as error:
                 record = await find_record(self.spec.name, self.runtime)
                 if record is not None:
@@ -167,7 +170,7 @@ class _ClusterCreator:
                     # killed command has just started them. The next attempt finds them running.
                     if not _is_taken_by_own_servers(error, record):
                         raise
-                    ctx = await self.admit(record)
+                    existing = await self.admit(record)
                     continue
                 if isinstance(error, PortTaken):
                     if _are_user_specified(error.ports, self.spec):
@@ -176,15 +179,15 @@ class _ClusterCreator:
                     busy_ports |= error.ports
                 self.reporter.emit("note.made", message=f"{error.message}: trying another port")
         # The error of the last attempt propagates to the user.
-        return await self.run(ctx, busy_ports)
+        return await self.run(existing, busy_ports)
 
-    async def _plan(self, ctx: ManagedContext | None, busy_ports: Mapping[int, str]) -> CreateInputs:
+    async def _plan(self, existing: ManagedContext | None, busy_ports: Mapping[int, str]) -> CreateInputs:
         """Build the plan, and validate the credentials, the certificates and the seed data. Nothing is changed."""
-        inputs = await check_creation(self.spec, self.runtime, self.options, ctx, busy_ports=busy_ports)
+        inputs = await check_creation(self.spec, self.runtime, self.options, existing, busy_ports=busy_ports)
         data = await self._read_seed_data(inputs)
         if data is not None:
             self.deadline.restart()  # the time for reading the data does not count
-        report_plan(inputs.plan, self.reporter, exists=not inputs.new)
+        report_plan(inputs.plan, self.reporter, exists=not inputs.is_new)
         for warning in inputs.warnings:
             self.reporter.warn(warning)
         return replace(inputs, data=data)
@@ -203,7 +206,7 @@ class _ClusterCreator:
         from valkey_bootstrap.operations.lifecycle.seed_data import read_seed_data
 
         data = await read_seed_data(sources, plan.spec, plan.server, self.runtime, self.reporter, self.options.timeout)
-        if data.scripts and not inputs.fresh:
+        if data.scripts and not inputs.is_first_start:
             reset_command = loading_command("reset", plan.name, await sources.full_names())
             if self.spec.allow_eviction:
                 reset_command += " --allow-eviction"
@@ -214,20 +217,15 @@ class _ClusterCreator:
             )
         return data
 
-    async def _prepare(self, ctx: ManagedContext | None, inputs: CreateInputs) -> ManagedContext:
-        """Create what the servers need before they start. Return the context, with the plan and the secrets."""
+    async def _prepare(self, inputs: CreateInputs) -> CreateInputs:
+        """Create what the servers need before they start. Return the inputs with the final plan and secrets."""
         plan = await self._record_cluster(inputs)
-        secrets = await self._issue_secrets(inputs, plan)
-        ctx = await self._open_context(ctx, plan, secrets)
-        ctx.fresh = inputs.fresh
-        ctx.secrets = secrets
-        await self._record_sources(ctx, inputs)
-        return ctx
+        return replace(inputs, plan=plan, secrets=await self._issue_secrets(inputs, plan))
 
     async def _record_cluster(self, inputs: CreateInputs) -> Plan:
-        """Record the cluster, and create its directory or network. Return the plan with its symbols resolved."""
+        """Record the cluster, and create its directory or network. Return the plan with their paths and addresses."""
         plan = inputs.plan
-        if inputs.new and plan.network is not None:
+        if inputs.is_new and plan.network is not None:
             name = plan.network.name
             with self.reporter.phase("network", f"Creating network {name}", f"Created network {name}"):
                 return await prepare_resources(plan, self.runtime)
@@ -242,12 +240,12 @@ class _ClusterCreator:
         return plan
 
     async def _issue_secrets(self, inputs: CreateInputs, plan: Plan) -> Secrets:
-        """Return the secrets with a valid certificate for each node. For a fresh cluster, store them immediately."""
+        """Return the secrets with a valid certificate for each node. Before a first start, store them immediately."""
         secrets = inputs.secrets
         if not has_user_certificate(secrets):
-            # This needs the plan's symbols: a certificate also covers the address of the engine's host.
+            # This needs the final plan: a certificate also covers the address of the engine's host.
             secrets = await ensure_certificates(secrets, plan.nodes)
-        if inputs.fresh:
+        if inputs.is_first_start:
             await self.runtime.store_secrets(plan.name, secrets.files)
         return secrets
 
@@ -255,36 +253,41 @@ class _ClusterCreator:
         record = await require_record(self.spec.name, self.runtime)
         return await open_deployment(record, self.runtime, self.access.with_login(credentials_from_secrets(secrets)))
 
-    async def _open_context(self, ctx: ManagedContext | None, plan: Plan, secrets: Secrets) -> ManagedContext:
-        """Return a context with the cluster's current record, and the credentials from these secrets."""
-        cluster = await self._open_deployment(secrets)
-        if ctx is None:
-            return OperationContext(cluster, self.reporter, self.deadline).with_plan(plan)
-        await ctx.switch_to(cluster)
-        return ctx.with_plan(plan)
+    async def _open_context(self, existing: ManagedContext | None, inputs: CreateInputs) -> ManagedContext:
+        """Return a context with the cluster's current record, its plan, and the credentials from its secrets."""
+        cluster = await self._open_deployment(inputs.secrets)
+        if existing is None:
+            ctx = OperationContext(cluster, self.reporter, self.deadline).with_plan(inputs.plan)
+        else:
+            await existing.switch_to(cluster)
+            ctx = existing.with_plan(inputs.plan)
+        ctx.is_first_start = inputs.is_first_start
+        return ctx
 
-    async def _record_sources(self, ctx: ManagedContext, inputs: CreateInputs) -> None:
+    async def _record_sources(self, ctx: ManagedContext) -> None:
         """Record the sources before any server starts, so that a killed creation is never reported as ready."""
         sources = self.options.sources
-        if sources is not None and inputs.fresh:
+        if sources is not None and ctx.is_first_start:
             await ctx.store_state(replace(ctx.stored, loading=await sources.full_names()))
 
     async def _start(self, ctx: ManagedContext, inputs: CreateInputs) -> bool:
         """Update the running servers, and start the others. Return whether any were started."""
-        plan = ctx.plan
-        if not ctx.fresh:
-            secrets = await ctx.load_secrets()
-            await use_new_password(plan.spec, secrets, inputs.old_secrets, ctx.clients.only(ctx.running))
-            await reload_certificates(ctx, secrets, inputs.old_secrets)
-            # New certificates are stored only after the running servers use them. If this command is killed before
-            # that, the next one finds the old certificates and replaces them again.
-            await self.runtime.store_secrets(plan.name, secrets.files)
-            if has_new_certificate(secrets, inputs.old_secrets):
-                # The client certificate has the same path as before, so the credentials may look unchanged.
-                await ctx.switch_to(await self._open_deployment(secrets), reconnect=True)
-            ctx.secrets = secrets  # `switch_to` clears them
+        if not ctx.is_first_start:
+            await self._update_secrets(ctx, inputs.secrets, inputs.old_secrets)
+        ctx.secrets = inputs.secrets
         await undo_blocking_faults(ctx)
         return await start_nodes(ctx) > 0
+
+    async def _update_secrets(self, ctx: ManagedContext, secrets: Secrets, old_secrets: Secrets) -> None:
+        """Give the running servers a changed password or certificate, and store it."""
+        await use_new_password(ctx.plan.spec, secrets, old_secrets, ctx.clients.only(ctx.running))
+        await reload_certificates(ctx, secrets, old_secrets)
+        # New certificates are stored only after the running servers use them. If this command is killed before that,
+        # the next one finds the old certificates and replaces them again.
+        await self.runtime.store_secrets(ctx.plan.name, secrets.files)
+        if has_new_certificate(secrets, old_secrets):
+            # The client certificate has the same path as before, so the credentials may look unchanged.
+            await ctx.switch_to(await self._open_deployment(secrets), reconnect=True)
 
     async def _load(self, ctx: ManagedContext, inputs: CreateInputs) -> None:
         if inputs.data is None or self.options.sources is None:
@@ -294,18 +297,18 @@ class _ClusterCreator:
         options = LoadOptions(
             self.options.timeout,
             allow_eviction=inputs.plan.spec.allow_eviction,
-            disposable=inputs.new and not self.options.retain,
+            disposable=inputs.is_new and not self.options.retain,
             initial_load=True,
         )
         async with ctx.deployment.clients() as clients:
             await load_data(ctx.deployment, clients, inputs.data, self.reporter, options)
         self.options.sources.was_loaded = True
-        if inputs.fresh:
+        if ctx.is_first_start:
             await ctx.store_state(replace(ctx.stored, loading=None))
         else:
             await ctx.mark_data_loaded()
 
-    async def _report(self, ctx: ManagedContext, views: Views, *, new: bool, changed: bool) -> CreateResult:
+    async def _report(self, ctx: ManagedContext, views: Views, *, is_new: bool, changed: bool) -> CreateResult:
         """Report that the cluster is ready, unless seed data is still missing. Return the result."""
         await ctx.finish_data_loss_check()
         unprotected = await warn_if_open(ctx.deployment, views, self.reporter)
@@ -316,12 +319,12 @@ class _ClusterCreator:
         ready = not state.has(Condition.LOADING)
         seconds = self.reporter.elapsed
         if ready:
-            report_cluster_ready(self.reporter, seconds, created=new)
+            report_cluster_ready(self.reporter, seconds, is_new=is_new)
         return CreateResult(
             ctx.deployment,
             ctx.plan,
             views,
-            made=new,
+            made=is_new,
             changed=changed,
             seconds=seconds,
             timeline=self.reporter.timeline,

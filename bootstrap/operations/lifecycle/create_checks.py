@@ -79,10 +79,10 @@ class CreateInputs:
 
     Args:
         record: the record of the cluster, None if there is none yet.
-        fresh: whether no server of the cluster has ever run. Creation then starts from scratch even if there is a
-            record: the earlier attempt was killed early, so its password and keys may be missing.
+        is_first_start: whether no server of the cluster has run before. That is also so if an earlier `create` was
+            killed early. Its password and keys may be missing, so creation starts from scratch.
         old_secrets: the secret files that the cluster had before.
-        secrets: the secret files that it will have, apart from generated node certificates.
+        secrets: the secret files that it will have. Generated node certificates are added once it is recorded.
         warnings: the warnings about the user's certificate.
         loads_sources: whether seed data would be loaded. Otherwise the cluster keeps its data.
         data: that seed data, once `create` has read it.
@@ -90,7 +90,7 @@ class CreateInputs:
 
     plan: Plan
     record: Record | None
-    fresh: bool
+    is_first_start: bool
     old_secrets: Secrets
     secrets: Secrets
     warnings: tuple[str, ...]
@@ -98,7 +98,8 @@ class CreateInputs:
     data: SourceData | None = None
 
     @property
-    def new(self) -> bool:
+    def is_new(self) -> bool:
+        """Whether the cluster did not exist before this command."""
         return self.record is None
 
 
@@ -112,21 +113,21 @@ async def check_creation(
 ) -> CreateInputs:
     """Build the plan, and validate the credentials and the certificates. No source is read or contacted."""
     record = existing.deployment.record if existing else None
-    fresh = record is None or record.blank
+    is_first_start = record is None or record.blank
     old_secrets = await runtime.stored_secrets(spec.name)
     values = SecretValues.from_files(old_secrets.files)
     spec = values.conceal_spec(spec, record.spec if record else None)
     plan = await plan_for_site(spec, runtime, record, explicit_fields=options.given, busy=busy_ports)
     if record is None:
         plan = replace(plan, working_directory=options.working_directory or await in_thread(_working_directory))
-    if fresh:
+    if is_first_start:
         plan = replace(plan, sources=await options.source_names())
     if spec.allow_eviction:
         # This also applies to an existing cluster, whose seed data may have outgrown its memory.
         plan = replace(plan, spec=replace(plan.spec, allow_eviction=True))
 
     known = replace(old_secrets, files={**old_secrets.files, **values.files})
-    secrets = build_secrets(plan.spec, options.login, options.certificates, known, exists=not fresh)
+    secrets = build_secrets(plan.spec, options.login, options.certificates, known, exists=not is_first_start)
     if existing is not None:
         secrets = await with_saved_users(secrets, existing.deployment)
     warnings: tuple[str, ...] = ()
@@ -136,7 +137,8 @@ async def check_creation(
             await check_user_certificate(secrets, plan)
             warnings = tuple(verification_warnings(secrets))
     partly_loaded = existing is not None and existing.stored.loading is not None
-    return CreateInputs(plan, record, fresh, old_secrets, secrets, warnings, loads_sources=fresh or partly_loaded)
+    loads_sources = is_first_start or partly_loaded
+    return CreateInputs(plan, record, is_first_start, old_secrets, secrets, warnings, loads_sources)
 
 
 def _working_directory() -> str:

@@ -56,7 +56,7 @@ async def survey_creation(spec: ClusterSpec, options: CreateOptions, access: Acc
             await check_binary(plan, stopped, record, runtime, clients, Reporter(spec.name, nested=True))
     if stopped:
         assumptions = await probe_configuration(inputs, runtime, must_pull=_must_pull(spec, plan))
-        if inputs.fresh:
+        if inputs.is_first_start:
             assumptions += forecast_readiness(plan)
         plan = replace(plan, assumptions=(*plan.assumptions, *assumptions))
     if choice.reason:

@@ -77,5 +77,5 @@ def report_plan(plan: Plan, reporter: Reporter, *, exists: bool) -> None:
         reporter.warn(warning, cli_message=cli_warning)
 
 
-def report_cluster_ready(reporter: Reporter, seconds: float, *, created: bool) -> None:
-    reporter.emit("cluster.ready", seconds=round(seconds, 3), created=created, **LEGACY_READY_FIELDS)
+def report_cluster_ready(reporter: Reporter, seconds: float, *, is_new: bool) -> None:
+    reporter.emit("cluster.ready", seconds=round(seconds, 3), created=is_new, **LEGACY_READY_FIELDS)

@@ -103,7 +103,7 @@ async def form(
         reporter.warn(f"no slots yet for {listing(without_slots)}; to move some there, run {rebalance}")
     unprotected = await warn_if_open(deployment, views, reporter)
     seconds = reporter.elapsed
-    report_cluster_ready(reporter, seconds, created=formed.changed)
+    report_cluster_ready(reporter, seconds, is_new=formed.changed)
     return CreateResult(
         deployment,
         plan,

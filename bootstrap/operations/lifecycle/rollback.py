@@ -30,12 +30,12 @@ class RollbackPolicy:
     """Determines whether a cluster is removed when a command fails or is interrupted.
 
     Args:
-        created: whether this command created the cluster. A pre-existing cluster is always kept.
+        is_new: whether the cluster did not exist before this command. An existing cluster is always kept.
         retain: keep the cluster, and only report the command that deletes it.
         in_use: returns whether clients may have written to the cluster. If so, it is removed only after an error.
     """
 
-    created: bool
+    is_new: bool
     retain: bool
     in_use: Callable[[], bool]
 
@@ -47,7 +47,7 @@ async def rollback(runtime: Runtime, name: str, reporter: Reporter, policy: Roll
         yield
     except BaseException as error:
         interrupted = not isinstance(error, Exception)
-        if not policy.created or (interrupted and policy.in_use()):
+        if not policy.is_new or (interrupted and policy.in_use()):
             raise
         if policy.retain:
             reporter.emit_safely(

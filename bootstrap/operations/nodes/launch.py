@@ -101,14 +101,14 @@ async def launch(
         while waiting:
             with anyio.move_on_after(_LIVENESS_SECONDS):
                 await all_responded.wait()
-            await check_alive(plan, started & set(waiting), runtime, fresh=ctx.fresh)
+            await check_alive(plan, started & set(waiting), runtime, is_first_start=ctx.is_first_start)
 
     with anyio.move_on_after(deadline.remaining) as scope:
         await run_concurrently([*(partial(bring_up, node) for node in nodes), monitor_liveness])
     if scope.cancelled_caught:
         raise await start_timeout_error(ctx, waiting or unfinished)
     # Another server may have bound a port first and replied in place of the planned server, which has then exited.
-    await check_alive(plan, {node.name for node in nodes}, runtime, fresh=ctx.fresh)
+    await check_alive(plan, {node.name for node in nodes}, runtime, is_first_start=ctx.is_first_start)
 
 
 async def _spawn_after_time_wait(node: PlannedNode, spawn: _NodeStep, *, on_retry: Callable[[PortTaken], None]) -> None:

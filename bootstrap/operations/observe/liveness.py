@@ -43,7 +43,7 @@ async def monitor_liveness(plan: Plan, runtime: Runtime) -> AsyncIterator[None]:
         raise
 
 
-async def check_alive(plan: Plan, names: set[str], runtime: Runtime, *, fresh: bool = False) -> None:
+async def check_alive(plan: Plan, names: set[str], runtime: Runtime, *, is_first_start: bool = False) -> None:
     """Raise an error if any of the named servers has exited. The error quotes its log."""
     if not names:
         return
@@ -52,11 +52,11 @@ async def check_alive(plan: Plan, names: set[str], runtime: Runtime, *, fresh: b
         raise deleted_error(plan.name, plan.spec)
     dead = [node for record in records for node in record.nodes if node.name in names - record.running]
     if dead:
-        raise await _exit_error(plan, dead, runtime, fresh=fresh)
+        raise await _exit_error(plan, dead, runtime, is_first_start=is_first_start)
 
 
 async def _exit_error(
-    plan: Plan, dead: Sequence[PlannedNode], runtime: Runtime, *, fresh: bool
+    plan: Plan, dead: Sequence[PlannedNode], runtime: Runtime, *, is_first_start: bool
 ) -> NodeFailed | PortTaken:
     """Return the error for servers that have exited. The cause is taken from the log of the first one."""
     first, *others = dead
@@ -80,7 +80,7 @@ async def _exit_error(
     message = f"{first.name} stopped unexpectedly"
     if cause != "died":
         message += f": {explanation}"
-    hint = exit_hint(cause, plan, first, fresh=fresh)
+    hint = exit_hint(cause, plan, first, is_first_start=is_first_start)
     return NodeFailed(message + suffix, code=f"server-{cause}", nodes=describe_exits(logs), hint=hint)
 
 
@@ -103,11 +103,11 @@ def describe_exits(logs: Mapping[str, str]) -> dict[str, str]:
     return details
 
 
-def exit_hint(cause: str, plan: Plan, node: PlannedNode, *, fresh: bool) -> str:
+def exit_hint(cause: str, plan: Plan, node: PlannedNode, *, is_first_start: bool) -> str:
     if node.sentinel and cause == "bad-setting":
         return "fix the setting passed with --sentinel-set"
     if cause == "no-address":
-        if fresh:
+        if is_first_start:
             return "pass one of this machine's addresses to --bind"
         # An existing cluster cannot change its address.
         return lost_address_hint(str(plan.spec.bind))

@@ -237,7 +237,7 @@ class _KeptCluster:
 
         name = self.spec.name
         result = await create_locked(self.spec, self.access, self.runtime, self.reporter, self.options)
-        policy = RollbackPolicy(created=True, retain=False, in_use=self.options.in_use)
+        policy = RollbackPolicy(is_new=True, retain=False, in_use=self.options.in_use)
         async with rollback(self.runtime, name, self.reporter, policy):
             await self.runtime.store_owner(name, self._owner())
             async with result.deployment.all_clients() as clients:
@@ -283,7 +283,7 @@ class _KeptCluster:
             views = await clients.poll()
         unprotected = await warn_if_open(deployment, views, self.reporter)
         seconds = self.reporter.elapsed
-        report_cluster_ready(self.reporter, seconds, created=False)
+        report_cluster_ready(self.reporter, seconds, is_new=False)
         return CreateResult(
             deployment,
             plan,

@@ -32,7 +32,7 @@ async def require_admissible_servers(ctx: OperationContext[D], views: Views, *, 
     if not rejections:
         return
     error = rejection_error(rejections, plan.name if ctx.deployment.runtime else "")
-    if ctx.fresh and error.code == "login-failed":
+    if ctx.is_first_start and error.code == "login-failed":
         # New servers have accepted the credentials by now, so the ACL file forbids a command.
         error.cli_hint = f"grant user {plan.spec.user or DEFAULT_USER} `{' '.join(ALL_PERMISSIONS)}` in the ACL file"
     raise error

@@ -54,10 +54,10 @@ async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards
         override = await _config_override(
             ctx, command, live_change_settings if _is_serving(before) else formation_settings
         )
-        if not ctx.fresh and _is_complete(ctx.plan, before):
+        if not ctx.is_first_start and _is_complete(ctx.plan, before):
             # An interrupted command may have left the config override in place.
             await restore_settings(override, ctx.clients, ctx.reporter)
-            return FormResult(before, changed=False, new=False, allows_test_key=False)
+            return FormResult(before, changed=False, is_first_formation=False, allows_test_key=False)
         goal = Goal(ctx.plan.nodes, holders=await _find_slot_holders(ctx, before))
         async with apply_override(override, ctx.clients, ctx.reporter) as applied:
             tuner = PingTuner(applied, ctx.clients, ctx.reporter)
@@ -73,7 +73,7 @@ async def form_cluster(ctx: OperationContext[D], command: str = "", *, by_shards
     return FormResult(
         views,
         changed=True,
-        new=ctx.fresh or all(server.blank for server in servers),
+        is_first_formation=ctx.is_first_start or all(server.blank for server in servers),
         allows_test_key=not any(server.keys for server in servers),
     )
 

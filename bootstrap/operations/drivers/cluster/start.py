@@ -70,17 +70,17 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
     runtime = ctx.deployment.runtime
     primaries_first = (*plan.primaries, *plan.replicas)
     stopped = [node.name for node in primaries_first if node.name in names and node.name not in record.running]
-    if not ctx.fresh:
+    if not ctx.is_first_start:
         await _resume_paused(runtime, plan.name, names)
         await await_listening(ctx, [name for name in record.running if name in names])
     if not stopped:
         return 0
-    if not ctx.fresh:
+    if not ctx.is_first_start:
         await _check_primary_ports(plan, runtime, record, stopped)
 
     servers = plural(len(stopped), "container" if plan.network else "server")
     with ctx.reporter.phase("start", f"Starting {servers}", f"Started {servers}", total=len(stopped)) as phase:
-        if ctx.fresh or disposable:
+        if ctx.is_first_start or disposable:
             await check_binary(plan, stopped, record, runtime, ctx.clients, ctx.reporter)
             order = _StartOrder(stopped, {})
         else:
@@ -299,12 +299,12 @@ async def _launch_servers(
         files = dict(server_files(node, ctx.plan.spec.user, await ctx.load_secrets(), override))
         if disposable:
             files |= initial_files(node)
-        initial = initial_files(node) if ctx.fresh else {}
+        initial = initial_files(node) if ctx.is_first_start else {}
         await ctx.deployment.runtime.start(ctx.plan.name, node, files, first=initial)
 
     by_name = {node.name: node for node in ctx.plan.nodes}
     nodes = [by_name[name] for name in names]
-    on_started = partial(_assign_epoch_and_slots, ctx) if ctx.fresh else None
+    on_started = partial(_assign_epoch_and_slots, ctx) if ctx.is_first_start else None
     await launch(ctx, nodes, spawn=spawn, on_started=on_started, progress=phase.progress)
 
 

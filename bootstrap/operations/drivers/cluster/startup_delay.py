@@ -39,7 +39,7 @@ async def hide_cluster_state(ctx: OperationContext[D], node: str) -> None:
     if reply != ["aclfile", ""]:
         return
     # A server that received its ACL file while running does not report it in `aclfile` yet.
-    if ctx.fresh or await _has_all_permissions(node, clients, user or DEFAULT_USER):
+    if ctx.is_first_start or await _has_all_permissions(node, clients, user or DEFAULT_USER):
         await run_steps(clients, ctx.reporter, hide_state(node, user))
 
 

@@ -63,9 +63,9 @@ async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
             views = await loop.run(goal)
             if loop.check_converged(goal).of("link"):
                 views = formed.views
-            layout = _converged_layout(plan, views, exact=formed.new)
+            layout = _converged_layout(plan, views, exact=formed.is_first_formation)
             await check_modules(plan, ctx.clients)
-        for warning in _layout_warnings(plan, layout, exact=formed.new):
+        for warning in _layout_warnings(plan, layout, exact=formed.is_first_formation):
             ctx.reporter.warn(warning)
         if not formed.allows_test_key:
             await check_writes(ctx, views)

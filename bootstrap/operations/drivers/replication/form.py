@@ -28,7 +28,8 @@ async def form_replication(ctx: ManagedContext) -> FormResult:
     if override is not None:
         # A killed command may have left the config override in place.
         await restore_settings(override, ctx.clients, ctx.reporter)
-    return FormResult(views, changed=ctx.fresh, new=ctx.fresh, allows_test_key=ctx.fresh)
+    is_first = ctx.is_first_start
+    return FormResult(views, changed=is_first, is_first_formation=is_first, allows_test_key=is_first)
 
 
 async def verify_replication(ctx: ManagedContext, formed: FormResult) -> Views:

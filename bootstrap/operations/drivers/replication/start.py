@@ -63,13 +63,13 @@ async def start_replication(ctx: ManagedContext, names: Collection[str], *, disp
     stopped = [node for node in ctx.plan.nodes if node.name in names and node.name not in ctx.running]
     if any(node.sentinel for node in stopped):
         await check_target_ports(ctx, cluster.names, "the Sentinels")
-    if not ctx.fresh:
+    if not ctx.is_first_start:
         await _check_before_start(ctx, names, frozen)
     await run_concurrently(partial(cluster.runtime.provide, cluster.name, node) for node in stopped)
 
     # 1. Choose the primary, and record it before any server starts: an empty server creates new files immediately.
     decision = _PrimaryDecision(PrimaryRecord(ctx.plan.primaries[0].name, 1))
-    if not ctx.fresh:
+    if not ctx.is_first_start:
         decision = await _decide_primary(ctx, names, frozen)
     record = decision.record
     replicas = {*names, *ctx.running}.intersection(cluster.addresses) - {record.primary}
