@@ -202,7 +202,7 @@ def format_status(status: Status, style: Style, verbose: int = 0) -> Iterable[st
     if len(status.stopped) == len(status.nodes):
         yield Prose(format_stopped(status))
         yield from status.faults
-        for issue in status.agreement.doubts:
+        for issue in status.agreement.issues:
             if issue.port_taken or issue.kind == "network":
                 yield Prose(f"{style.bullet} {issue}")
         return
@@ -211,7 +211,7 @@ def format_status(status: Status, style: Style, verbose: int = 0) -> Iterable[st
     else:
         health = style.paint("not healthy", fg="red")
         yield Prose(_availability_line(status))
-    responding = len(status.nodes) - len(status.agreement.of("silent"))
+    responding = len(status.nodes) - len(status.agreement.issues_of("silent"))
     summary = f"{responding} of {plural(len(status.nodes), 'node')} answered"
     headline = f'{status.discovery.title} "{status.name}" is {health}: {summary}'
     servers = _nodes_by_server(status)
@@ -252,7 +252,7 @@ def _health_table(status: Status, style: Style, verbose: int) -> list[str]:
         ("NODE", "ROLE", "HEALTH", "ADDRESS", _slots_heading(status.discovery), "ZONE", "ANNOUNCED", "ID")
     ]
     labels = _health_labels(status)
-    unresponsive = {issue.node for issue in status.agreement.of("silent")}
+    unresponsive = {issue.node for issue in status.agreement.issues_of("silent")}
     for node in status.nodes:
         role = _role_cell(node, status, unresponsive=node.name in unresponsive)
         health = f"{style.ok_mark} ok"
@@ -282,7 +282,7 @@ def _advice_lines(status: Status) -> Iterable[str]:
     if status.faults:
         yield from status.faults
         yield f"Undo it: `valkey-bootstrap heal {status.name}`"
-    elif status.stopped and not (status.unfinished or status.agreement.of("network")):
+    elif status.stopped and not (status.unfinished or status.agreement.issues_of("network")):
         yield f"Start the stopped nodes: `valkey-bootstrap start {status.name}`"
 
 
@@ -310,7 +310,7 @@ def _availability_line(status: Status) -> str:
 
 def _health_labels(status: Status) -> dict[str, str]:
     """Return node name -> a short label, for each node that has a problem."""
-    issues = status.agreement.doubts
+    issues = status.agreement.issues
     # A node that reports another one as failing has no problem itself.
     unhealthy = {issue.about if issue.kind == "flag" else issue.node: "not ok" for issue in issues}
     unresponsive = {issue.node: "no answer" for issue in issues if issue.kind == "silent"}
@@ -320,7 +320,7 @@ def _health_labels(status: Status) -> dict[str, str]:
 def _issue_lines(status: Status, style: Style) -> Iterable[str]:
     """Describe the health issues. Nodes with the same issue share a line."""
     by_message: dict[str, list[str]] = {}
-    for issue in status.agreement.doubts:
+    for issue in status.agreement.issues:
         # The table and the first line name the stopped nodes.
         if issue.node in status.stopped and not issue.port_taken:
             continue

@@ -98,10 +98,10 @@ async def _poll_until_settled(clients: Clients, initial: EvidenceT) -> EvidenceT
 
 
 def _settle_timeout(report: HealthReport) -> float:
-    if report.of("silent"):
+    if report.issues_of("silent"):
         return SETTLE_SECONDS
-    kinds = {issue.kind for issue in report.doubts}
-    if not report.only(*GOSSIP_SECONDS):
+    kinds = {issue.kind for issue in report.issues}
+    if not report.has_only(*GOSSIP_SECONDS):
         # The other issues explain these two.
         kinds -= {"state", "address"}
     gossip_waits = [seconds for kind, seconds in GOSSIP_SECONDS.items() if kind in kinds]
@@ -111,7 +111,7 @@ def _settle_timeout(report: HealthReport) -> float:
 def _plan_probes(evidence: Evidence, origins: Sequence[ProbeOrigin]) -> Iterable[tuple[ProbeOrigin, ProbeTarget]]:
     if isinstance(evidence, ReplicationEvidence):
         return [(place, target) for place in origins for target in _advertised_targets(evidence)]
-    unlinked = [(issue.node, issue.about) for issue in evidence.check_converged().of("link", "unknown", "flag")]
+    unlinked = [(issue.node, issue.about) for issue in evidence.check_converged().issues_of("link", "unknown", "flag")]
     return choose_probes(list_probe_targets(evidence.nodes, evidence.views), origins, unlinked)
 
 

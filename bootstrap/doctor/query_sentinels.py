@@ -128,7 +128,7 @@ async def wait_for_sentinel_discovery(
     """Poll until the Sentinels discover all nodes or time runs out. There is no other way to tell if they will."""
     with reporter.phase("watch", "Watching the Sentinels", "Watched the Sentinels"):
         with anyio.move_on_after(DISCOVERY_SECONDS):
-            while evidence.check_health().of("sentinel"):
+            while evidence.check_health().issues_of("sentinel"):
                 await anyio.sleep(_POLL_SECONDS)
                 evidence = replace(evidence, views=await clients.poll())
         return replace(evidence, waited_for_sentinels=True)

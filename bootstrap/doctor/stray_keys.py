@@ -16,7 +16,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers
 async def with_stray_keys(clients: Clients, evidence: Evidence) -> Evidence:
     """Add the stray keys of database 0, unless slots migrate during the check or the nodes disagree on ownership."""
     report = check_converged(evidence.views)
-    if not report.only("hidden"):
+    if not report.has_only("hidden"):
         return evidence
     nodes = responding_servers(evidence.views)
     primaries = [name for name, view in nodes.items() if view.keys and view.role == "primary"]
@@ -25,7 +25,7 @@ async def with_stray_keys(clients: Clients, evidence: Evidence) -> Evidence:
     if not stray_keys:
         return evidence
     report_after = check_converged(await clients.poll())
-    if report_after.layout != report.layout or not report_after.only("hidden"):
+    if report_after.layout != report.layout or not report_after.has_only("hidden"):
         return evidence
     return replace(evidence, stray_keys=stray_keys)
 

@@ -86,7 +86,7 @@ class ReconcileLoop:
             views = await self.poll()
             report = self.check_converged(goal)
             todo = next_steps(goal, views)
-            if todo.done and report.only(*self.tolerated):
+            if todo.done and report.has_only(*self.tolerated):
                 break
             steps, unconfirmed = confirm_steps(self._due_steps(todo.steps), unconfirmed)
             self._record_meet_retries(steps)

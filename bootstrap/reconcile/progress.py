@@ -76,7 +76,7 @@ def formation_phases(plan: Plan, reporter: Reporter) -> Iterator[RoundCallback]:
         while remaining:
             phase = remaining[0]
             # An unresponsive node blocks every phase, because its state is unknown.
-            issues = report.of("silent", "mode", *blocking_issues[phase])
+            issues = report.issues_of("silent", "mode", *blocking_issues[phase])
             if issues or (unattached and phase.name == "replicas"):
                 ready = max(0, total - len({issue.node for issue in issues}))
                 reason = summarize(replace(report, doubts=issues), total) or summarize(report, total)

@@ -257,7 +257,7 @@ def test_without_epochs_the_servers_never_agree() -> None:
                 pytest.fail(refused.text)
     for _ in range(5):
         simulation.gossip()
-    assert check_converged(simulation.views()).of("belief")
+    assert check_converged(simulation.views()).issues_of("belief")
 
 
 def test_hosts_and_zones_change_nothing_for_the_loop() -> None:

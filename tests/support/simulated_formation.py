@@ -60,7 +60,7 @@ def healthy_views(plan: Plan) -> dict[str, View]:
 
 
 def _is_formed(report: HealthReport, plan: Plan, *, exact: bool) -> bool:
-    if report.layout is None or any(issue.kind not in TRANSIENT_ISSUES for issue in report.doubts):
+    if report.layout is None or any(issue.kind not in TRANSIENT_ISSUES for issue in report.issues):
         return False
     if exact:
         return not layout_mismatches(report.layout, plan.layout)

@@ -50,7 +50,9 @@ def _find_disconnected_nodes(evidence: Evidence, awaited: Collection[str]) -> se
     ports |= {name: view.myself.address.port for name, view in cluster_views(nodes).items()}
     unlinked = evidence.unlinked_replicas
     disconnected: set[str] = set()
-    for issue in evidence.check_converged().of("unknown", "link", "flag", "replication", "silent", "mode", "sentinel"):
+    for issue in evidence.check_converged().issues_of(
+        "unknown", "link", "flag", "replication", "silent", "mode", "sentinel"
+    ):
         if issue.node not in awaited:
             continue
         primary = unlinked.get(issue.node, "") if issue.kind == "replication" else ""

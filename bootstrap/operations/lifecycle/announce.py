@@ -112,7 +112,7 @@ async def _apply_addresses(plan: Plan, clients: Clients, reporter: Reporter, tim
 
     def address_issues(polled: Views) -> HealthReport:
         health = check_converged(polled, {name: plan.announced[name] for name in running.names})
-        return HealthReport(None, health.of("address"))
+        return HealthReport(None, health.issues_of("address"))
 
     async with apply_override(managed_override(plan, live_change_settings), running, reporter):
         await running.run_checked({name: commands[name] for name in running.names})

@@ -97,14 +97,14 @@ def refuse_unhealthy(
     """
     report = cluster.topology.check_converged(views)
     if not cluster.discovery.cluster_mode:
-        allow_transient = allow_transient or report.only(*ROUTINE_ISSUES)
+        allow_transient = allow_transient or report.has_only(*ROUTINE_ISSUES)
     unresponsive = views.keys() - responding_nodes(views).keys()
     # A server that is running a script does not stop until the script finishes.
     busy = any(_is_busy(views[name]) for name in names)
     if unresponsive and unresponsive <= set(names) and (allow_transient or not busy):
         return
     tolerated = _TRANSIENT_ISSUES if allow_transient else ()
-    if not report.only(*tolerated):
+    if not report.has_only(*tolerated):
         raise not_healthy_error(cluster, report, len(views))
 
 

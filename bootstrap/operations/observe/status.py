@@ -110,7 +110,7 @@ class Status(LegacyCredentialFields):
         """
         seed = self.primary
         if self.discovery.cluster_mode:
-            unresponsive = {issue.node for issue in self.agreement.of("silent")}
+            unresponsive = {issue.node for issue in self.agreement.issues_of("silent")}
             seed = min(self.nodes, key=lambda node: node.name in unresponsive, default=None)
         return format_public_url(seed.addresses.host, self.credentials) if seed else None
 
@@ -127,7 +127,7 @@ class Status(LegacyCredentialFields):
     @property
     def stopped(self) -> tuple[str, ...]:
         """The nodes whose servers are not running."""
-        return tuple(issue.node for issue in self.agreement.of("silent") if issue.stopped)
+        return tuple(issue.node for issue in self.agreement.issues_of("silent") if issue.stopped)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the JSON form: that of a plan, with ``id`` and ``health`` for each node and for the cluster."""
@@ -153,7 +153,7 @@ class Status(LegacyCredentialFields):
             "unfinished": self.unfinished or None,
             "faults": list(self.faults),
             "doubts": [
-                {"node": issue.node or None, "kind": issue.kind, "text": issue.text} for issue in self.agreement.doubts
+                {"node": issue.node or None, "kind": issue.kind, "text": issue.text} for issue in self.agreement.issues
             ],
             "warnings": list(self.warnings),
             "nodes": [node.as_dict() for node in self.nodes],
@@ -245,7 +245,7 @@ def not_healthy_error(deployment: Deployment, report: HealthReport, total: int) 
     """Return the error for an attempt to change a cluster whose nodes disagree. `total` is its node count."""
     doctor = deployment.command("doctor")
     hint = f"run {doctor} to see what is wrong and how to repair it"
-    unresponsive = report.of("silent")
+    unresponsive = report.issues_of("silent")
     if unresponsive and all(issue.loading for issue in unresponsive):
         hint = f"wait until all data is loaded: {deployment.command('wait')}"
     elif report.all_reject_certificate(total):
@@ -302,7 +302,7 @@ def make_status(
         refusals = {name: "out of memory" for name in primaries if state.is_memory_full(name)}
     full_report = checker.evaluate_health(views, refusals, before)
     # Drop the peer entries, so that `dataclasses.asdict` of a status can be serialized as JSON.
-    issues = (*_network_issues(deployment, views), *(replace(issue, peer=None) for issue in full_report.told))
+    issues = (*_network_issues(deployment, views), *(replace(issue, peer=None) for issue in full_report.issues_to_show))
     report = HealthReport(full_report.layout, issues)
     unserved = checker.unserved_reason(views, refusals or {}, before)
     if deployment.lost_address and not all(node.addresses.host.loopback for node in deployment.nodes):
@@ -371,13 +371,13 @@ def _successors(deployment: Deployment, nodes: Mapping[str, NodeView]) -> Iterat
 def _health_by_node(report: HealthReport) -> dict[str, str]:
     """Map node names to their issues. A failure report is attributed to the failing node, not to the reporter."""
     reporters: dict[str, list[str]] = {}
-    for issue in report.of("flag"):
+    for issue in report.issues_of("flag"):
         reporters.setdefault(issue.about, []).append(issue.node)
     flags = [
         HealthIssue(name, "flag", f"reported as failing by {listing(nodes, 3)}", name)
         for name, nodes in reporters.items()
     ]
-    others = [issue for issue in report.doubts if issue.kind != "flag"]
+    others = [issue for issue in report.issues if issue.kind != "flag"]
     return HealthReport(None, (*others, *flags)).by_node()
 
 

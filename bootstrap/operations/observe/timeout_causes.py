@@ -232,7 +232,7 @@ def not_converged_error(
     """
     report = check_converged(views, plan.announced)
     # This tool restricts access to the state of new servers itself. Any other restriction shows up in `causes`.
-    report = replace(report, doubts=tuple(issue for issue in report.doubts if issue.kind != "forbidden"))
+    report = replace(report, doubts=tuple(issue for issue in report.issues if issue.kind != "forbidden"))
     nodes = report.by_node()
     for node, cause in causes.items():
         missing = nodes.get(node, "")

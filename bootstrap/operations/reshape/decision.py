@@ -268,13 +268,13 @@ def transient_issues(inputs: ChangeInputs, views: Views, *, coverage: bool) -> t
     """
     report = check_converged(views, inputs.cluster.announced)
     if inputs.unfinished is None:
-        if report.only("belief", "replication", "hidden"):
-            return report.doubts
+        if report.has_only("belief", "replication", "hidden"):
+            return report.issues
         return ()
-    # `told` omits issues about unresponsive nodes: those nodes are leaving, and stay down.
-    issues = HealthReport(None, report.told).of("belief", "flag")
+    # Issues about unresponsive nodes are omitted: those nodes are leaving, and stay down.
+    issues = HealthReport(None, report.issues_to_show).issues_of("belief", "flag")
     if coverage:
-        issues += report.of("coverage")
+        issues += report.issues_of("coverage")
     return issues
 
 
@@ -289,7 +289,7 @@ def _require_convergence(inputs: ChangeInputs, views: Views, leaving: Sequence[P
         tolerated |= {"state", "coverage", "flag"}
     issues = tuple(
         issue
-        for issue in report.doubts
+        for issue in report.issues
         if issue.kind not in tolerated
         # A replica that was never in sync can leave.
         and not (issue.kind in ("replication", "hidden") and leaving_names & {issue.node, issue.about})

@@ -265,8 +265,8 @@ class _KeptCluster:
         plan = await prepare_resources(await plan_with_current_server(cluster), self.runtime)
         async with cluster.all_clients() as clients:
             health = cluster.topology.check_converged(await clients.poll())
-            if not health.only(*ROUTINE_ISSUES):
-                issue = (health.told or health.doubts)[0]
+            if not health.has_only(*ROUTINE_ISSUES):
+                issue = (health.issues_to_show or health.issues)[0]
                 raise _CannotReuseError(f"it was not healthy ({issue})")
             fingerprint = await read_fingerprint(self.request.key, cluster, plan, self.data, clients)
             if fingerprint is None:

@@ -24,14 +24,7 @@ from valkey_bootstrap.reconcile.rules.convergence import (
 )
 from valkey_bootstrap.reconcile.rules.serving import cluster_unserved_reason, slots_in_transit
 from valkey_bootstrap.reconcile.rules.topology import is_peer_at
-from valkey_bootstrap.reconcile.rules.views import (
-    ClusterView,
-    Peer,
-    View,
-    Views,
-    cluster_views,
-    responding_servers,
-)
+from valkey_bootstrap.reconcile.rules.views import ClusterView, Peer, View, Views, cluster_views, responding_servers
 from valkey_bootstrap.text import short_id
 
 
@@ -76,7 +69,7 @@ class ClusterHealthChecker:
 
     def is_changing(self, views: Views) -> bool:
         report = self.check_converged(views)
-        only_about_slots = report.of(*MIGRATION_ISSUES) and report.only("hidden", *MIGRATION_ISSUES)
+        only_about_slots = report.issues_of(*MIGRATION_ISSUES) and report.has_only("hidden", *MIGRATION_ISSUES)
         return bool(only_about_slots or slots_in_transit(responding_servers(views)))
 
 

@@ -109,9 +109,9 @@ class ReplicationHealthChecker:
 
     def summarize(self, report: HealthReport, total: int) -> str:
         del total
-        unresponsive = [issue.node for issue in report.of("silent")]
+        unresponsive = [issue.node for issue in report.issues_of("silent")]
         parts = [f"{listing(unresponsive, 3)} not responding"] if unresponsive else []
-        parts += [f"{issue.node} {issue.text}".strip() for issue in report.doubts if issue.kind != "silent"][:1]
+        parts += [f"{issue.node} {issue.text}".strip() for issue in report.issues if issue.kind != "silent"][:1]
         return "; ".join(parts)
 
     def redundancy_gaps(self, views: Views, report: HealthReport) -> tuple[RedundancyGap, ...]:
@@ -135,4 +135,4 @@ class ReplicationHealthChecker:
     def is_changing(self, views: Views) -> bool:
         """Return whether only Sentinels have issues: they notice a new link or a restart up to a second late."""
         report = self.evaluate_health(views, {}, None)
-        return not report.healthy and report.only("sentinel")
+        return not report.healthy and report.has_only("sentinel")

@@ -66,7 +66,7 @@ def check_can_form(plan: Plan, views: Views, *, managed: bool, by_shards: bool =
         return ()
     rejections += check_loopback(plan.nodes, plan.nodes)
     rejections += _check_bus_compat(responding_servers(views), views)
-    if not managed and not report.of("identity"):
+    if not managed and not report.issues_of("identity"):
         rejections += check_announced_ports(plan.nodes, views)
     usable = responding_servers(views)
     may_continue = (by_shards or not _is_complete(report)) and is_same_cluster(views, growing=by_shards)
@@ -80,14 +80,14 @@ def check_can_form(plan: Plan, views: Views, *, managed: bool, by_shards: bool =
 
 def _has_planned_size(report: HealthReport, plan: Plan) -> bool:
     """Return whether the servers already form a cluster with the planned numbers of primaries and replicas."""
-    if not report.layout or report.of("unknown", "stranger", "coverage"):
+    if not report.layout or report.issues_of("unknown", "stranger", "coverage"):
         return False
     return has_same_counts(report.layout, plan.layout)
 
 
 def _is_complete(report: HealthReport) -> bool:
     """Return whether the servers form a healthy cluster in which every primary has slots."""
-    if not report.layout or not report.only("hidden"):
+    if not report.layout or not report.has_only("hidden"):
         return False
     return all(shard.slots for shard in report.layout.shards)
 

@@ -43,7 +43,7 @@ def evaluate_cluster_health(
     new_replicas = syncing_cluster_replicas(views)
     issues = [
         issue
-        for issue in report.doubts
+        for issue in report.issues
         if issue.kind != "hidden" and not (issue.kind == "replication" and issue.node in new_replicas)
     ]
     if before:
@@ -116,7 +116,7 @@ def find_cluster_gaps(views: Views, report: HealthReport) -> tuple[RedundancyGap
         for name, primary in syncing_cluster_replicas(views).items()
     ]
     # Unresponsive nodes may be the missing replicas.
-    if report.layout is None or report.of("silent", "mode", "unknown", "belief"):
+    if report.layout is None or report.issues_of("silent", "mode", "unknown", "belief"):
         return tuple(gaps)
     return (*gaps, *missing_replicas(report.layout))
 

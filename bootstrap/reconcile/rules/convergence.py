@@ -98,56 +98,67 @@ class HealthReport:
     """The layout that the nodes report, and the health issues found in their views."""
 
     layout: Layout | None  # from what every node reports about itself; None if it is incomplete (see `_layout`)
-    doubts: tuple[HealthIssue, ...]
+    doubts: tuple[HealthIssue, ...]  # the released name of `issues`
+
+    @property
+    def issues(self) -> tuple[HealthIssue, ...]:
+        return self.doubts
 
     @property
     def healthy(self) -> bool:
-        return not self.doubts
+        return not self.issues
 
     @property
-    def told(self) -> tuple[HealthIssue, ...]:
-        """The issues to display. "X reports Y as failing" is omitted if Y itself did not respond."""
-        return tuple(issue for issue in self.doubts if issue.kind != "flag" or issue.about)
+    def issues_to_show(self) -> tuple[HealthIssue, ...]:
+        """The issues without "X reports Y as failing" if Y itself did not respond."""
+        return tuple(issue for issue in self.issues if issue.kind != "flag" or issue.about)
+
+    def issues_of(self, *kinds: HealthIssueKind) -> tuple[HealthIssue, ...]:
+        return tuple(issue for issue in self.issues if issue.kind in kinds)
+
+    def has_only(self, *kinds: HealthIssueKind) -> bool:
+        """Return whether all issues are of these kinds, or there are none."""
+        return all(issue.kind in kinds for issue in self.issues)
 
     def all_reject_certificate(self, total: int) -> bool:
         """Return whether all `total` nodes reject the client certificate. If only some do, the fault is theirs."""
-        return sum(issue.cause == "client-certificate-rejected" for issue in self.of("silent")) >= max(total, 1)
+        return sum(issue.cause == "client-certificate-rejected" for issue in self.issues_of("silent")) >= max(total, 1)
 
     def by_node(self) -> dict[str, str]:
         """Return node name -> its issues in one line. Cluster-wide issues are under the key "cluster"."""
         messages: dict[str, list[str]] = {}
-        for issue in self.told:
+        for issue in self.issues_to_show:
             messages.setdefault(issue.node or "cluster", []).append(issue.text)
         return {node: "; ".join(lines) for node, lines in messages.items()}
 
-    def of(self, *kinds: HealthIssueKind) -> tuple[HealthIssue, ...]:
-        return tuple(issue for issue in self.doubts if issue.kind in kinds)
-
-    def only(self, *kinds: HealthIssueKind) -> bool:
-        return all(issue.kind in kinds for issue in self.doubts)
+    # The names in 46840513.
+    told = issues_to_show
+    of = issues_of
+    only = has_only
 
 
 def check_converged(views: Views, announced: Mapping[str, Address] | None = None) -> HealthReport:
     """Check whether all nodes describe the same healthy cluster.
 
-    `announced` maps each node to the address that clients should be redirected to, if known.
+    A view is what one node replied to a poll: its CLUSTER NODES, CLUSTER SLOTS and INFO. `announced` maps each node to
+    the address that clients should be redirected to, if known.
     """
-    nodes = cluster_views(views)
+    nodes = cluster_views(views)  # those that responded, and are in cluster mode
     issues = [*_check_responding(views), *_check_unique_ids(nodes)]
-    names = {view.id: name for name, view in nodes.items()}
+    names_by_id = {view.id: name for name, view in nodes.items()}
     # CLUSTER SLOTS lists the primaries that own slots, and their replicas.
-    serving = {view.id for view in nodes.values() if view.slots}
-    replicas = [view.id for view in nodes.values() if view.primary in serving]
-    # Identical lines about a node share one object across all views (see `parse_nodes`), so a correct line is compared
-    # only once.
-    verified: set[int] = set()
+    slot_owner_ids = {view.id for view in nodes.values() if view.slots}
+    replica_ids = [view.id for view in nodes.values() if view.primary in slot_owner_ids]
+    # Identical lines of CLUSTER NODES share one object across all views (see `parse_nodes`), so a correct line is
+    # compared only once.
+    verified_lines: set[int] = set()
     for name, view in nodes.items():
-        issues += _check_membership(name, view, names, complete=len(nodes) == len(views))
-        issues += _check_peer_roles(name, view, names, nodes, verified)
+        issues += _check_membership(name, view, names_by_id, all_responded=len(nodes) == len(views))
+        issues += _check_peer_roles(name, view, names_by_id, nodes, verified_lines)
         issues += _check_own_state(name, view)
-        issues += _check_replicas_listed(name, view, names, replicas)
-        issues += _check_addresses(name, view, names, announced or {})
-    return HealthReport(_layout(nodes, names), (*issues, *check_coverage(nodes)))
+        issues += _check_replicas_listed(name, view, names_by_id, replica_ids)
+        issues += _check_addresses(name, view, names_by_id, announced or {})
+    return HealthReport(_layout(nodes, names_by_id), (*issues, *check_coverage(nodes)))
 
 
 def announced_address(name: str, nodes: Mapping[str, NodeView]) -> Address | None:
@@ -236,42 +247,42 @@ def summarize(report: HealthReport, total: int) -> str:
 
 def _membership_summary(report: HealthReport, total: int) -> Iterator[str]:
     """Describe the nodes that are unresponsive, or that have an incorrect view of other nodes."""
-    unresponsive = [issue.node for issue in report.of("silent", "mode")]
+    unresponsive = [issue.node for issue in report.issues_of("silent", "mode")]
     if unresponsive:
         yield f"{listing(unresponsive, 3)} not responding"
 
-    unconnected = {issue.node for issue in report.of("unknown", "link", "identity")}
+    unconnected = {issue.node for issue in report.issues_of("unknown", "link", "identity")}
     if unconnected:
         yield f"{total - len(unconnected)}/{total} nodes know all {total}"
 
-    flagged = [issue for issue in report.told if issue.kind in ("flag", "stranger")]
+    flagged = [issue for issue in report.issues_to_show if issue.kind in ("flag", "stranger")]
     if flagged:
         yield str(flagged[0])
 
-    disputed = {issue.about for issue in report.of("belief")}
+    disputed = {issue.about for issue in report.issues_of("belief")}
     if disputed:
         yield f"role of {listing(sorted(disputed), 3)} not yet known to all nodes"
 
 
 def _readiness_summary(report: HealthReport, total: int) -> Iterator[str]:
     """Describe what keeps clients from using the cluster."""
-    not_ok = report.of("state")
+    not_ok = report.issues_of("state")
     if not_ok:
         yield f"{total - len(not_ok)}/{total} nodes report ok"
 
-    unsynced = [issue.node for issue in report.of("replication")]
+    unsynced = [issue.node for issue in report.issues_of("replication")]
     if unsynced:
         yield f"{listing(unsynced, 3)} link down"
 
-    hidden = {issue.about for issue in report.of("hidden")}
+    hidden = {issue.about for issue in report.issues_of("hidden")}
     if hidden:
         yield f"{listing(sorted(hidden), 3)} not yet in CLUSTER SLOTS"
 
-    address_issues = report.of("address")
+    address_issues = report.issues_of("address")
     if address_issues:
         yield str(address_issues[0])
 
-    others = report.of("coverage", "open", "refusal", "forbidden")
+    others = report.issues_of("coverage", "open", "refusal", "forbidden")
     if others:
         yield str(others[0])
 
@@ -292,7 +303,9 @@ def _check_unique_ids(nodes: Mapping[str, NodeView]) -> Iterator[HealthIssue]:
             yield HealthIssue(name, "identity", f"has the same node ID as {other}", other)
 
 
-def _check_membership(name: str, view: NodeView, names: Mapping[str, str], *, complete: bool) -> Iterator[HealthIssue]:
+def _check_membership(
+    name: str, view: NodeView, names: Mapping[str, str], *, all_responded: bool
+) -> Iterator[HealthIssue]:
     known_ids = {peer.id for peer in view.peers.values() if not peer.handshake}
     missing = [other for node_id, other in names.items() if node_id not in known_ids]
     if missing:
@@ -308,7 +321,7 @@ def _check_membership(name: str, view: NodeView, names: Mapping[str, str], *, co
         if known_as is None:
             flags = ",".join(sorted(peer.flags))
             entry = f"{peer.id[:8]} {peer.address} {flags}"
-            if complete:
+            if all_responded:
                 yield HealthIssue(name, "stranger", f"lists a node that is not part of this cluster: {entry}")
             elif peer.faults:
                 # The unknown id most likely belongs to a node that did not respond.

@@ -532,7 +532,7 @@ def may_move_slots(report: HealthReport) -> bool:
     Replicas may still be missing in CLUSTER SLOTS. They appear there later, and only clients that read from replicas
     need them.
     """
-    return report.only("hidden")
+    return report.has_only("hidden")
 
 
 def may_forget_leaving(goal: Goal, report: HealthReport, views: Views) -> bool:
@@ -543,8 +543,8 @@ def may_forget_leaving(goal: Goal, report: HealthReport, views: Views) -> bool:
     """
     leaving = {node.name for node in goal.leaving}
     # A primary that has lost its last slot replicates the new owner. There is no need to wait for that sync.
-    issues = tuple(issue for issue in report.doubts if issue.node not in leaving and issue.about not in leaving)
+    issues = tuple(issue for issue in report.issues if issue.node not in leaving and issue.about not in leaving)
     others = HealthReport(report.layout, issues)
     if lost_nodes(goal.leaving, views):
-        return not others.of("silent", "mode", "identity", "unknown")
+        return not others.issues_of("silent", "mode", "identity", "unknown")
     return may_move_slots(others)

@@ -124,7 +124,7 @@ def is_overloaded(report: HealthReport, round_trip: float) -> bool:
 
 def _has_pfail(report: HealthReport) -> bool:
     """Return whether a node flags another one as PFAIL (``fail?``), which no majority has confirmed."""
-    return any(issue.peer and "fail?" in issue.peer.flags for issue in report.of("flag"))
+    return any(issue.peer and "fail?" in issue.peer.flags for issue in report.issues_of("flag"))
 
 
 def select_pingers(views: Views, report: HealthReport) -> tuple[str, ...]:
@@ -137,13 +137,13 @@ def select_pingers(views: Views, report: HealthReport) -> tuple[str, ...]:
     connection no ping can be sent, and connecting keeps the machine busy enough.
     """
     nodes = responding_servers(views)
-    connecting = {issue.node for issue in report.of("link")}
-    if report.of("silent", "mode", "identity") or len(connecting) > len(nodes) * MAX_STRAGGLER_RATIO:
+    connecting = {issue.node for issue in report.issues_of("link")}
+    if report.issues_of("silent", "mode", "identity") or len(connecting) > len(nodes) * MAX_STRAGGLER_RATIO:
         return ()
-    selected = {issue.about for issue in report.of("belief", "address")}
-    selected |= {issue.node for issue in report.of("unknown", "flag")}
+    selected = {issue.about for issue in report.issues_of("belief", "address")}
+    selected |= {issue.node for issue in report.issues_of("unknown", "flag")}
     # A replica has no replication offset to report before the link to its primary is up.
-    selected |= {issue.about for issue in report.of("hidden") if nodes[issue.about].link == "up"}
+    selected |= {issue.about for issue in report.issues_of("hidden") if nodes[issue.about].link == "up"}
     # Replicas whose offset is still 0 come last: their primaries have just been told to raise it (`AdvanceOffset`).
     in_order = sorted(nodes, key=lambda name: nodes[name].link == "up" and nodes[name].offset == 0)
     return tuple(name for name in in_order if name in selected)
@@ -163,12 +163,12 @@ def nodes_awaiting_timeout(views: Views, report: HealthReport) -> tuple[str, ...
     There are two such delays: primaries wait before they report ok, and a node that has flagged a primary with slots as
     failed keeps the flag for twice its timeout, even if that primary responds again (`clearNodeFailureIfNeeded`).
     """
-    if report.of("silent", "mode", "identity", "link", "unknown", "coverage") or _has_pfail(report):
+    if report.issues_of("silent", "mode", "identity", "link", "unknown", "coverage") or _has_pfail(report):
         return ()
-    flagging = {issue.node for issue in report.of("flag")}
+    flagging = {issue.node for issue in report.issues_of("flag")}
     if flagging:
         return tuple(name for name in responding_servers(views) if name in flagging)
-    if report.of("belief"):
+    if report.issues_of("belief"):
         return ()
-    not_ok = {issue.node for issue in report.of("state")}
+    not_ok = {issue.node for issue in report.issues_of("state")}
     return tuple(name for name, view in responding_servers(views).items() if name in not_ok and view.role == "primary")

@@ -156,7 +156,7 @@ def evaluate_replication_health(views: Views, refusals: Mapping[str, str]) -> He
     syncing = syncing_replicas(views)
     issues = [
         issue
-        for issue in report.doubts
+        for issue in report.issues
         if issue.kind not in ROUTINE_ISSUES and not (issue.kind == "replication" and issue.node in syncing)
     ]
     issues += (HealthIssue(name, "refusal", f"rejects writes: {reason}") for name, reason in refusals.items())

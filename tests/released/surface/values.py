@@ -38,9 +38,9 @@ OPAQUE = {
 """Members that belong to the inside of the package. That they exist is all that is compared."""
 
 PRIVATE = {
-    "all_reject_certificate", "attached", "build", "cause", "handed_out", "infra", "is_same", "loading", "named",
-    "optional_settings", "port_taken", "product", "shared_namespace", "silent", "snapshot_format", "state", "stopped",
-    "unprotected",
+    "all_reject_certificate", "attached", "build", "cause", "handed_out", "has_only", "infra", "is_same", "issues",
+    "issues_of", "issues_to_show", "loading", "named", "optional_settings", "port_taken", "product", "shared_namespace",
+    "silent", "snapshot_format", "state", "stopped", "unprotected",
 }  # fmt: skip
 """Undocumented members of classes that are not exported. They are not compared at all."""
 

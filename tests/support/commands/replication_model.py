@@ -160,7 +160,7 @@ class ReplicatedModel:
     async def elect(self):
         """Replace a lost primary with a replica, and return as soon as one is promoted."""
         status = await self.cluster.status()
-        if status.primary is not None or len(status.agreement.of("silent")) != 1:
+        if status.primary is not None or len(status.agreement.issues_of("silent")) != 1:
             return
         if self.cluster.mode == "standalone":
             await self.cluster.failover(next(node.name for node in status.nodes if node.role == "replica"))

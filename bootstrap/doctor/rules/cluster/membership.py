@@ -6,11 +6,7 @@ import shlex
 from collections.abc import Collection, Iterator, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.repair_actions import (
-    CompleteFormation,
-    ReplaceDead,
-    Turn,
-)
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ReplaceDead, Turn
 from valkey_bootstrap.planning.slots import SLOTS, expand, slots_text
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport
 from valkey_bootstrap.reconcile.rules.topology import trapped_replicas, unowned_slots
@@ -110,7 +106,7 @@ def check_unknown_nodes(evidence: Evidence, report: HealthReport, faulty: Collec
     """Find nodes that other nodes do not know."""
     nodes = responding_servers(evidence.views)
     isolated = {name for name, view in nodes.items() if view.alone}
-    for issue in report.of("unknown"):
+    for issue in report.issues_of("unknown"):
         if issue.node in faulty or issue.about in faulty:
             continue
         mutual = nodes[issue.node].id not in nodes[issue.about].peers
@@ -141,7 +137,7 @@ def _meet_action(evidence: Evidence, observer: str, node_id: str) -> CompleteFor
 def check_separate_clusters(evidence: Evidence, report: HealthReport) -> Finding | None:
     """Return a finding if the user passed nodes of two complete clusters. If they met, one would lose its keys."""
     nodes = responding_servers(evidence.views)
-    for issue in report.of("unknown"):
+    for issue in report.issues_of("unknown"):
         first, second = nodes[issue.node], nodes[issue.about]
         if not (first.peers.keys() & second.peers.keys() or unowned_slots({"": first}) or unowned_slots({"": second})):
             message = f"{issue.node} and {issue.about} belong to different clusters"

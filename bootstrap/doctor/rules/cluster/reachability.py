@@ -10,9 +10,7 @@ from functools import partial
 from typing import NamedTuple
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, PortProbe
-from valkey_bootstrap.doctor.repair_actions import (
-    CompleteFormation,
-)
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation
 from valkey_bootstrap.doctor.rules.unresponsive import report_bad_certificate, report_protected_mode
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME
@@ -33,10 +31,10 @@ _REMAP_ADVICE = "map addresses in your clients: add `--client LIBRARY` to this c
 def check_connectivity(evidence: Evidence, report: HealthReport) -> tuple[Finding, ...]:
     """Find addresses announced to nodes or clients that do not reach the right node."""
     nodes = responding_servers(evidence.views)
-    unreachable = {node for _, node in attribute_link_issues(report.of("link", "unknown"))}
+    unreachable = {node for _, node in attribute_link_issues(report.issues_of("link", "unknown"))}
     # A node that flags another as failing is itself working. Whether a node responds to this tool is irrelevant here.
-    unreachable |= {issue.about for issue in report.of("flag")}
-    primary_ids = {nodes[issue.node].primary for issue in report.of("replication")}
+    unreachable |= {issue.about for issue in report.issues_of("flag")}
+    primary_ids = {nodes[issue.node].primary for issue in report.issues_of("replication")}
     unreplicated = {name for name, view in nodes.items() if view.id in primary_ids}
     analyzer = _ProbeAnalyzer(evidence, {name: nodes[name].id for name in nodes}, unreachable, unreplicated)
     findings = tuple(analyzer.findings())

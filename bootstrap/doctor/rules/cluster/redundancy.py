@@ -33,7 +33,7 @@ def check_topology(evidence: Evidence, report: HealthReport) -> Iterator[Finding
         return
     serving = [shard for shard in layout.shards if shard.slots]
     # Primaries that are unresponsive or have lost their slots are missing from `serving`, but still count.
-    if 0 < len(serving) < FAILOVER_PRIMARIES and not report.of("silent", "mode", "coverage"):
+    if 0 < len(serving) < FAILOVER_PRIMARIES and not report.issues_of("silent", "mode", "coverage"):
         yield _report_too_few_primaries(evidence, serving)
     hosts = hosts_by_node(evidence)
     if len(set(hosts.values())) < 2:
@@ -96,7 +96,7 @@ def check_redundancy(evidence: Evidence, report: HealthReport, stuck: Collection
         if gap.node in evidence.refused_replicas or gap.node in stuck:
             continue
         # A primary without slots may still be assigned the unowned ones.
-        if gap.primary and report.of("coverage"):
+        if gap.primary and report.issues_of("coverage"):
             continue
         yield Finding(gap.node, "redundancy", gap.text, level="warning", needs=(_action_for_gap(evidence, gap),))
 

@@ -125,7 +125,7 @@ def check_last_copies(evidence: Evidence, report: HealthReport) -> Iterator[Find
 
 def _find_unlinked_replicas(evidence: Evidence, report: HealthReport) -> list[str]:
     """Return the replicas that are neither in sync nor syncing."""
-    reported = [issue.node for issue in report.of("replication")]
+    reported = [issue.node for issue in report.issues_of("replication")]
     return list(dict.fromkeys([*reported, *evidence.refused_replicas]))
 
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.repair_actions import (
-    CompleteFormation,
-    ReplaceDead,
-)
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ReplaceDead
 from valkey_bootstrap.planning.slots import SlotRange, common, expand, merge, slots_text, union
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport, conflicting_claims, uncovered_slots
 from valkey_bootstrap.reconcile.rules.open_slots import OpenSlot, parse_open_slot
@@ -29,7 +26,7 @@ def check_slots(evidence: Evidence, report: HealthReport, explained: Collection[
     yield from _check_dead_owners(evidence, owners, absent, explained)
     yield from _check_uncovered_slots(evidence, absent)
     yield from _check_conflicting_claims(evidence)
-    yield from _check_open_slots(evidence, {issue.node for issue in report.of("open")})
+    yield from _check_open_slots(evidence, {issue.node for issue in report.issues_of("open")})
     for name in evidence.stray_keys:
         yield _report_stray_keys(evidence, name)
 

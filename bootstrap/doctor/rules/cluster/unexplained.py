@@ -73,7 +73,7 @@ def report_unexplained_issues(evidence: Evidence, report: HealthReport, findings
     return [
         *(Finding(name, "silent", down[name].reason, log_hint(name)) for name in unresponsive),
         *link_findings,
-        *(_report_issue(evidence, issue) for issue in report.of(*_TEMPLATES) if not is_explained(issue)),
+        *(_report_issue(evidence, issue) for issue in report.issues_of(*_TEMPLATES) if not is_explained(issue)),
     ]
 
 
@@ -95,7 +95,7 @@ def _check_disconnected_nodes(
 
     If two nodes cannot reach each other, the one that is missing more connections is reported.
     """
-    issues = [issue for issue in report.of("link", *kinds) if not {issue.node, issue.about} & faulty]
+    issues = [issue for issue in report.issues_of("link", *kinds) if not {issue.node, issue.about} & faulty]
     template = _TEMPLATES["link"]
     for issue, node in attribute_link_issues(issues):
         lines = (f"{issue.node} {issue.text}", *describe_one_way_links(evidence, node))

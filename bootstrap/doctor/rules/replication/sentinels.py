@@ -37,7 +37,7 @@ _FAILOVER_SECONDS = 10
 
 def check_sentinels(evidence: ReplicationEvidence, faulty: Collection[str]) -> Iterator[Finding]:
     """Find the first fault of each Sentinel, ignoring its reports about the `faulty` nodes."""
-    issues = check_replication_converged(evidence.views).of("sentinel")
+    issues = check_replication_converged(evidence.views).issues_of("sentinel")
     # If two Sentinels share an id, their peers list only one of them at a time and flip between the two.
     counts = Counter(evidence.sentinel_ids.values())
     faulty = {*faulty, *(name for name, sentinel_id in evidence.sentinel_ids.items() if counts[sentinel_id] > 1)}

@@ -91,7 +91,7 @@ async def _find_slot_holders(ctx: OperationContext[D], views: Views) -> Mapping[
 
 async def _open_to_clients(ctx: OperationContext[D], loop: ReconcileLoop, goal: Goal) -> Views:
     """Show `cluster_state` to clients, and wait until `CLUSTER SLOTS` lists every replica."""
-    if loop.check_converged(goal).only("open"):
+    if loop.check_converged(goal).has_only("open"):
         return loop.last_views
     await show_cluster_state(ctx, loop.last_views)
     loop.tolerated = ["open"]
@@ -115,7 +115,7 @@ async def _finish_migrations(ctx: OperationContext[D], views: Views, command: st
     with reporter.phase("settle", "Finishing interrupted migrations", "Finished interrupted migrations") as phase:
         override = await _config_override(ctx, command, live_change_settings)
         async with apply_migration_override(override, clients, reporter, views):
-            while check_converged(views).of("open"):
+            while check_converged(views).issues_of("open"):
                 if not await finish_pending_moves(cluster, clients, views, phase, timeout=ctx.timeout):
                     break
                 views = await clients.poll()

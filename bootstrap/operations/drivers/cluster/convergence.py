@@ -122,11 +122,11 @@ def _is_still_joining(health: HealthReport, names: Collection[str], views: Views
     ids = {view.id for view in nodes.values()}
     without_primary = {name for name, view in nodes.items() if view.primary and view.primary not in ids}
     kinds: tuple[HealthIssueKind, ...] = ("silent", "unknown", "belief", "replication", "hidden", "address")
-    if not health.of("silent", "coverage"):
+    if not health.issues_of("silent", "coverage"):
         kinds += ("state", "flag", "link")
     return any(
         issue.kind == "state" or issue.node in names or issue.about in names
-        for issue in health.of(*kinds)
+        for issue in health.issues_of(*kinds)
         # A replica cannot be in sync while its primary is stopped.
         if not (issue.kind == "replication" and issue.node in without_primary)
         # On Valkey 8.1, a node that missed a failover lists the former primary's slots until the successor starts.

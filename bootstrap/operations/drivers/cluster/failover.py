@@ -128,7 +128,7 @@ def find_dead_primary(node: str, deployment: Deployment, views: Views) -> dict[s
     else:
         primary = None
     dead = {name: member for name, member in lost.items() if member.id == primary and member.primary is None}
-    issues = check_converged(exclude_nodes([members[name] for name in dead], views), deployment.announced).doubts
+    issues = check_converged(exclude_nodes([members[name] for name in dead], views), deployment.announced).issues
     if any(member.slots for member in dead.values()):
         # Without this primary, the cluster state is not ok and its replicas are disconnected. Slot coverage by the
         # other primaries is checked below.

@@ -98,7 +98,7 @@ class ClusterRepair:
         current = current_layout(responding_servers(views))
         if current.slots < plan.layout.slots or moves_between(current, plan.layout):
             return None
-        if check_converged(views).of("unknown"):
+        if check_converged(views).issues_of("unknown"):
             # A forgotten node can be met again, but its ban spreads by gossip for a minute and removes it once more.
             # Only a new id is safe from that.
             return None

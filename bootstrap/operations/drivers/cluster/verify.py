@@ -46,7 +46,7 @@ async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
         with ctx.reporter.phase("proof", "Checking every node", "Checked every node", total=total) as phase:
 
             def report_progress(health: HealthReport, _pending: NextSteps, _steps: Sequence[Step]) -> None:
-                unready = len({issue.node for issue in health.doubts})
+                unready = len({issue.node for issue in health.issues})
                 phase.progress(total - min(unready, total), summarize(health, total))
 
             if formed.allows_test_key:
@@ -61,7 +61,7 @@ async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
             )
             goal = Goal(plan.nodes)
             views = await loop.run(goal)
-            if loop.check_converged(goal).of("link"):
+            if loop.check_converged(goal).issues_of("link"):
                 views = formed.views
             layout = _converged_layout(plan, views, exact=formed.is_first_formation)
             await check_modules(plan, ctx.clients)

@@ -110,7 +110,7 @@ def _choose_successor(ctx: ManagedContext, node: Node, views: Views, primary: st
     health = cluster.topology.check_converged(views)
     # Without a primary, a replica that was never in sync may still be the last one with keys.
     is_primary = node.name == primary or (primary is None and node.name not in servers)
-    is_disputed = primary is not None and bool(health.of("belief"))
+    is_disputed = primary is not None and bool(health.issues_of("belief"))
     if is_disputed or not replicas or not (is_primary or node.name in replicas):
         absent = {name: _NO_ANSWER if name in ctx.running else STOPPED for name in cluster.names}
         raise not_healthy_error(cluster, cluster.topology.check_converged({**absent, **views}), len(cluster.names))

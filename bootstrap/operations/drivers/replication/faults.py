@@ -82,5 +82,5 @@ def _describe_pending_failover(lost: str, views: Views) -> str:
     if current_primary(views) is None:
         return f"no replica has taken over from {lost} yet"
     # The next fault may follow immediately, so the Sentinels have to be ready for it.
-    issues = check_replication_converged(views).doubts
+    issues = check_replication_converged(views).issues
     return f"{issues[0].node} {issues[0].text}" if issues else ""

@@ -36,7 +36,7 @@ def node(views: dict[str, View], name: str) -> NodeView:
 
 def test_refused_writes_are_an_issue_of_their_own() -> None:
     report = evaluate_cluster_health(healthy(), refusals={"valkey1": "OOM command not allowed"})
-    assert report.doubts == (HealthIssue("valkey1", "refusal", "rejects writes: OOM command not allowed"),)
+    assert report.issues == (HealthIssue("valkey1", "refusal", "rejects writes: OOM command not allowed"),)
     assert summarize(report, 4) == "valkey1: rejects writes: OOM command not allowed"
 
 
@@ -46,8 +46,8 @@ def test_a_replica_that_was_just_attached_is_not_a_fault() -> None:
     assert replica.myself.primary == primary.id
     listed = {each: where for each, where in primary.listed.items() if each != replica.id}
     views |= {"valkey0": replace(primary, listed=listed), "valkey3": replace(replica, link="down")}
-    assert {issue.kind for issue in check_converged(views).doubts} == {"hidden", "replication"}
-    assert [issue.kind for issue in evaluate_cluster_health(views).doubts] == ["replication"], (
+    assert {issue.kind for issue in check_converged(views).issues} == {"hidden", "replication"}
+    assert [issue.kind for issue in evaluate_cluster_health(views).issues] == ["replication"], (
         "nothing shows that it is connected"
     )
     views["valkey0"] = replace(node(views, "valkey0"), attached=(replica.myself.address.port,))
@@ -63,7 +63,7 @@ def test_a_replica_that_never_connects_is_not_mistaken_for_another_one_with_the_
         myself = replace(view.myself, address=Address(f"10.0.0.{name[-1]}", 6379))
         views[name] = replace(view, peers={**view.peers, view.id: myself}, attached=(6379,))
     views["valkey1"] = replace(node(views, "valkey1"), link="down")
-    assert [issue.node for issue in evaluate_cluster_health(views).of("replication")] == ["valkey1"]
+    assert [issue.node for issue in evaluate_cluster_health(views).issues_of("replication")] == ["valkey1"]
     views["valkey0"] = replace(node(views, "valkey0"), attached=(6379, 6379))
     assert evaluate_cluster_health(views).healthy
 
@@ -126,9 +126,9 @@ def test_slots_that_move_are_not_a_fault_unless_they_stay_between_two_primaries(
         }
         for number in (7, 8)
     }
-    assert [issue.kind for issue in evaluate_cluster_health(looks[8]).doubts] == ["open"]
+    assert [issue.kind for issue in evaluate_cluster_health(looks[8]).issues] == ["open"]
     assert evaluate_cluster_health(looks[8], before=looks[7]).healthy, "another slot is moving now"
-    assert [issue.kind for issue in evaluate_cluster_health(looks[8], before=looks[8]).doubts] == ["open"]
+    assert [issue.kind for issue in evaluate_cluster_health(looks[8], before=looks[8]).issues] == ["open"]
 
 
 def test_a_slot_without_an_owner_is_reported_while_others_move() -> None:
@@ -141,8 +141,8 @@ def test_a_slot_without_an_owner_is_reported_while_others_move() -> None:
         }
 
     now, before = giving_up(7, 200), giving_up(7, 100)
-    assert [str(issue) for issue in evaluate_cluster_health(now, before=before).of("coverage")] == [
+    assert [str(issue) for issue in evaluate_cluster_health(now, before=before).issues_of("coverage")] == [
         "no primary owns slot 7"
     ]
-    assert {issue.about for issue in evaluate_cluster_health(now, before=before).of("belief")} == {"valkey0"}
+    assert {issue.about for issue in evaluate_cluster_health(now, before=before).issues_of("belief")} == {"valkey0"}
     assert evaluate_cluster_health(giving_up(200), before=giving_up(100)).healthy

@@ -202,7 +202,7 @@ def test_one_change_is_one_issue(damage: Callable[[Views], None], who: str, kind
     damage(views)
     report = check_converged(views)
     assert not report.healthy
-    issues = [issue for issue in report.doubts if issue.kind == kind]
+    issues = [issue for issue in report.issues if issue.kind == kind]
     assert [issue.node for issue in issues] == [who]
     assert issues[0].text.startswith(text)
     assert text in report.by_node()[who or "cluster"]
@@ -223,7 +223,7 @@ def test_one_change_is_one_issue(damage: Callable[[Views], None], who: str, kind
 def test_no_other_issues_come_with_it(damage: Callable[[Views], None], kinds: set[str]) -> None:
     views = healthy()
     damage(views)
-    assert {issue.kind for issue in check_converged(views).doubts} == kinds
+    assert {issue.kind for issue in check_converged(views).issues} == kinds
 
 
 ANNOUNCED = {planned_node.name: Address("me.lan", planned_node.addresses.host.port) for planned_node in PLAN.nodes}
@@ -253,7 +253,7 @@ def test_clients_that_are_sent_elsewhere_are_an_issue(address: Address, by: str)
     views = announcing(healthy(), address, by=by, about="valkey3")
     report = check_converged(views, ANNOUNCED)
     text = f"sends clients for valkey3 to {address} instead of me.lan:6382"
-    assert report.doubts == (HealthIssue(by, "address", text, "valkey3"),)
+    assert report.issues == (HealthIssue(by, "address", text, "valkey3"),)
     assert report.by_node() == {by: text}
     assert summarize(report, 4) == f"{by}: {text}"
     assert report.layout == PLAN.layout
@@ -271,7 +271,7 @@ def test_an_empty_host_is_not_a_wrong_address() -> None:
 @pytest.mark.parametrize("announced", [ANNOUNCED, None])
 def test_an_unknown_host_name_is_an_issue_whatever_is_planned(announced) -> None:
     views = announcing(healthy(), Address("?", 6382), by="valkey0", about="valkey3")
-    assert [(issue.node, issue.kind, issue.about) for issue in check_converged(views, announced).doubts] == [
+    assert [(issue.node, issue.kind, issue.about) for issue in check_converged(views, announced).issues] == [
         ("valkey0", "address", "valkey3")
     ]
 
@@ -279,8 +279,8 @@ def test_an_unknown_host_name_is_an_issue_whatever_is_planned(announced) -> None
 def test_every_wrong_address_is_an_issue() -> None:
     views = healthy()
     report = check_converged(views, ANNOUNCED)
-    assert {issue.kind for issue in report.doubts} == {"address"}
-    assert {(issue.node, issue.about) for issue in report.doubts} == {(one, other) for one in views for other in views}
+    assert {issue.kind for issue in report.issues} == {"address"}
+    assert {(issue.node, issue.about) for issue in report.issues} == {(one, other) for one in views for other in views}
 
 
 def test_there_is_no_layout_if_the_primary_of_a_replica_is_unknown() -> None:
@@ -377,7 +377,7 @@ def test_only_primaries_with_slots_that_should_have_a_replica_are_named():
 
 
 def issues_of(views):
-    return [(issue.node, issue.kind, issue.about) for issue in check_converged(views).doubts]
+    return [(issue.node, issue.kind, issue.about) for issue in check_converged(views).issues]
 
 
 def test_an_empty_primary_that_is_shown_as_a_replica_of_no_node_has_not_converged():
@@ -399,7 +399,7 @@ def test_a_replica_is_missing_in_cluster_slots_only_once_its_role_is_known():
 def test_a_handshake_does_not_hide_later_lines_and_each_issue_has_its_line():
     views = ClusterViews(a=LOW, b=HIGH, c="a").handshake("c", by="a")
     views.show("b", by="a", flags=frozenset({"master", "fail?"}), slots=EMPTY)
-    handshake, failing, disputed = check_converged(views).of("link", "flag", "belief")
+    handshake, failing, disputed = check_converged(views).issues_of("link", "flag", "belief")
     assert disputed.about == "b"
     assert handshake.peer.handshake
     assert failing.peer.id == node_id("b")
@@ -408,16 +408,16 @@ def test_a_handshake_does_not_hide_later_lines_and_each_issue_has_its_line():
 def test_flags_of_an_unresponsive_node_are_issues_that_are_not_displayed():
     views = ClusterViews(a=ALL_SLOTS, b="a").lose("b").change("a", listed={node_id("b"): Address("?", 6380)})
     report = check_converged(views)
-    silent, flag = report.doubts
+    silent, flag = report.issues
     assert (str(flag), flag.peer.id) == ("a: reports 127.0.0.1:6380 as failing (fail)", node_id("b"))
-    assert report.told == (silent,)
-    assert report.only("silent", "flag")
-    assert not report.only("silent")
+    assert report.issues_to_show == (silent,)
+    assert report.has_only("silent", "flag")
+    assert not report.has_only("silent")
 
 
 def test_an_issue_says_why_its_node_is_unresponsive():
     views = {"a": PollFailure("stopped", stopped=True, port_taken=True), "b": PollFailure.busy("LOADING")}
-    reasons = [(issue.stopped, issue.port_taken, issue.loading) for issue in check_converged(views).doubts]
+    reasons = [(issue.stopped, issue.port_taken, issue.loading) for issue in check_converged(views).issues]
     assert reasons == [(True, True, False), (False, False, True)]
 
 

@@ -37,7 +37,7 @@ def restore_roles(plan: Plan, simulation: Simulation) -> int:
         steps = role_steps(plan, views)
         if not steps:
             report = check_converged(views)
-            assert report.healthy, report.doubts
+            assert report.healthy, report.issues
             assert report.layout == plan.layout
             return rounds
         assert sum(isinstance(step, Failover) for step in steps) <= 1

@@ -129,7 +129,7 @@ def test_the_primary_is_not_known_while_a_node_names_a_server_that_has_yet_to_re
 
 def test_replicas_without_a_primary_are_not_ready():
     report = check_replication_converged({**READY, "a": replica("a", of="b", link="down")})
-    assert [issue.kind for issue in report.doubts] == ["coverage", "replication"]
+    assert [issue.kind for issue in report.issues] == ["coverage", "replication"]
     assert report.layout is None
 
 
