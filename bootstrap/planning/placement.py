@@ -51,21 +51,31 @@ _EXHAUSTIVE_LIMIT = 8
 _SECOND_SEARCH_LIMIT = 200
 """For up to this number of nodes, all swaps are tried again after those for survival. With more, that is too slow."""
 
-# The rules of docs/internals/placement.md as a single cost. Each pair of nodes that share a zone or a host adds a
-# penalty that depends on their roles. Each rule outweighs all later ones, because 1000 nodes form fewer than
-# _MAX_PAIRS pairs.
 _MAX_PAIRS = 2**20
-_ZONE_COST = 1
-_HOST_COST = _MAX_PAIRS**2
-_VACANCY_COST = _MAX_PAIRS**5
-_TWO_PRIMARIES = 1
-_TWO_REPLICAS = _MAX_PAIRS**3
-_PRIMARY_AND_REPLICA = _MAX_PAIRS**3 + _MAX_PAIRS**4
-_OUTAGE_COSTS: Mapping[DomainKind, int] = {"host": _MAX_PAIRS**8, "zone": _MAX_PAIRS**7}
+"""More than the number of pairs among 1000 nodes."""
 
+
+def _outweighing(cost: int) -> int:
+    """Return a cost that is higher than this one for all pairs of nodes together."""
+    return cost * _MAX_PAIRS
+
+
+# The rules of docs/internals/placement.md, the least important first. A pair of nodes that breaks a rule adds its cost.
+# The total is a single integer, so that the search can add and compare it quickly.
+_PRIMARIES_SHARE_ZONE = 1
+_PRIMARIES_SHARE_HOST = _outweighing(_PRIMARIES_SHARE_ZONE)
+_SHARD_MEMBERS_SHARE_ZONE = _outweighing(_PRIMARIES_SHARE_HOST)
+_REPLICA_SHARES_PRIMARY_ZONE = _outweighing(_SHARD_MEMBERS_SHARE_ZONE)
+_SHARD_MEMBERS_SHARE_HOST = _outweighing(_REPLICA_SHARES_PRIMARY_ZONE)
+_REPLICA_SHARES_PRIMARY_HOST = _outweighing(_SHARD_MEMBERS_SHARE_HOST)
+_ZONE_OUTAGE = _outweighing(_REPLICA_SHARES_PRIMARY_HOST)
+_HOST_OUTAGE = _outweighing(_ZONE_OUTAGE)
+_TWO_VACANCIES_IN_SHARD = _outweighing(_HOST_OUTAGE)
+
+_OUTAGE_COSTS: Mapping[DomainKind, int] = {"host": _HOST_OUTAGE, "zone": _ZONE_OUTAGE}
 
 _PLACEHOLDER = FailureDomain("")
-"""Fills a position that stays vacant. Two placeholders in one shard cost more than anything else."""
+"""Fills a position that stays vacant."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +92,7 @@ class Placement:
 
 
 def place_nodes(domains: Sequence[FailureDomain], replicas: Sequence[int]) -> Placement:
-    """Return the best placement found for primaries with these replica counts.
+    """Return the best placement found for primaries with these replica counts. `domains` has each node's host and zone.
 
     It survives the loss of any host or zone if that is possible. By the other rules, it is optimal for up to 8 nodes.
     The placement of `valkey-cli --cluster create` is preferred if it is equally good (valkey-cli.c,
@@ -90,22 +100,29 @@ def place_nodes(domains: Sequence[FailureDomain], replicas: Sequence[int]) -> Pl
     """
     if not replicas or min(replicas) < 0 or len(replicas) + sum(replicas) != len(domains):
         raise ValueError(f"{len(domains)} places cannot hold primaries with {list(replicas)} replicas")
+    shard_count = len(replicas)
+
+    # 1. Order the nodes round-robin across hosts. valkey-cli then moves the first replica to the end, so that a
+    #    primary's first choice is on the next host.
     order = interleave(domains)
-    count = len(replicas)
-    # valkey-cli begins with the second replica, so that a primary's first choice is on the next host.
-    rotated = [*order[:count], *order[count + 1 :], *order[count : count + 1]]
-    rotated_domains = [domains[node] for node in rotated]
-    baseline = _greedy_arrangement(rotated_domains, replicas, strict=False)
-    best = _greedy_arrangement(rotated_domains, replicas, strict=True)
+    cli_order = [*order[:shard_count], *order[shard_count + 1 :], *order[shard_count : shard_count + 1]]
+    cli_domains = [domains[node] for node in cli_order]
+
+    # 2. Arrange them as valkey-cli does, and by all rules. Take the cheaper arrangement.
+    cli_arrangement = _greedy_arrangement(cli_domains, replicas, all_rules=False)
+    best = _greedy_arrangement(cli_domains, replicas, all_rules=True)
     if len(set(domains)) > 1:
         best.improve()
-    best = _ensure_survival(best if best.cost < baseline.cost else baseline)
-    positions = best.assign(domains, rotated if best is baseline else order)
-    primaries = {position.shard: node for node, position in positions.items() if position.rank == 0}
-    others = [node for node in order if positions[node].rank > 0]
-    return Placement(
-        (*(primaries[shard] for shard in range(count)), *others), tuple(positions[node].shard for node in others)
-    )
+    if cli_arrangement.cost <= best.cost:
+        best = cli_arrangement
+    best = _ensure_survival(best)
+
+    # 3. An arrangement has only failure domains. Put a node of that domain into each position.
+    positions = best.assign(domains, cli_order if best is cli_arrangement else order)
+    primary_by_shard = {position.shard: node for node, position in positions.items() if position.rank == 0}
+    primary_nodes = [primary_by_shard[shard] for shard in range(shard_count)]
+    replica_nodes = [node for node in order if positions[node].rank > 0]
+    return Placement((*primary_nodes, *replica_nodes), tuple(positions[node].shard for node in replica_nodes))
 
 
 def explicit_placement(shard_of: Sequence[int]) -> Placement:
@@ -141,15 +158,22 @@ def choose_zone(zones: Sequence[str], host: str, shard: Sequence[FailureDomain])
     return min(zones, key=lambda zone: arrangement.added_cost(position, FailureDomain(host, zone)))
 
 
-def colocation_cost(first: FailureDomain, second: FailureDomain) -> int:
-    """Return the penalty for two nodes sharing a host or a zone, 0 if they share neither. A host costs more."""
+def colocation_cost(first: FailureDomain, second: FailureDomain, *, with_primary: bool = False) -> int:
+    """Return the cost of two nodes of one shard sharing a host or a zone, or 0 if they share neither.
+
+    `with_primary` is whether one of them is the primary.
+    """
     if first.host == second.host == _PLACEHOLDER.host:
-        return _VACANCY_COST
+        return _TWO_VACANCIES_IN_SHARD
     cost = 0
     if first.host == second.host:
-        cost += _HOST_COST
+        cost += _SHARD_MEMBERS_SHARE_HOST
+        if with_primary:
+            cost += _REPLICA_SHARES_PRIMARY_HOST
     if first.zone and first.zone == second.zone:
-        cost += _ZONE_COST
+        cost += _SHARD_MEMBERS_SHARE_ZONE
+        if with_primary:
+            cost += _REPLICA_SHARES_PRIMARY_ZONE
     return cost
 
 
@@ -197,12 +221,12 @@ def _round_robin(groups: Iterable[Sequence[_T]]) -> list[_T]:
     return [item for row in zip_longest(*groups) for item in row if item is not None]
 
 
-def _greedy_arrangement(domains: Sequence[FailureDomain], replicas: Sequence[int], *, strict: bool) -> _Arrangement:
+def _greedy_arrangement(domains: Sequence[FailureDomain], replicas: Sequence[int], *, all_rules: bool) -> _Arrangement:
     """Return the arrangement that valkey-cli would choose. `domains` starts with those of the primaries.
 
     First, each primary gets the number of replicas that all have in common, always picking the first of the best
     remaining nodes. Extra replicas are then assigned round-robin. valkey-cli only avoids the primary's host. With
-    `strict`, the full cost function applies.
+    `all_rules`, the full cost function applies.
     """
     arrangement = _Arrangement([()] * len(replicas))
     for shard, primary in enumerate(domains[: len(replicas)]):
@@ -214,7 +238,7 @@ def _greedy_arrangement(domains: Sequence[FailureDomain], replicas: Sequence[int
             for _ in range(min(per_round, count + 1 - len(arrangement.shards[shard]))):
                 position = _Position(shard, len(arrangement.shards[shard]))
                 candidates = dict.fromkeys(remaining)
-                if strict:
+                if all_rules:
                     costs = {domain: arrangement.added_cost(position, domain) for domain in candidates}
                 else:
                     costs = {domain: int(domain.host == domains[shard].host) for domain in candidates}
@@ -247,12 +271,11 @@ class _Arrangement:
         own_rank = position.rank
         for rank, other in enumerate(self.shards[position.shard]):
             if other is not None and rank != own_rank:
-                weight = _TWO_REPLICAS if own_rank > 0 and rank > 0 else _PRIMARY_AND_REPLICA
-                cost += colocation_cost(domain, other) * weight
+                cost += colocation_cost(domain, other, with_primary=own_rank == 0 or rank == 0)
         if own_rank == 0:
-            cost += _TWO_PRIMARIES * _HOST_COST * self._other_primaries(position.shard, "host", domain.host)
+            cost += _PRIMARIES_SHARE_HOST * self._other_primaries(position.shard, "host", domain.host)
             if domain.zone:
-                cost += _TWO_PRIMARIES * _ZONE_COST * self._other_primaries(position.shard, "zone", domain.zone)
+                cost += _PRIMARIES_SHARE_ZONE * self._other_primaries(position.shard, "zone", domain.zone)
         return cost
 
     def _other_primaries(self, shard: int, kind: DomainKind, name: str) -> int:
