@@ -80,16 +80,19 @@ class ReconcileLoop:
 
     async def run(self, goal: Goal) -> Views:
         """Run until the goal is reached. Return the views of the last poll."""
-        unconfirmed: frozenset[Step] = frozenset()
-        removed = not goal.leaving
+        seen_once: frozenset[Step] = frozenset()  # steps that are sent only if the next poll calls for them, too
+        leaving_removed = not goal.leaving
         while True:
+            # 1. Poll all nodes, and decide what is left to do.
             views = await self.poll()
             report = self.check_converged(goal)
             todo = next_steps(goal, views)
             if todo.done and report.has_only(*self.tolerated):
                 break
-            steps, unconfirmed = confirm_steps(self._due_steps(todo.steps), unconfirmed)
+            steps, seen_once = confirm_steps(self._due_steps(todo.steps), seen_once)
             self._record_meet_retries(steps)
+
+            # 2. Send the commands. Only scaling moves slots, and sends CLUSTER FORGET for the leaving nodes.
             if todo.moves and self.move is not None and may_move_slots(report):
                 await self.move(todo.moves)
                 continue
@@ -101,19 +104,20 @@ class ReconcileLoop:
             await self.send(steps)
             if todo.forgets and steps and self.remove_servers is not None:
                 await self.remove_servers([node.name for node in goal.leaving])
-                removed = True
+                leaving_removed = True
+
+            # 3. Wait for gossip. The steps after epochs and slots do not depend on it.
             if any(isinstance(step, (SetEpoch, AddSlots)) for step in steps):
-                # The next steps do not depend on gossip, so there is no need to wait.
                 continue
-            met = any(isinstance(step, Meet) for step in steps)
-            if met:
+            sent_meet = any(isinstance(step, Meet) for step in steps)
+            if sent_meet:
                 await self._attach_replicas_early(goal, views, report, todo)
-            await self.pause(goal, report, met=met)
-        self.stalls.finish()
-        if not removed and self.remove_servers is not None:
+            await self.pause(goal, report, after_meet=sent_meet)
+        self.stalls.finish()  # ends the diagnosis that runs whenever progress stalls
+        if not leaving_removed and self.remove_servers is not None:
             # The leaving nodes had never joined, so no member had to forget them.
             await self.remove_servers([node.name for node in goal.leaving])
-        # Without this, the first writes might reach the replicas a second later.
+        # A primary sends no writes to a new replica before its first REPLCONF ACK, which may take a second.
         await self.clients.acknowledge(views)
         return views
 
@@ -139,10 +143,11 @@ class ReconcileLoop:
             self.on_round(report, todo, steps)
             await self.send_when_known(steps)
 
-    async def pause(self, goal: Goal, report: HealthReport, *, met: bool) -> None:
+    async def pause(self, goal: Goal, report: HealthReport, *, after_meet: bool) -> None:
         """Adjust the gossip timing, and wait until the next poll is due."""
         if self.tuner is not None:
-            pinged = await self.tuner.adjust(self.last_views, report, met=met, round_trip=self.clients.round_trip)
+            round_trip = self.clients.round_trip
+            pinged = await self.tuner.adjust(self.last_views, report, after_meet=after_meet, round_trip=round_trip)
             if pinged:
                 return
         await anyio.sleep(poll_seconds(len(goal.members)))

@@ -47,15 +47,15 @@ class PingTuner:
         self._lowered: set[str] = set()
         self._round_trip = 0.0
 
-    async def adjust(self, views: Views, report: HealthReport, *, met: bool, round_trip: float) -> bool:
+    async def adjust(self, views: Views, report: HealthReport, *, after_meet: bool, round_trip: float) -> bool:
         """Adjust the settings after a poll. Return whether nodes sent extra pings, which makes the next poll due.
 
-        No extra pings are needed if nodes have `met` since that poll. `round_trip` is the poll's latency in seconds.
+        A MEET since that poll makes extra pings needless. `round_trip` is the poll's latency in seconds.
         """
         self._round_trip = round_trip
         if self._timing != SLOW_GOSSIP and is_overloaded(report, round_trip):
             await self._slow_down()
-        if self._timing != SLOW_GOSSIP or met:
+        if self._timing != SLOW_GOSSIP or after_meet:
             return False
         await self._lower_timeouts(nodes_awaiting_timeout(views, report))
         names = select_pingers(views, report)

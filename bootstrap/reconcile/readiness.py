@@ -14,9 +14,7 @@ from valkey_bootstrap.planning.slots import SlotRange, covering_key
 from valkey_bootstrap.reconcile.connections.all_nodes import MAX_ATTEMPTS, Clients
 from valkey_bootstrap.reconcile.connections.base import Connect, Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.convergence import (
-    announced_address,
-)
+from valkey_bootstrap.reconcile.rules.convergence import announced_address
 from valkey_bootstrap.reconcile.rules.views import TIMEOUT_CODES, NodeView
 from valkey_bootstrap.text import listing, plural
 
@@ -52,7 +50,10 @@ def module_paths(reply: Reply) -> set[str]:
 async def verify_writes(
     layout: Layout, nodes: Mapping[str, NodeView], clients: Clients, connect: Connect, reporter: Reporter
 ) -> None:
-    """Write, read and delete a key on every primary, at the address that the `nodes` announce for it to clients."""
+    """Write, read and delete a key on every primary, at the address that the `nodes` announce for it to clients.
+
+    Without `nodes`, the addresses of the `clients` are used.
+    """
     commands = {shard.primary: write_check_commands(shard.slots) for shard in layout.shards if shard.slots}
 
     async def write_to(name: str) -> None:

@@ -81,8 +81,8 @@ class RecordingLoop:
         self.calls.append("poll")
         return self.simulation.views()
 
-    async def pause(self, goal, health, *, met):
-        self.calls.append("pause after MEET" if met else "pause")
+    async def pause(self, goal, health, *, after_meet):
+        self.calls.append("pause after MEET" if after_meet else "pause")
 
     async def run(self, goal):
         self.calls.append("run")

@@ -50,30 +50,30 @@ def claims_from_views(nodes: Mapping[str, NodeView]) -> dict[str, SlotClaim]:
     return {name: claim for name, view in nodes.items() if (claim := claim_from_peers(view.peers))}
 
 
-def replaced_primaries(claims: Mapping[str, SlotClaim], witnesses: Collection[SlotClaim]) -> dict[str, Peer]:
-    """Return the primaries that have missed a failover which a witness knows of, each with its latest successor."""
+def replaced_primaries(claims: Mapping[str, SlotClaim], others: Collection[SlotClaim]) -> dict[str, Peer]:
+    """Return the primaries that have missed a failover which another node knows of, each with its latest successor."""
     replaced = {}
     for name, claim in claims.items():
-        successors = [peer for witness in witnesses for peer in _successors(claim, witness)]
+        successors = [peer for other in others for peer in _successors(claim, other)]
         if successors:
             replaced[name] = max(successors, key=lambda peer: peer.epoch)
     return replaced
 
 
-def _successors(claim: SlotClaim, witness: SlotClaim) -> list[Peer]:
-    """Return the nodes that have taken over from a primary, according to the witness.
+def _successors(claim: SlotClaim, other: SlotClaim) -> list[Peer]:
+    """Return the nodes that have taken over from a primary, according to the other node.
 
     A higher config epoch alone does not prove that: a former owner may have raised its epoch while it was isolated.
     """
     if not claim.epoch:
         return []
     own_id = next(peer.id for peer in claim.peers.values() if "myself" in peer.flags)
-    seen = witness.peers.get(own_id)
+    seen = other.peers.get(own_id)
     if seen is not None and seen.slots:
         return []
-    rivals = [peer for peer in witness.peers.values() if peer.epoch > claim.epoch and common(peer.slots, claim.slots)]
+    rivals = [peer for peer in other.peers.values() if peer.epoch > claim.epoch and common(peer.slots, claim.slots)]
 
-    # Case 1: the witness has seen the primary lose all slots that it had in its current epoch.
+    # Case 1: the other node has seen the primary lose all slots that it had in its current epoch.
     if seen is not None and seen.role == "primary" and seen.epoch >= claim.epoch:
         return rivals
 

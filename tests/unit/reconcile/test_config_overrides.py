@@ -266,11 +266,11 @@ async def test_primaries_get_a_low_timeout_while_they_wait_and_then_their_own() 
             tuner = PingTuner(applied, clients, Reporter("test"))
             opened = len(timeouts(servers))
             waiting = not_ok(await clients.poll())
-            await tuner.adjust(waiting, check_converged(waiting), met=False, round_trip=0)
+            await tuner.adjust(waiting, check_converged(waiting), after_meet=False, round_trip=0)
             assert set(timeouts(servers)[opened:]) == {(name, str(FAST_GOSSIP.timeout)) for name in primaries}
             opened = len(timeouts(servers))
             views = await clients.poll()
-            await tuner.adjust(views, check_converged(views), met=False, round_trip=0)
+            await tuner.adjust(views, check_converged(views), after_meet=False, round_trip=0)
             assert set(timeouts(servers)[opened:]) == {(name, str(SLOW_GOSSIP.timeout)) for name in primaries}
         assert {server.known_settings()[TIMEOUT] for server in servers} == {PLAN.nodes[0].setting(TIMEOUT)}
 
@@ -279,7 +279,7 @@ async def test_an_overloaded_machine_gets_slower_pings_once() -> None:
     async with formed() as (servers, clients):
         tuner, views = PingTuner(managed_override(PLAN), clients, Reporter("test")), await clients.poll()
         for _ in range(2):
-            await tuner.adjust(views, check_converged(views), met=True, round_trip=1)
+            await tuner.adjust(views, check_converged(views), after_meet=True, round_trip=1)
         assert sorted(timeouts(servers)) == [(node.name, str(SLOW_GOSSIP.timeout)) for node in PLAN.nodes]
 
 
@@ -289,7 +289,7 @@ async def test_only_a_few_nodes_ping_all_others_concurrently(monkeypatch: pytest
     async with formed() as (servers, clients):
         tuner = PingTuner(replace(managed_override(PLAN), timing=SLOW_GOSSIP), clients, Reporter("test"))
         views = await clients.poll()
-        assert await tuner.adjust(views, check_converged(views), met=False, round_trip=0)
+        assert await tuner.adjust(views, check_converged(views), after_meet=False, round_trip=0)
     intervals = [command[3] for _, command in servers.journal if command[1:3] == ("SET", "cluster-ping-interval")]
     pinging = list(accumulate(1 if interval == str(FAST_GOSSIP.ping) else -1 for interval in intervals))
     assert len(intervals) == 2 * len(PLAN.nodes)
@@ -303,7 +303,7 @@ async def test_a_node_that_leaves_keeps_its_settings() -> None:
         staying = {name: settings for name, settings in override.originals.items() if name != leaving}
         tuner = PingTuner(replace(override, originals=staying), clients.only(staying), Reporter("test"))
         waiting = not_ok(await clients.poll())
-        await tuner.adjust(waiting, check_converged(waiting), met=False, round_trip=0)
+        await tuner.adjust(waiting, check_converged(waiting), after_meet=False, round_trip=0)
         assert {name for name, _ in timeouts(servers)} == {node.name for node in PLAN.primaries[1:]}
 
 
@@ -314,7 +314,7 @@ async def test_after_a_kill_restarted_servers_get_their_settings_back_too(journa
         servers["valkey1"].restarts += 1
         late = not_ok(await clients.poll())
         tuner = PingTuner(replace(override, timing=SLOW_GOSSIP), clients, Reporter("test"))
-        await tuner.adjust(late, check_converged(late), met=False, round_trip=0)
+        await tuner.adjust(late, check_converged(late), after_meet=False, round_trip=0)
         assert servers["valkey1"].known_settings()[TIMEOUT] == str(FAST_GOSSIP.timeout)
         assert override.journal
         override.journal.release()

@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 
 async def bootstrap_cluster(loop: ReconcileLoop, goal: Goal, views: Views) -> None:
-    """Form the cluster, and wait for convergence. `views` are from a poll of all servers."""
+    """Form the cluster, and wait for convergence. `goal` has the planned nodes, and `views` their replies to a poll."""
     nodes = goal.members
-    if _are_new(nodes, views):
+    if _are_before_meet(nodes, views):
         # 1. Epochs and slots. Under `create`, `start.py` has usually sent them all.
         loop.report_progress(views)
         steps = missing_epochs_and_slots(nodes, views)
@@ -46,7 +46,7 @@ async def bootstrap_cluster(loop: ReconcileLoop, goal: Goal, views: Views) -> No
         # 3. REPLICATE, on each replica as soon as it knows its primary. Other nodes may still be meeting.
         node_ids = {name: view.id for name, view in responding_servers(views).items()}
         await loop.send_when_known(replicate_commands(nodes, node_ids))
-        await loop.pause(goal, health, met=True)
+        await loop.pause(goal, health, after_meet=True)
 
     # 4. Convergence: every node reports the same members, slots and roles (`reconcile/rules/convergence.py`).
     # The loop also sends any missing commands, for example after a lost message, an interrupted run or a restart.
@@ -94,7 +94,7 @@ def replicate_commands(nodes: Sequence[PlannedNode], node_ids: Mapping[str, str]
     ]
 
 
-def _are_new(nodes: Sequence[PlannedNode], views: Views) -> bool:
+def _are_before_meet(nodes: Sequence[PlannedNode], views: Views) -> bool:
     """Return whether all servers respond, and none has progressed beyond step 1."""
     return all(_is_unused(views[node.name]) or _has_only_epoch_and_slots(node, views[node.name]) for node in nodes)
 

@@ -33,8 +33,7 @@ def require_successor(names: Collection[str], nodes: Mapping[str, NodeView], *, 
 
     # At least one replica survives, or the loop above would have raised. It also knows the primaries lost to earlier
     # faults, which count towards the total but cannot vote.
-    witness = survivors[0]
-    primaries = sum(bool(peer.slots) for peer in witness.peers.values())
+    primaries = sum(bool(peer.slots) for peer in survivors[0].peers.values())
     voters = sum(bool(view.slots) for view in survivors)
     if voters <= primaries / 2:
         votes = f"an election needs a majority of primaries, but only {voters} of {primaries} would be left"

@@ -30,9 +30,9 @@ async def rebuild_lost_nodes_confs(runtime: Runtime, record: Record, current: Ma
     if not lost:
         return {}
     # Prefer running servers: they know the latest changes, even those that did not bump an epoch.
-    witnesses = sorted(record.with_files - lost, key=lambda name: (name not in record.running, name))
-    files = await read_files(runtime, record.name, witnesses, NODES_FILE)
-    peer_files = [files[name] for name in witnesses]
+    peers_with_files = sorted(record.with_files - lost, key=lambda name: (name not in record.running, name))
+    files = await read_files(runtime, record.name, peers_with_files, NODES_FILE)
+    peer_files = [files[name] for name in peers_with_files]
     contents = {
         node.name: rebuild_nodes_conf(node.addresses.bus_port, peer_files) for node in record.nodes if node.name in lost
     }

@@ -311,8 +311,11 @@ async def _launch_servers(
 async def _assign_epoch_and_slots(ctx: ManagedContext, node: PlannedNode) -> None:
     """Run step 1 of `bootstrap.py` on a server of a new cluster, without waiting for the other servers.
 
-    This cannot be delayed: after the node timeout, a new primary detects that the placeholder is unresponsive, and does
-    not report `cluster_state:ok`. Errors are ignored here, because `form_cluster` repeats the step and reports them.
+    A primary that starts as such refuses writes for two seconds. So it starts as the replica of a placeholder, a node
+    that does not exist (`startup_delay.py`). This step makes it a primary, and cannot be delayed: after the node
+    timeout, the server would detect that the placeholder is unresponsive, and not report `cluster_state:ok`.
+
+    Errors are ignored here, because `form_cluster` repeats the step and reports them.
     """
     clients = ctx.clients
     with suppress(NodeFailed):

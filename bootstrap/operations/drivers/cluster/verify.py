@@ -75,13 +75,13 @@ async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
 async def _write_test_keys(ctx: OperationContext[D], views: Views) -> None:
     plan = ctx.plan
     layout = current_layout(responding_servers(views))
-    # If the announced addresses are only for clients on other machines, the control addresses are used.
+    # The keys go to the addresses that clients are redirected to, unless those are only for other machines.
     unrouted = plan.announcement is not None and not plan.announcement.routed
     remote_only = unrouted or any(node.addresses.outward for node in plan.nodes)
-    # So they are if the announced name is stale, which gets one warning for all nodes.
+    # Nor is a stale hostname used. It gets one warning for all nodes.
     stale_host = await check_announced_host(ctx.deployment)
-    witnesses = {} if remote_only or stale_host else responding_servers(views)
-    await verify_writes(layout, witnesses, ctx.clients, ctx.deployment.access.connect, ctx.reporter)
+    announcing_nodes = {} if remote_only or stale_host else responding_servers(views)
+    await verify_writes(layout, announcing_nodes, ctx.clients, ctx.deployment.access.connect, ctx.reporter)
     if plan.network is not None:
         await verify_container_network(plan, layout, ctx.clients)
 
