@@ -178,7 +178,7 @@ class OperationContext(Generic[D]):
                 await cluster.runtime.fetch(cluster.record, self.reporter)
             self._site = await survey(cluster.spec, cluster.runtime, cluster.record)
             self.deadline.restart()  # pulling an image does not count
-        plan = build_plan(replace(cluster.spec, **changes), self._site, retained=cluster.record.kept)
+        plan = build_plan(replace(cluster.spec, **changes), self._site, retained=cluster.record.retained_choices)
         return plan if self.dry_run else await prepare_resources(plan, cluster.runtime)
 
     async def load_secrets(self: ManagedContext, starting: Collection[str] = ()) -> Secrets:

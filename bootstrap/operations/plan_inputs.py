@@ -42,20 +42,20 @@ async def plan_for_site(
         spec = spec_from_record(record)
     site = await survey(spec, runtime, record)
     site = replace(site, taken_ports={**(busy or {}), **site.taken_ports})
-    return build_plan(spec, site, retained=record.kept if record else None)
+    return build_plan(spec, site, retained=record.retained_choices if record else None)
 
 
 async def plan_existing(cluster: ManagedDeployment, **changes: Unpack[SpecFields]) -> Plan:
     """Return the plan of an existing cluster, with changed spec fields."""
     spec = replace(cluster.spec, **changes)
     site = await survey(spec, cluster.runtime, cluster.record)
-    return build_plan(spec, site, retained=cluster.record.kept)
+    return build_plan(spec, site, retained=cluster.record.retained_choices)
 
 
 async def plan_with_current_server(cluster: ManagedDeployment) -> Plan:
     """Return the plan of the recorded nodes, with the binary or image that a new cluster would get."""
     site = await cluster.runtime.survey(None, names=_host_names(cluster.spec), ports=False)
-    return build_plan(cluster.spec, site, retained=cluster.record.kept)
+    return build_plan(cluster.spec, site, retained=cluster.record.retained_choices)
 
 
 def _host_names(spec: ClusterSpec) -> list[str]:

@@ -188,7 +188,9 @@ async def _reconfigure(
     nodes = record.nodes
     if new.announce_host != old.announce_host:
         nodes = tuple(replace(node, addresses=replace(node.addresses, announced=None)) for node in nodes)
-    await runtime.amend(build_plan(new, await runtime.survey(record), retained=replace(record.kept, nodes=nodes)))
+    await runtime.amend(
+        build_plan(new, await runtime.survey(record), retained=replace(record.retained_choices, nodes=nodes))
+    )
 
 
 async def _check_setting_risks(

@@ -47,7 +47,8 @@ INTERNAL_MEMBERS = {
     "Problem": "conflicts_with",
     "Record": (
         "program program_of programs kept discovery upgrading with_files blank state underway empty working_directory "
-        "paused network_removed lost_address needs_lost_address host_address is_former_address has_stopped_nodes"
+        "paused network_removed lost_address needs_lost_address host_address is_former_address has_stopped_nodes "
+        "retained_choices"
     ),
     "ClientAccess": "discovery files",
     "Status": "discovery",

@@ -100,7 +100,7 @@ async def test_the_facts_fill_all_symbols_and_the_record_gives_the_same_plan(wor
     assert "${" not in str(bound.nodes)
     record = await world.record()
     site = await world.runtime.survey(record)
-    again = build_plan(plan.spec, site, retained=record.kept)
+    again = build_plan(plan.spec, site, retained=record.retained_choices)
     assert (again.nodes, again.network, again.announcement) == (plan.nodes, plan.network, plan.announcement)
     assert fill_symbols(again, await world.runtime.prepare(again)).nodes == bound.nodes
 
@@ -656,7 +656,7 @@ async def test_changed_members_are_kept_while_all_are_stopped(world: ContractWor
     await world.begin(plan)
     await world.runtime.control(world.name, world.node(4), "stop")
     record = await world.record()
-    again = build_plan(plan.spec, await world.runtime.survey(record), retained=record.kept)
+    again = build_plan(plan.spec, await world.runtime.survey(record), retained=record.retained_choices)
     bound = fill_symbols(again, await world.runtime.prepare(again))
     assert bound.nodes == plan.nodes
     await world.start(bound, 2)

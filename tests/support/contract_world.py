@@ -68,7 +68,7 @@ class ContractWorld:
             member(index, port, nodes[0].host, primary=primary, cluster=plan.name)
             for (index, primary), port in zip(replicas.items(), ports, strict=True)
         ]
-        kept = replace(record.kept, nodes=(*nodes, *new))
+        kept = replace(record.retained_choices, nodes=(*nodes, *new))
         return build_plan(with_node_counts(plan.spec, kept.nodes), site, retained=kept)
 
     async def amended(self, plan: Plan, **changes: Any) -> Plan:

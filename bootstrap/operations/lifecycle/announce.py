@@ -50,7 +50,9 @@ async def announce(
             replace(node, addresses=local_addresses(node.port, Address(host or node.addresses.host.host, port)))
             for node, port in zip(record.nodes, ports, strict=True)
         )
-        plan = await prepare_resources(build_plan(spec, site, retained=replace(record.kept, nodes=nodes)), runtime)
+        plan = await prepare_resources(
+            build_plan(spec, site, retained=replace(record.retained_choices, nodes=nodes)), runtime
+        )
         if spec.tls:
             await _renew_certificates(ctx.with_plan(plan).for_step())
         # Recorded first: if this command is killed, the next start of a server announces the new address.

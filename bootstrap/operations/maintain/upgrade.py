@@ -236,7 +236,7 @@ async def _plan_as_recorded(cluster: ManagedDeployment, record: Record) -> Plan:
     site = await plan_inputs.survey(cluster.spec, cluster.runtime, record)
     if not site.server.is_same(record.program):
         site = replace(site, server=record.program)
-    return build_plan(cluster.spec, site, retained=record.kept)
+    return build_plan(cluster.spec, site, retained=record.retained_choices)
 
 
 def _mixed_version_plan(new: Plan, old: Plan) -> Plan:

@@ -212,11 +212,11 @@ def _plan_change(cluster: ManagedDeployment, site: Site | None, count: int) -> t
     record = cluster.record
     spec = cluster.spec
     if not count:
-        return build_plan(spec, site, retained=record.kept), ()
+        return build_plan(spec, site, retained=record.retained_choices), ()
     nodes = record.nodes
     if len(nodes) < spec.nodes:
         # Nodes that were pruned away together with their records keep their indexes and ports.
-        nodes = build_plan(spec, site, retained=record.kept).nodes
+        nodes = build_plan(spec, site, retained=record.retained_choices).nodes
     free_indexes = sorted(set(range(len(nodes) + count)) - {node.index for node in nodes})[:count]
     port_usage = ports_used(record.announcement, publish=spec.publish)
     ports = next_ports(site, [node.port for node in nodes], count, port_usage, base=record.base_port)
@@ -232,7 +232,7 @@ def _plan_change(cluster: ManagedDeployment, site: Site | None, count: int) -> t
 
 def _grown_plan(cluster: ManagedDeployment, site: Site, nodes: Sequence[PlannedNode]) -> Plan:
     spec = replace(cluster.spec, nodes=len(nodes), replicas=cluster.spec.replicas_each, extra_replica_of=())
-    return build_plan(spec, site, retained=replace(cluster.record.kept, nodes=tuple(nodes)))
+    return build_plan(spec, site, retained=replace(cluster.record.retained_choices, nodes=tuple(nodes)))
 
 
 def recorded_plan(cluster: ManagedDeployment) -> Plan:

@@ -33,7 +33,8 @@ ABILITIES: Mapping[str, Callable[[Any], bool]] = {
 KINDS = (bool, int, float, str, tuple, list, frozenset, Mapping)
 
 OPAQUE = {
-    "deployment", "discovery", "evidence", "kept", "needs", "program", "sources", "state", "told", "views",
+    "deployment", "discovery", "evidence", "kept", "needs", "program", "retained_choices", "sources", "state", "told",
+    "views",
 }  # fmt: skip
 """Members that belong to the inside of the package. That they exist is all that is compared."""
 

@@ -187,7 +187,10 @@ def test_only_records_without_cluster_mode_have_the_new_format():
 def test_a_record_gives_the_same_plan_again(runtime):
     planned = plan(QUEUE, runtime=runtime, sentinel_port=7100, base_port=7000)
     record = recorded(planned)
-    assert build_plan(spec_from_record(record), Site.assumed(planned.spec), retained=record.kept).nodes == planned.nodes
+    assert (
+        build_plan(spec_from_record(record), Site.assumed(planned.spec), retained=record.retained_choices).nodes
+        == planned.nodes
+    )
 
 
 def test_pruned_containers_are_planned_again_as_they_were():
@@ -195,7 +198,10 @@ def test_pruned_containers_are_planned_again_as_they_were():
     network = labels.network_labels(planned, created_at="", owner={})
     left = [labels.node_labels(network, planned.nodes[index]) for index in (1, 4)]
     record = labels.read_record(None, left, runtime="docker")
-    assert build_plan(spec_from_record(record), Site.assumed(planned.spec), retained=record.kept).nodes == planned.nodes
+    assert (
+        build_plan(spec_from_record(record), Site.assumed(planned.spec), retained=record.retained_choices).nodes
+        == planned.nodes
+    )
 
 
 def test_an_existing_deployment_is_compared_with_what_is_in_effect():

@@ -38,7 +38,7 @@ def test_a_record_keeps_ports_network_and_announcement() -> None:
     record = recorded(ClusterSpec(base_port=7000), LINUX)
     assert record.announcement is not None
     assert record.network is not None
-    assert record.kept == RetainedChoices(7000, record.announcement, record.network, record.nodes)
+    assert record.retained_choices == RetainedChoices(7000, record.announcement, record.network, record.nodes)
     assert identity_of_nodes(record.nodes) == identity_of_nodes(build_plan(ClusterSpec(base_port=7000), LINUX).nodes)
 
 
@@ -193,7 +193,7 @@ def changed_members(spec: ClusterSpec = PROCESSES, site: Site | None = None) -> 
     nodes = [node for node in original.nodes if original.nodes[1].name not in (node.name, node.primary)]
     nodes[1] = replace(nodes[1], slots=((5461, 16383),))
     nodes.append(member(9, 6400, "localhost", primary=original.nodes[2].name))
-    kept = replace(recorded(spec, site).kept, nodes=tuple(nodes))
+    kept = replace(recorded(spec, site).retained_choices, nodes=tuple(nodes))
     return build_plan(with_node_counts(spec, nodes), site, retained=kept)
 
 
@@ -203,7 +203,7 @@ def test_a_record_of_changed_members_gives_the_same_plan_again(spec: ClusterSpec
     text = dump_record(plan, created_at="2026-01-02T03:04:05+00:00", owner={})
     record = load_record(text, runtime=plan.runtime, directory="/x")
     assert (record.base_port, identity_of_nodes(record.nodes)) == (6379, identity_of_nodes(plan.nodes))
-    again = build_plan(plan.spec, site or Site.assumed(spec), retained=record.kept)
+    again = build_plan(plan.spec, site or Site.assumed(spec), retained=record.retained_choices)
     assert again == plan
     assert not spec_differences(replace(spec, nodes=5, base_port=6379), record)
     assert spec_differences(spec, record) == {"nodes": (5, 6)}

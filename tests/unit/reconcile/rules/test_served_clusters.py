@@ -108,5 +108,5 @@ def test_other_ports_for_clients_are_kept_in_the_record() -> None:
     assert node.setting("cluster-announce-client-ipv4") == "127.0.0.1"
     assert node.setting("port") == str(node.addresses.control.port) == "6381"
     record = load_record(dump_record(changed, created_at="", owner={}), runtime="process", directory="")
-    assert plan(kept=record.kept).nodes == changed.nodes
+    assert plan(kept=record.retained_choices).nodes == changed.nodes
     assert [node.addresses for node in changed.nodes] == [node.addresses for node in nodes]

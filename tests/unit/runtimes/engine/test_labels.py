@@ -88,7 +88,7 @@ def test_a_record_keeps_choices_that_could_be_different_today() -> None:
     assert planned.announcement is not None
     assert (planned.announcement.strategy, planned.announcement.gateway) == ("host-name", "127.0.0.1")
     network, _ = labels_of(planned)
-    kept = read_record(network, [], runtime="docker").kept
+    kept = read_record(network, [], runtime="docker").retained_choices
     taken = replace(SITE, names={}, engine=Engine("desktop", "28.0.0", "me.lan", ("172.28.0.0/15",)))
     assert build_plan(planned.spec, taken, retained=kept).nodes == planned.nodes
 
@@ -140,7 +140,7 @@ def grown(original: Plan) -> Plan:
     """With a further replica of the first node, and without the last node."""
     network, _ = labels_of(original)
     nodes = (*original.nodes[:-1], member(13, 7000, "vm", primary=original.nodes[0].name, cluster=original.name))
-    kept = replace(read_record(network, [], runtime="docker").kept, nodes=nodes)
+    kept = replace(read_record(network, [], runtime="docker").retained_choices, nodes=nodes)
     return build_plan(with_node_counts(original.spec, nodes), SITE, retained=kept)
 
 
@@ -192,7 +192,7 @@ def test_a_record_made_from_parts_of_different_ages_does_not_contradict_itself(p
     new = [node_labels(network_labels(larger, created_at=MADE, owner={}), node) for node in (new_primary, replica)]
     for of_network, there in [(network, new), (None, [*members, *new]), (None, [*new, *members])]:
         record = read_record(of_network, there, runtime="docker")
-        again = build_plan(with_node_counts(original.spec, record.nodes), SITE, retained=record.kept)
+        again = build_plan(with_node_counts(original.spec, record.nodes), SITE, retained=record.retained_choices)
         assert again.nodes[12].slots == new_primary.slots
         assert again.layout.slots == SLOTS
 
