@@ -99,9 +99,9 @@ def _data_and_bus_targets(name: str, data: Address, bus: Address) -> tuple[Probe
 
 def _is_client_address(address: Address, addresses: NodeAddresses) -> bool:
     """Return whether CLUSTER NODES shows the client address (`cluster-announce-client-ipv4`), not the internal one."""
-    return addresses.outward is not None or (
-        addresses.announced is not None and address == addresses.announced != addresses.meet
-    )
+    if addresses.outward is not None:
+        return True
+    return address == addresses.announced and address != addresses.meet
 
 
 def choose_probes(
@@ -130,8 +130,10 @@ def choose_probes(
         for target in targets:
             if origin.node == target.node and len(node_index) > 1:
                 continue
-            is_distant = (node_index[target.node] - index) % max(len(internal_origins), 1) > ORIGINS_PER_NODE
-            if len(node_index) > FULL_MESH_MAX_NODES and is_distant and (origin.node, target.node) not in suspects:
+            # In a large cluster, the nodes form a ring, and each one probes only the next few.
+            steps_ahead = (node_index[target.node] - index) % len(internal_origins)
+            is_skipped = len(node_index) > FULL_MESH_MAX_NODES and steps_ahead > ORIGINS_PER_NODE
+            if is_skipped and (origin.node, target.node) not in suspects:
                 continue
             if target.for_nodes or all_internal:
                 yield origin, target

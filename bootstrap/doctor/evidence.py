@@ -18,13 +18,7 @@ from valkey_bootstrap.reconcile.rules.cluster_health import evaluate_cluster_hea
 from valkey_bootstrap.reconcile.rules.convergence import HealthReport, check_converged
 from valkey_bootstrap.reconcile.rules.topology import is_peer_at
 from valkey_bootstrap.reconcile.rules.users import Users
-from valkey_bootstrap.reconcile.rules.views import (
-    Peer,
-    Views,
-    cluster_views,
-    responding_nodes,
-    responding_servers,
-)
+from valkey_bootstrap.reconcile.rules.views import Peer, Views, cluster_views, responding_nodes, responding_servers
 from valkey_bootstrap.redaction import redact
 from valkey_bootstrap.runtimes.server_state import OUTCOME_PHRASES, ProbeOutcome, ProbeResult, Server
 
@@ -119,7 +113,7 @@ class Evidence:
     cluster: str = ""  # the name of a managed deployment, "" for external servers
     resume_command: str = ""  # completes an interrupted formation or change, if known
     credentials: Credentials = field(default_factory=Credentials)  # used to query the nodes
-    watcher: str = ""  # see `Deployment`
+    monitor_user: str = ""  # see `Deployment`
     persistence_disabled: bool = False
     users: Mapping[str, Users] = field(default_factory=dict, repr=False)  # from the nodes that report them
     syncs: Mapping[str, SyncObservation] = field(default_factory=dict)  # by replica

@@ -77,7 +77,7 @@ async def _poll_until_settled(clients: Clients, initial: EvidenceT) -> EvidenceT
     started_at = anyio.current_time()
     previous_views = initial.previous_views
     while True:
-        health = await check_health(clients, initial.watcher)
+        health = await check_health(clients, initial.monitor_user)
         evidence = replace(initial, views=health.views, previous_views=previous_views, refusals=health.refusals)
         report = evidence.check_health()
         is_healthy = report.healthy and not (evidence.cluster_mode and find_key_count_diffs(health.views))
@@ -90,7 +90,7 @@ async def _poll_until_settled(clients: Clients, initial: EvidenceT) -> EvidenceT
         return replace(
             evidence,
             skipped_checks=(
-                f"writes: {initial.watcher} has no write permission on any primary",
+                f"writes: {initial.monitor_user} has no write permission on any primary",
                 *initial.skipped_checks,
             ),
         )

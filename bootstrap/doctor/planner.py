@@ -96,7 +96,7 @@ class Planner(Generic[EvidenceT]):
             # 5. Apply the changes that require a healthy deployment.
             self._persist_settings(self._deferred_settings)
             self._add_change_commands()
-            self._add_manual_steps(Turn.GROW)
+            self._add_manual_steps(Turn.LAST)
         except RepairBlocked as error:
             self._stop_early(str(error))
         return tuple(self.steps.planned)

@@ -66,7 +66,7 @@ async def _read_active_clients(clients: Clients, server: str) -> list[_ClientInf
 
 def _sentinel_users(evidence: ReplicationEvidence, connected: Mapping[str, Sequence[_ClientInfo]]) -> set[str]:
     """Return the users that the Sentinels authenticated as. A Sentinel does not expose its `auth-user`."""
-    if evidence.cluster and not evidence.watcher:
+    if evidence.cluster and not evidence.monitor_user:
         return {evidence.user}
     all_clients = [client for clients in connected.values() for client in clients if "user" in client]
     sentinel_users = {client["user"] for client in all_clients if _CONNECTION_NAME.fullmatch(client.get("name", ""))}

@@ -17,7 +17,7 @@ class Turn(IntEnum):
     STOP = 1  # stops or removes a node
     START = 2  # starts nodes, finishes a change, or performs missing steps
     WAIT = 3
-    GROW = 4  # changes a healthy cluster
+    LAST = 4  # anything that needs a healthy cluster, or can wait for one
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,8 +144,8 @@ _PHASES = {
     Promote: Turn.RESCUE,
     AwaitFailover: Turn.RESCUE,
     CompleteFormation: Turn.START,
-    ReassignReplicas: Turn.GROW,
-    RunCommand: Turn.GROW,
+    ReassignReplicas: Turn.LAST,
+    RunCommand: Turn.LAST,
     Wait: Turn.WAIT,
 }
 

@@ -102,7 +102,7 @@ class Deployment(LegacyCredentialFields):
         return ""
 
     @property
-    def watcher(self) -> str:
+    def monitor_user(self) -> str:
         """The user that this package authenticates as if clients may use another, else ""; see `is_read_only_user`."""
         return self.access.credentials.username or ""
 
@@ -272,7 +272,7 @@ class ManagedDeployment(Deployment):
         return default_settings(self.discovery.mode)
 
     @property
-    def watcher(self) -> str:
+    def monitor_user(self) -> str:
         user = self.access.credentials.username or ""
         return "" if user == self.record.spec.get("user") else user
 

@@ -48,11 +48,11 @@ class DoctorCase:
         """Node and cause of the errors."""
         return {key for key, finding in self.found(*flags).items() if finding["level"] == "error"}
 
-    def document(self, cause: str, title: str, *, alone: bool = False, wait: bool = False) -> None:
-        """Do what `compare` does, and run the repair that the finding advises."""
-        self.repaired(cause, self.compare(cause, title, alone=alone, wait=wait))
+    def assert_finding_and_repair(self, cause: str, title: str, *, alone: bool = False, wait: bool = False) -> None:
+        """Do what `assert_finding` does, and run the repair that the finding advises."""
+        self.assert_repair_works(cause, self.assert_finding(cause, title, alone=alone, wait=wait))
 
-    def compare(self, cause: str, title: str, *, alone: bool = False, wait: bool = False) -> str:
+    def assert_finding(self, cause: str, title: str, *, alone: bool = False, wait: bool = False) -> str:
         """Compare the finding, including its node, with golden/findings.md, and return it as printed.
 
         Args:
@@ -73,7 +73,7 @@ class DoctorCase:
         """Map values that vary between runs to their placeholders in golden/findings.md."""
         return {str(self.command.root): "/state"}
 
-    def repaired(self, cause: str, printed: str = "") -> None:
+    def assert_repair_works(self, cause: str, printed: str = "") -> None:
         """Run the suggested commands while a second cluster exists, and wait until the finding disappears."""
         if cause not in MANUAL_REPAIRS:
             self.command.ok("create", "other", "--nodes", 1, "--replicas", 0, "--base-port", "auto")

@@ -6,11 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, NodeDetails
-from valkey_bootstrap.doctor.repair_actions import (
-    Configure,
-    Turn,
-    Wait,
-)
+from valkey_bootstrap.doctor.repair_actions import Configure, Turn, Wait
 from valkey_bootstrap.doctor.rules.users import nodes_with_same_acl, persist_users_actions
 from valkey_bootstrap.errors import log_hint
 from valkey_bootstrap.planning.settings import normalize_settings
@@ -138,7 +134,7 @@ def _report_write_denied(evidence: Evidence, name: str, reply: str) -> Finding:
     if " command" in reply:
         advice = "allow the user to write"
         permission = "+@write"
-    elif evidence.cluster and not evidence.watcher:
+    elif evidence.cluster and not evidence.monitor_user:
         advice = "grant the user access to all keys"
         permission = "~*"
     else:

@@ -16,16 +16,16 @@ def report_open_nodes(evidence: Evidence, nodes: Sequence[str], message: str, hi
     """Report nodes that need no password. The commands in `hint` work only if the evidence `supports_commands`."""
     if not evidence.supports_commands:
         hint = f"disable that user: {evidence.config_command('ACL SETUSER default off', nodes=nodes)}"
-    return Finding("", "open-to-all", message, setting="ACL", level="warning", needs=(ManualAction(hint, Turn.GROW),))
+    return Finding("", "open-to-all", message, setting="ACL", level="warning", needs=(ManualAction(hint, Turn.LAST),))
 
 
 def check_open_sentinels(name: str, spec: ClusterSpec, announcement: Announcement | None) -> Iterator[Finding]:
     warning = describe_open_sentinels(spec, announcement)
     if warning:
         advice = f"set the servers' password on them and in their clients: {sentinel_auth_command(name)}"
-        yield Finding("", "open-sentinels", warning, level="warning", needs=(ManualAction(advice, Turn.GROW),))
+        yield Finding("", "open-sentinels", warning, level="warning", needs=(ManualAction(advice, Turn.LAST),))
 
 
 def report_client_auth(error: NodeFailed) -> Finding:
-    actions = (ManualAction(error.cli_hint, Turn.GROW),)
+    actions = (ManualAction(error.cli_hint, Turn.LAST),)
     return Finding("", "client-auth-off", error.message, level="warning", needs=actions)

@@ -21,7 +21,7 @@ def with_pending_state(findings: Sequence[Finding], states: Iterable[PendingStat
             # Nodes that already have the password reject this tool and each other.
             return (Finding("", "unfinished", pending.message, needs=(ManualAction(pending.hint),)),)
         if pending.condition in (Condition.PROTECTING, Condition.SETTING, Condition.LOADING):
-            actions = (ManualAction(pending.hint, Turn.GROW),)
+            actions = (ManualAction(pending.hint, Turn.LAST),)
             unfinished.append(Finding("", "unfinished", pending.message, level="warning", needs=actions))
         if pending.condition in (Condition.RESHAPING, Condition.UPGRADING):
             finish = CompleteFormation("unless that command is still running, finish it")

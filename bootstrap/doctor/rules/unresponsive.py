@@ -5,11 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from valkey_bootstrap.doctor.evidence import Evidence, Finding
-from valkey_bootstrap.doctor.repair_actions import (
-    CompleteFormation,
-    RepairAction,
-    Turn,
-)
+from valkey_bootstrap.doctor.repair_actions import CompleteFormation, RepairAction, Turn
 from valkey_bootstrap.doctor.rules.error_replies import explain_error_reply
 from valkey_bootstrap.doctor.rules.users import persist_users_actions
 from valkey_bootstrap.errors import log_hint
@@ -56,7 +52,7 @@ def explain_poll_failure(evidence: Evidence, name: str, view: PollFailure) -> Fi
 def report_acl_denied(evidence: Evidence, name: str, reason: str) -> Finding:
     message = "the user lacks permission for some commands that this tool needs"
     finding = Finding(name, "acl-forbidden", message, setting="ACL", evidence=(reason,))
-    is_own_user = bool(evidence.cluster and not evidence.watcher)
+    is_own_user = bool(evidence.cluster and not evidence.monitor_user)
     if is_own_user and not (evidence.may_persist_users or evidence.persistence_disabled):
         return evidence.restart_if_managed(finding, "restores its users")
     command = f"ACL SETUSER {evidence.user} {REQUIRED_ACL_RULES}"

@@ -27,7 +27,7 @@ def check_user_consistency(evidence: Evidence) -> Iterator[Finding]:
 
 def persist_users_actions(evidence: Evidence) -> tuple[RepairAction, ...]:
     """Return the actions that make a user's repair survive a restart, because an ACL file may have the same fault."""
-    if evidence.cluster and evidence.may_persist_users and evidence.users and not evidence.watcher:
+    if evidence.cluster and evidence.may_persist_users and evidence.users and not evidence.monitor_user:
         return (_sync_users_action(evidence),)
     return ()
 

@@ -45,7 +45,7 @@ async def heal(deployment: Deployment, observer: Observer | None, *, timeout: fl
                 views = await driver_for(cluster).fail_back(ctx.for_step(), earlier, on_progress)
         if ctx.stored.before_faults != BeforeFaults():
             await ctx.store_state(replace(ctx.stored, before_faults=BeforeFaults()))
-        refusals = await probe_writes(ctx.all_clients, views, cluster.watcher)
+        refusals = await probe_writes(ctx.all_clients, views, cluster.monitor_user)
         return make_status(cluster, await ctx.final_state(), views, refusals)
 
 

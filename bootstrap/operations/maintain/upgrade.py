@@ -96,30 +96,32 @@ async def upgrade(
     intent = Intent("upgrade")
     async with begin_operation(managed_cluster, intent, reporter, timeout=timeout, dry_run=dry_run) as ctx:
         cluster = ctx.deployment
-        upgraded = _with_new_server(cluster, target)
+        new_cluster = _with_new_server(cluster, target)
         if not dry_run:
-            await upgraded.runtime.fetch(cluster.record, reporter)
-        survey = await _survey_servers(upgraded, target, ctx.clients)
-        old = await _with_old_server(cluster)
-        _refuse_unsafe(ctx, survey, lacks_server=old is None or _needs_other_server(cluster.record, survey))
+            await new_cluster.runtime.fetch(cluster.record, reporter)
+        survey = await _survey_servers(new_cluster, target, ctx.clients)
+        old_cluster = await _with_old_server(cluster)
+        _refuse_unsafe(ctx, survey, lacks_server=old_cluster is None or _needs_other_server(cluster.record, survey))
         steps = restart_steps(survey.plan, survey.outdated, survey.views)
         if survey.outdated:
             survey.version_check.warn_if_irreversible(reporter)
         server = str(survey.plan.server)
-        await _check_restarts(ctx.with_plan(survey.plan, upgraded), survey)
+        await _check_restarts(ctx.with_plan(survey.plan, new_cluster), survey)
         if dry_run:
             return Upgrade(cluster.name, server, steps)
 
-        plan = await prepare_resources(survey.plan, upgraded.runtime)
-        after = ctx.with_plan(plan, upgraded)
-        old_plan = await prepare_resources(await _plan_as_recorded(old or upgraded, cluster.record), cluster.runtime)
-        mixed = after.with_plan(_mixed_version_plan(after.plan, old_plan))
+        # Each context starts nodes with the old or the new server. While both run, the new one gets other settings.
+        new_plan = await prepare_resources(survey.plan, new_cluster.runtime)
+        old_plan = await _plan_as_recorded(old_cluster or new_cluster, cluster.record)
+        old_plan = await prepare_resources(old_plan, cluster.runtime)
+        old_ctx = ctx.with_plan(old_plan, old_cluster) if old_cluster else None
+        new_ctx = ctx.with_plan(new_plan, new_cluster)
+        mixed_ctx = new_ctx.with_plan(_mixed_version_plan(new_plan, old_plan))
 
         await _record_unfinished_upgrade(cluster, old_plan, target, survey.plan.server)
-        before = ctx.with_plan(old_plan, old) if old else None
-        remaining = await _try_on_one_node(before, mixed, survey)
-        views = await _upgrade_other_nodes(mixed, after, remaining)
-        await cluster.runtime.amend(after.plan)
+        remaining = await _try_on_one_node(old_ctx, mixed_ctx, survey)
+        views = await _upgrade_other_nodes(mixed_ctx, new_ctx, remaining)
+        await cluster.runtime.amend(new_plan)
         return Upgrade(cluster.name, server, steps, make_status(cluster, await ctx.final_state(), views))
 
 
@@ -156,10 +158,10 @@ def _wrong_target_error(cluster: ManagedDeployment, *, runs: str, flag: str) -> 
     return UsageError(f'"{cluster.name}" runs {runs}, with {cluster.record.server_path}', hint=hint)
 
 
-async def _survey_servers(upgraded: ManagedDeployment, target: UpgradeTarget, clients: Clients) -> _UpgradeSurvey:
+async def _survey_servers(new_cluster: ManagedDeployment, target: UpgradeTarget, clients: Clients) -> _UpgradeSurvey:
     """Plan the cluster with the new server, and find the nodes that do not run it."""
-    record = upgraded.record
-    plan = await plan_existing(upgraded)
+    record = new_cluster.record
+    plan = await plan_existing(new_cluster)
     views = await clients.poll_with_retries()
     new = plan.server
     plan = replace(plan, spec=replace(plan.spec, image=target.image, server=target.server and new.path))
@@ -171,7 +173,7 @@ async def _survey_servers(upgraded: ManagedDeployment, target: UpgradeTarget, cl
 
     outdated = [name for name in views if not is_upgraded(name)]
     return _UpgradeSurvey(
-        plan, views, outdated, await VersionCheck.collect(new, outdated, record, upgraded.runtime, clients)
+        plan, views, outdated, await VersionCheck.collect(new, outdated, record, new_cluster.runtime, clients)
     )
 
 
@@ -212,10 +214,10 @@ def _file_names(paths: Collection[str]) -> set[str]:
     return {PurePath(path).name for path in paths}
 
 
-async def _check_restarts(after: ManagedContext, survey: _UpgradeSurvey) -> None:
+async def _check_restarts(new_ctx: ManagedContext, survey: _UpgradeSurvey) -> None:
     """Report what would be lost or missing when the outdated nodes restart."""
-    await RollingRestart(after, is_upgrade=True).check(survey.outdated, survey.views)
-    await warn_of_unsaved_changes(after, after.clients.only(survey.running.keys() & survey.outdated))
+    await RollingRestart(new_ctx, is_upgrade=True).check(survey.outdated, survey.views)
+    await warn_of_unsaved_changes(new_ctx, new_ctx.clients.only(survey.running.keys() & survey.outdated))
 
 
 async def _with_old_server(cluster: ManagedDeployment) -> ManagedDeployment | None:
@@ -266,39 +268,39 @@ async def _record_unfinished_upgrade(
 
 
 async def _try_on_one_node(
-    before: ManagedContext | None, mixed: ManagedContext, survey: _UpgradeSurvey
+    old_ctx: ManagedContext | None, mixed_ctx: ManagedContext, survey: _UpgradeSurvey
 ) -> Sequence[str]:
     """Try the new server on one node, unless a node runs it already. Return the nodes that still have to restart."""
     none_upgraded = survey.running.keys() <= set(survey.outdated)
     if not (survey.running and none_upgraded):
         return survey.outdated
-    if before is None:
-        recorded = mixed.deployment.record.program
+    if old_ctx is None:
+        recorded = mixed_ctx.deployment.record.program
         gone = f"the {recorded} that the nodes are running is no longer at {recorded.path}"
-        mixed.reporter.warn(f"a node that fails with the new server cannot be rolled back: {gone}")
+        mixed_ctx.reporter.warn(f"a node that fails with the new server cannot be rolled back: {gone}")
         return survey.outdated
-    tried = await RollingRestart(mixed, is_upgrade=True).restart_canary(survey.outdated, before)
+    tried = await RollingRestart(mixed_ctx, is_upgrade=True).restart_canary(survey.outdated, old_ctx)
     return [name for name in survey.outdated if name not in tried]
 
 
-async def _upgrade_other_nodes(mixed: ManagedContext, after: ManagedContext, names: Sequence[str]) -> Views:
+async def _upgrade_other_nodes(mixed_ctx: ManagedContext, new_ctx: ManagedContext, names: Sequence[str]) -> Views:
     """Restart these nodes with the new server, and return the views of the last poll."""
     try:
         if names:
-            views = await RollingRestart(mixed, is_upgrade=True).run(names)
+            views = await RollingRestart(mixed_ctx, is_upgrade=True).run(names)
         else:
-            views = await converge(mixed)
-        if mixed.plan != after.plan:
-            views = await _stop_preferring_host_names(after)
+            views = await converge(mixed_ctx)
+        if mixed_ctx.plan != new_ctx.plan:
+            views = await _stop_preferring_host_names(new_ctx)
     except BootstrapError as error:
         error.cli_hint = "; ".join(filter(None, (error.cli_hint, "then run the same command again")))
         raise
     return views
 
 
-async def _stop_preferring_host_names(after: ManagedContext) -> Views:
+async def _stop_preferring_host_names(new_ctx: ManagedContext) -> Views:
     """Revert the hostname preference of `_mixed_version_plan`, now that no older server is running."""
-    clients = after.clients
+    clients = new_ctx.clients
     await clients.run_checked({name: [("CONFIG", "SET", ENDPOINT_TYPE, "ip")] for name in clients.names})
-    await write_configuration(after.plan, after.deployment, clients)
-    return await converge(after)
+    await write_configuration(new_ctx.plan, new_ctx.deployment, clients)
+    return await converge(new_ctx)

@@ -24,7 +24,7 @@ def initial_evidence(deployment: Deployment) -> Evidence:
         announced=deployment.announced,
         cluster=deployment.name if deployment.runtime else "",
         credentials=deployment.access.credentials,
-        watcher=deployment.watcher,
+        monitor_user=deployment.monitor_user,
         network_removed=deployment.network_removed,
         lost_address=deployment.lost_address,
         needs_lost_address=deployment.needs_lost_address,

@@ -164,12 +164,12 @@ async def read_status(deployment: Deployment) -> Status:
     """Query the state of every node without changing anything. Unresponsive nodes do not raise an error."""
     is_changing = deployment.topology.is_changing
     async with deployment.all_clients() as clients:
-        health = await check_health(clients, deployment.watcher, probe_if=lambda views: not is_changing(views))
+        health = await check_health(clients, deployment.monitor_user, probe_if=lambda views: not is_changing(views))
         before: Views = {}
         if not health.probed:
             await anyio.sleep(MOVE_SECONDS)
             before = health.views
-            health = await check_health(clients, deployment.watcher)
+            health = await check_health(clients, deployment.monitor_user)
         views = health.views
         await check_route(deployment, views)
         state = await observed_state(deployment, clients, views)

@@ -176,7 +176,7 @@ async def _poll_health(
         return not checker.unserved_reason(views, {}) if serving else checker.check_converged(views).healthy
 
     async with deployment.all_clients() as clients:
-        health = await check_health(clients, deployment.watcher, probe_if=looks_ready)
+        health = await check_health(clients, deployment.monitor_user, probe_if=looks_ready)
     views = health.views
     stalls.observe(views)
     if not responding_servers(views):

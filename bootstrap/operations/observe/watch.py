@@ -123,7 +123,7 @@ class _ClusterSampler:
             now = anyio.current_time()
             if now - rates.counted_at >= RATE_SECONDS:
                 rates.measure(infos, now)
-                refusals = await probe_writes(responding, views, self.cluster.watcher)
+                refusals = await probe_writes(responding, views, self.cluster.monitor_user)
                 # The write probe sent one command to each primary.
                 rates.exclude_own_command(name for name in infos if nodes[name].slots)
                 before = views

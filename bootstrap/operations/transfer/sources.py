@@ -25,7 +25,7 @@ from valkey_bootstrap.text import plural
 class Sources:
     """Paths of files and directories, or HOST:PORT addresses and URLs of servers, which `access` connects to.
 
-    `was_loaded` is whether the cluster has accepted this data before, in which case the next load skips the checks.
+    `was_loaded` is whether the cluster has accepted this data before. A reset then need not validate or record it.
     """
 
     places: Sequence[str] = field(repr=False)

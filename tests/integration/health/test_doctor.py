@@ -89,12 +89,12 @@ def test_no_false_findings_for_clusters_that_valkey_cli_formed(
 @pytest.mark.core
 def test_a_server_that_was_killed(ours: DoctorCase) -> None:
     ours.command.server("valkey4").kill()
-    ours.document("server-stopped", "a stopped server", alone=True, wait=True)
+    ours.assert_finding_and_repair("server-stopped", "a stopped server", alone=True, wait=True)
 
 
 def test_a_server_that_is_frozen(ours: DoctorCase) -> None:
     ours.command.server("valkey3").suspend()
-    ours.document("server-paused", "a frozen server")
+    ours.assert_finding_and_repair("server-paused", "a frozen server")
     until(lambda: ours.errors() == set())
 
 
@@ -109,7 +109,7 @@ def test_two_simultaneous_causes_are_both_named(ours: DoctorCase) -> None:
 
 def test_one_node_has_a_password(ours: DoctorCase) -> None:
     ask(ours.ports[1], "CONFIG", "SET", "requirepass", "other")
-    ours.document("password-differs", "the password is missing or different on one node", alone=True)
+    ours.assert_finding_and_repair("password-differs", "the password is missing or different on one node", alone=True)
 
 
 def test_a_replica_that_cannot_authenticate(command: Command) -> None:
@@ -119,7 +119,7 @@ def test_a_replica_that_cannot_authenticate(command: Command) -> None:
     ask(case.ports[4], "CLIENT", "KILL", "TYPE", "master", password="secret")
     until(lambda: case.errors() == {("valkey4", "replica-login")})
     assert not re.search(r"\bsecret\b", case.printed())
-    case.document("replica-login", "a replica cannot log in to its primary")
+    case.assert_finding_and_repair("replica-login", "a replica cannot log in to its primary")
 
 
 @pytest.mark.thorough
@@ -139,7 +139,7 @@ def test_a_replica_that_may_not_replicate(command: Command, servers: ExternalSer
     case = formed(command, servers, 2, 1)
     ask(case.ports[0], "ACL", "SETUSER", "default", "-psync")
     ask(case.ports[0], "CLIENT", "KILL", "TYPE", "replica")
-    case.document("replica-forbidden", "a user may not replicate", alone=True, wait=True)
+    case.assert_finding_and_repair("replica-forbidden", "a user may not replicate", alone=True, wait=True)
 
 
 def test_a_copied_nodes_conf(command: Command, servers: ExternalServers) -> None:
@@ -151,7 +151,7 @@ def test_a_copied_nodes_conf(command: Command, servers: ExternalServers) -> None
     copy.restart()
     assert copy.await_start()
     both = DoctorCase(command, *case.where, copy.address, ports=[*case.ports, copy.port])
-    both.document("same-node-id", "two nodes with one id")
+    both.assert_finding_and_repair("same-node-id", "two nodes with one id")
 
 
 def test_a_node_of_another_cluster(ours: DoctorCase, servers: ExternalServers) -> None:
@@ -159,7 +159,7 @@ def test_a_node_of_another_cluster(ours: DoctorCase, servers: ExternalServers) -
     ask(foreign.port, "CLUSTER", "MEET", "127.0.0.1", ours.ports[0])
     until(lambda: all(len(nodes_known_to(port)) == 7 for port in ours.ports))
     both = DoctorCase(ours.command, ports=[*ours.ports, foreign.port])
-    both.document("foreign-node", "a node of another cluster has joined", alone=True)
+    both.assert_finding_and_repair("foreign-node", "a node of another cluster has joined", alone=True)
 
 
 def test_a_lost_node_that_is_remembered(ours: DoctorCase, servers: ExternalServers) -> None:
@@ -172,13 +172,13 @@ def test_a_lost_node_that_is_remembered(ours: DoctorCase, servers: ExternalServe
     # The doctor already finds it while it is only suspected, and then quotes another flag.
     until(lambda: all("fail" in nodes_known_to(port)[foreign_id].flags for port in ours.ports))
     both = DoctorCase(ours.command, ports=[*ours.ports, foreign.port])
-    both.document("lost-node", "a node that is gone is remembered", alone=True, wait=True)
+    both.assert_finding_and_repair("lost-node", "a node that is gone is remembered", alone=True, wait=True)
 
 
 def test_another_node_timeout(ours: DoctorCase) -> None:
     ask(ours.ports[2], "CONFIG", "SET", "cluster-node-timeout", 12345)
     assert set(ours.found()) == {("valkey2", "node-timeout")}
-    ours.document("node-timeout", "different node timeouts")
+    ours.assert_finding_and_repair("node-timeout", "different node timeouts")
 
 
 def test_a_handshake_that_does_not_end(ours: DoctorCase) -> None:
@@ -188,7 +188,7 @@ def test_a_handshake_that_does_not_end(ours: DoctorCase) -> None:
         shut = bound.getsockname()[1] - 10000
         ask(ours.ports[5], "CONFIG", "SET", "cluster-node-timeout", 15000)
         ask(ours.ports[5], "CLUSTER", "MEET", "127.0.0.1", shut, shut + 10000)
-        DoctorCase(ours.command, ports=[*ours.ports, shut]).document(
+        DoctorCase(ours.command, ports=[*ours.ports, shut]).assert_finding_and_repair(
             "handshake", "a handshake does not end", alone=True
         )
 
@@ -196,13 +196,13 @@ def test_a_handshake_that_does_not_end(ours: DoctorCase) -> None:
 def test_servers_that_never_met(command: Command, servers: ExternalServers) -> None:
     where = [servers.start().address for _ in range(3)]
     case = DoctorCase(command, *where, ports=[server.port for server in servers.started])
-    case.document("not-formed", "new servers that form no cluster yet", alone=True)
+    case.assert_finding_and_repair("not-formed", "new servers that form no cluster yet", alone=True)
 
 
 def test_slots_without_a_primary(ours: DoctorCase) -> None:
     for port in ours.ports:
         ask(port, "CLUSTER", "DELSLOTS", 100)
-    ours.document("slots-uncovered", "slots without a primary", wait=True)
+    ours.assert_finding_and_repair("slots-uncovered", "slots without a primary", wait=True)
 
 
 @pytest.mark.thorough
@@ -210,7 +210,7 @@ def test_a_slot_that_only_its_owner_has_given_up(ours: DoctorCase) -> None:
     """The other nodes still show it as the owner's, and refuse to take it."""
     ask(ours.ports[1], "CLUSTER", "DELSLOTS", 6000)
     until(lambda: ours.errors() == {(None, "slots-uncovered")})
-    ours.repaired("slots-uncovered")
+    ours.assert_repair_works("slots-uncovered")
     until(lambda: ours.errors() == set())
 
 
@@ -219,7 +219,7 @@ def test_a_primary_that_was_forgotten(command: Command) -> None:
     command.ok(*CREATE, "--set", "cluster-blacklist-ttl=15", "--set", f"cluster-node-timeout={FORGET_TIMEOUT}")
     ours = DoctorCase(command, ports=ports(command))
     ask(ours.ports[0], "CLUSTER", "FORGET", ask(ours.ports[1], "CLUSTER", "MYID"))
-    ours.document("unknown", "nodes do not know a node", alone=True)
+    ours.assert_finding_and_repair("unknown", "nodes do not know a node", alone=True)
     assert ours.errors() == set()
 
 
@@ -241,7 +241,7 @@ def test_replicas_that_may_not_be_promoted(ours: DoctorCase) -> None:
     for port in ours.ports:
         ask(port, "CONFIG", "SET", "cluster-replica-no-failover", "yes")
     assert set(ours.found()) == {(None, "no-failover")}
-    ours.document("no-failover", "replicas may not take over")
+    ours.assert_finding_and_repair("no-failover", "replicas may not take over")
 
 
 def delete_directories(case: DoctorCase, *nodes: str) -> None:
@@ -255,7 +255,7 @@ def delete_directories(case: DoctorCase, *nodes: str) -> None:
 def test_a_server_whose_directory_was_deleted(ours: DoctorCase) -> None:
     delete_directories(ours, "valkey4")
     assert "the files of valkey4 were deleted" in ours.command.fails(4, "start", "valkey")
-    ours.document("folder-deleted", "the folder of a running server was deleted")
+    ours.assert_finding_and_repair("folder-deleted", "the folder of a running server was deleted")
     until(lambda: ours.found() == {})
 
 
@@ -274,13 +274,13 @@ def test_a_bus_port_that_no_server_has(ours: DoctorCase) -> None:
     ask(ours.ports[2], "CONFIG", "SET", "cluster-announce-bus-port", 29999)
     until(lambda: "@29999" in ask(ours.ports[0], "CLUSTER", "NODES"))
     assert ours.errors() == {("valkey2", "announced-port-differs")}
-    ours.repaired("announced-port-differs")
+    ours.assert_repair_works("announced-port-differs")
 
 
 def test_an_address_that_is_not_its_own(ours: DoctorCase) -> None:
     ask(ours.ports[2], "CONFIG", "SET", "cluster-announce-ip", "127.0.0.9")
     until(lambda: "127.0.0.9" in ask(ours.ports[0], "CLUSTER", "NODES"))
-    ours.document("announced-address-differs", "a server announces another address than its own")
+    ours.assert_finding_and_repair("announced-address-differs", "a server announces another address than its own")
     until(lambda: ours.found() == {})
 
 
@@ -290,7 +290,7 @@ def test_slots_of_a_primary_that_is_down(command: Command, servers: ExternalServ
     dead = next(server for server in servers.started if ask(server.port, "ROLE")[0] == "master")
     dead.end()
     until(lambda: case.errors() == {(dead.address, "silent"), (None, "slots-down")})
-    case.document("slots-down", "slots of a primary that does not answer")
+    case.assert_finding_and_repair("slots-down", "slots of a primary that does not answer")
 
 
 def test_slots_claimed_twice(command: Command, servers: ExternalServers) -> None:
@@ -298,12 +298,12 @@ def test_slots_claimed_twice(command: Command, servers: ExternalServers) -> None
     ask(first.port, "CLUSTER", "ADDSLOTSRANGE", 0, 9000)
     ask(second.port, "CLUSTER", "ADDSLOTSRANGE", 8000, 16383)
     case = DoctorCase(command, first.address, second.address, ports=[first.port, second.port])
-    case.document("slots-twice", "slots claimed twice")
+    case.assert_finding_and_repair("slots-twice", "slots claimed twice")
 
 
 def test_a_half_moved_slot(ours: DoctorCase) -> None:
     ask(ours.ports[0], "CLUSTER", "SETSLOT", 100, "MIGRATING", ask(ours.ports[1], "CLUSTER", "MYID"))
-    ours.document("open-slots", "a slot is half moved", alone=True)
+    ours.assert_finding_and_repair("open-slots", "a slot is half moved", alone=True)
 
 
 def test_the_epoch_trap(command: Command, servers: ExternalServers) -> None:
@@ -324,7 +324,7 @@ def test_the_epoch_trap(command: Command, servers: ExternalServers) -> None:
     assert holder.await_start()
     where = f"127.0.0.1:{replica.port}"
     until(lambda: case.errors("--quick") == {(where, "epoch-trap")})
-    case.document("epoch-trap", "a replica that others show as a primary without slots", alone=True)
+    case.assert_finding_and_repair("epoch-trap", "a replica that others show as a primary without slots", alone=True)
     until(lambda: case.errors() == set())
 
 
@@ -332,7 +332,7 @@ def test_an_address_that_it_does_not_listen_on(command: Command, servers: Extern
     case = formed(command, servers)
     ask(case.ports[1], "CONFIG", "SET", "cluster-announce-ip", "127.0.0.2")
     until(lambda: "127.0.0.2:" in ask(case.ports[0], "CLUSTER", "NODES"))
-    case.document("not-bound", "a server does not listen on the address that it announces")
+    case.assert_finding_and_repair("not-bound", "a server does not listen on the address that it announces")
 
 
 def test_no_name_where_clients_are_sent_to_names(ours: DoctorCase) -> None:
@@ -343,7 +343,7 @@ def test_no_name_where_clients_are_sent_to_names(ours: DoctorCase) -> None:
         until(lambda port=port: ask(port, "CLUSTER", "NODES").count(",127.0.0.1") == len(ours.ports) - 1)
     status = ours.command.json("status")
     assert (status["health"], status["serving"]) == ("not ok", False)
-    ours.document("no-hostname", "a node announces no host name", alone=True)
+    ours.assert_finding_and_repair("no-hostname", "a node announces no host name", alone=True)
 
 
 def test_a_replica_on_the_machine_of_its_primary(command: Command, servers: ExternalServers) -> None:
@@ -365,7 +365,7 @@ def test_a_replica_on_the_machine_of_its_primary(command: Command, servers: Exte
     guilty, left = (f"{host_of[port]}:{port}" for port in (replica.port, former.port))
     until(lambda: set(case.found()) == {(guilty, "shares-host"), (left, "redundancy"), two_hosts})
     assert case.errors() == set()
-    case.document("shares-host", "a replica is on its primary's machine")
+    case.assert_finding_and_repair("shares-host", "a replica is on its primary's machine")
 
 
 def test_a_zone_with_most_primaries(command: Command, servers: ExternalServers) -> None:
@@ -373,7 +373,7 @@ def test_a_zone_with_most_primaries(command: Command, servers: ExternalServers) 
     command.ok("form", *(server.address for server in started))
     case = DoctorCase(command, started[0].address, ports=[server.port for server in started])
     command.ok("failover", started[3].address)
-    case.document("single-point-of-failure", "a failover put most primaries in one zone", wait=True)
+    case.assert_finding_and_repair("single-point-of-failure", "a failover put most primaries in one zone", wait=True)
 
 
 def test_a_refused_command_is_reported(ours: DoctorCase) -> None:
@@ -435,11 +435,11 @@ def test_a_node_that_was_told_to_meet_itself(tmp_path: Path) -> None:
         (finding,) = until(lambda: case.found("--quick")).values()
         assert (finding["node"], finding["cause"]) == (where[0], "met-itself")
         assert f"sends clients for {where[0]} to 127.0.0.1:7000 instead of {where[0]}" in command.ok("status", where[0])
-        case.document("met-itself", "a node was told to meet itself at 127.0.0.1")
+        case.assert_finding_and_repair("met-itself", "a node was told to meet itself at 127.0.0.1")
         until(lambda: not case.found("--quick"))
         command.ok("call", "--node", where[1], "CONFIG", "SET", "cluster-announce-ip", "10.9.9.77")
         until(lambda: case.errors() == {(where[1], "announced-address-differs")})
-        case.repaired("announced-address-differs")
+        case.assert_repair_works("announced-address-differs")
         until(lambda: not case.errors())
 
 
@@ -451,7 +451,7 @@ def test_the_client_limit_is_reached(ours: DoctorCase) -> None:
             held.append(socket.create_connection(("127.0.0.1", ours.ports[5])))
             held[-1].sendall(b"PING\r\n")
             held[-1].recv(100)
-        ours.document("maxclients", "maxclients is reached", alone=True)
+        ours.assert_finding_and_repair("maxclients", "maxclients is reached", alone=True)
     finally:
         for each in held:
             each.close()
@@ -459,7 +459,7 @@ def test_the_client_limit_is_reached(ours: DoctorCase) -> None:
 
 def test_a_user_without_the_commands(ours: DoctorCase) -> None:
     ask(ours.ports[2], "ACL", "SETUSER", "default", "-cluster")
-    ours.document("acl-forbidden", "an ACL user lacks commands", alone=True)
+    ours.assert_finding_and_repair("acl-forbidden", "an ACL user lacks commands", alone=True)
 
 
 def test_a_replica_that_is_older_than_its_primary(command: Command, servers: ExternalServers) -> None:
@@ -470,15 +470,15 @@ def test_a_replica_that_is_older_than_its_primary(command: Command, servers: Ext
     case = DoctorCase(command, *where, ports=[server.port for server in (*new, *old)])
     findings = case.found()
     assert {cause for _, cause in findings} >= {"mixed-versions", "replica-older"}
-    case.document("mixed-versions", "nodes have different versions")
-    case.document("replica-older", "a replica is older than its primary")
+    case.assert_finding_and_repair("mixed-versions", "nodes have different versions")
+    case.assert_finding_and_repair("replica-older", "a replica is older than its primary")
 
 
 def test_fewer_than_three_primaries(command: Command) -> None:
     command.ok("--nodes", 5, "--replicas", 1, "--base-port", "auto")
     case = DoctorCase(command, ports=ports(command))
     assert {key: each["level"] for key, each in case.found().items()} == {(None, "few-primaries"): "warning"}
-    case.document("few-primaries", "fewer than three primaries")
+    case.assert_finding_and_repair("few-primaries", "fewer than three primaries")
 
 
 def test_what_an_interrupted_formation_left(ours: DoctorCase) -> None:
@@ -486,7 +486,7 @@ def test_what_an_interrupted_formation_left(ours: DoctorCase) -> None:
     assert ours.errors() == set()
     assert set(ours.found()) == {("valkey2", "formation-settings")}
     assert setting(ours.ports[2], "cluster-ping-interval") == "100", "nothing is changed"
-    ours.document("formation-settings", "an interrupted formation left its settings")
+    ours.assert_finding_and_repair("formation-settings", "an interrupted formation left its settings")
     assert ours.found() == {}
 
 
@@ -494,7 +494,7 @@ def test_a_server_without_cluster_mode(command: Command, servers: ExternalServer
     case = formed(command, servers)
     plain_server: ExternalServer = servers.start(cluster=False)
     both = DoctorCase(command, *case.where, plain_server.address, ports=[*case.ports, plain_server.port])
-    both.document("no-cluster-mode", "a server is not in cluster mode", alone=True)
+    both.assert_finding_and_repair("no-cluster-mode", "a server is not in cluster mode", alone=True)
 
 
 def test_no_node_responds(command: Command) -> None:
@@ -534,7 +534,7 @@ def test_a_nodes_conf_that_cannot_be_saved(tmp_path: Path) -> None:
         with contextlib.suppress(redis.ConnectionError):
             # BUMPEPOCH changes only an epoch that is not the highest. The last node has the highest.
             ask(case.ports[0], "CLUSTER", "BUMPEPOCH")
-        case.document("server-nodes-conf-unsaved", "nodes.conf cannot be saved", wait=True)
+        case.assert_finding_and_repair("server-nodes-conf-unsaved", "nodes.conf cannot be saved", wait=True)
     finally:
         kill_servers(command)
         # A thread of a killed server may still use the directory.

@@ -88,7 +88,7 @@ class ManagedCase(DoctorCase):
         prefix = network["Subnet"].rpartition(".")[0]
         return {self.containers.name: "valkey", f"{prefix}.": "172.28.0."}
 
-    def repaired(self, cause: str, printed: str = "") -> None:
+    def assert_repair_works(self, cause: str, printed: str = "") -> None:
         """Run the commands that the finding advises, and wait until it is gone."""
         run_repair(printed or extract_finding(self.printed(), cause), cause, self.command.env())
         until(lambda: cause not in {reported for _, reported in self.found()})
@@ -175,12 +175,12 @@ def test_a_node_that_only_this_machine_reaches_is_not_ready(containers: Containe
 
 def test_a_bus_port_behind_a_firewall(ours: ManagedCase) -> None:
     with blocked(ours.containers.container(4), ours.ports[4] + 10000):
-        ours.compare("bus-port-blocked", "the bus port is blocked by a firewall", alone=True, wait=True)
+        ours.assert_finding("bus-port-blocked", "the bus port is blocked by a firewall", alone=True, wait=True)
 
 
 def test_a_data_port_behind_a_firewall(ours: ManagedCase) -> None:
     with blocked(ours.containers.container(1), ours.ports[1], "REJECT"):
-        ours.compare("data-port-blocked", "the data port is blocked by a firewall")
+        ours.assert_finding("data-port-blocked", "the data port is blocked by a firewall")
 
 
 @pytest.fixture
@@ -226,7 +226,7 @@ def test_two_simultaneous_causes(ours: ManagedCase) -> None:
 
 def test_protected_mode(ours: ManagedCase) -> None:
     ours.set(2, "protected-mode", "yes")
-    ours.document("protected-mode", "protected mode is on", alone=True)
+    ours.assert_finding_and_repair("protected-mode", "protected mode is on", alone=True)
 
 
 def test_a_frozen_container(ours: ManagedCase) -> None:
@@ -241,13 +241,13 @@ def test_a_frozen_container(ours: ManagedCase) -> None:
 def test_an_announced_loopback_address(ours: ManagedCase) -> None:
     ours.set(3, "cluster-announce-ip", "127.0.0.1")
     until(lambda: ours.known_as(3, by=0).startswith("127.0.0.1:"))
-    ours.document("announced-loopback", "127.0.0.1 is announced")
+    ours.assert_finding_and_repair("announced-loopback", "127.0.0.1 is announced")
 
 
 def test_an_announced_name_that_containers_do_not_know(ours: ManagedCase) -> None:
     ours.set(3, "cluster-announce-ip", "valkey.invalid")
     until(lambda: ours.known_as(3, by=0).startswith("valkey.invalid:"))
-    ours.compare("announce-host-unresolvable", "the announced name cannot be resolved in containers")
+    ours.assert_finding("announce-host-unresolvable", "the announced name cannot be resolved in containers")
 
 
 def test_an_announced_name_that_resolves_elsewhere(ours: ManagedCase) -> None:
@@ -256,7 +256,7 @@ def test_an_announced_name_that_resolves_elsewhere(ours: ManagedCase) -> None:
     ours.set(3, "cluster-announce-ip", names[0])
     ours.set(3, "cluster-announce-port", str(ours.ports[0]))
     until(lambda: ours.known_as(3, by=1).startswith(f"{names[0]}:{ours.ports[0]}"))
-    ours.compare("announce-host-elsewhere", "the announced name leads to another server")
+    ours.assert_finding("announce-host-elsewhere", "the announced name leads to another server")
 
 
 def test_an_announced_address_that_points_elsewhere(ours: ManagedCase) -> None:
@@ -264,14 +264,14 @@ def test_an_announced_address_that_points_elsewhere(ours: ManagedCase) -> None:
     ours.set(3, "cluster-announce-ip", other)
     ours.set(3, "cluster-announce-port", str(ours.ports[0]))
     until(lambda: ours.known_as(3, by=1).startswith(f"{other}:{ours.ports[0]}"))
-    ours.compare("leads-elsewhere", "two nodes announce one address")
+    ours.assert_finding("leads-elsewhere", "two nodes announce one address")
 
 
 @pytest.mark.thorough
 def test_an_announced_port_that_is_not_the_published_one(gateway: ManagedCase) -> None:
     gateway.set(3, "cluster-announce-port", "7777")
     until(lambda: ":7777" in gateway.known_as(3, by=0))
-    gateway.compare("announced-port-differs", "the announced port differs from the published one")
+    gateway.assert_finding("announced-port-differs", "the announced port differs from the published one")
     gateway.set(2, "cluster-announce-bus-port", "17777")
     until(lambda: "@17777" in gateway.known_as(2, by=0))
     node = gateway.containers.nodes()[2]["name"]

@@ -635,7 +635,7 @@ def test_who_can_allow_a_user_all_commands() -> None:
     by_another = "allow them, where ADMIN is a user who can run `ACL`: `valkey-bootstrap call -c valkey"
     other = f"{by_another}0 --user ADMIN --node valkey1 ACL SETUSER app +info "
     assert repair(Evidence(views, credentials=app)).startswith(other)
-    assert repair(Evidence(views, credentials=app, cluster="valkey", watcher="app")).startswith(by_another), (
+    assert repair(Evidence(views, credentials=app, cluster="valkey", monitor_user="app")).startswith(by_another), (
         "its rights are meant so"
     )
 

@@ -93,7 +93,7 @@ def test_a_limit_that_was_set_manually_is_not_given_to_all_nodes() -> None:
 
 def test_a_user_that_this_tool_did_not_create_keeps_its_own_keys() -> None:
     refused = Evidence(healthy(), refusals={"shop1": "NOPERM No permissions to access a key"}, credentials=APP)
-    for evidence in (refused, replace(refused, cluster="shop", watcher="app")):
+    for evidence in (refused, replace(refused, cluster="shop", monitor_user="app")):
         (finding,) = diagnose(evidence)
         assert "ACL SETUSER app '~*valkey-bootstrap:probe'`" in finding.repair
 

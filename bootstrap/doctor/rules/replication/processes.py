@@ -135,7 +135,7 @@ def _recreate_directory_actions(
     diskless = evidence.call_command("CONFIG SET repl-diskless-sync yes", nodes=[primary])
     save = f"stop your writers and save the keys: {diskless}, then {evidence.cluster_command('save', rescued)}"
     load = f"reload the keys: {evidence.cluster_command('load', rescued)}"
-    return ManualAction(save, Turn.RESCUE), shutdown, start, ManualAction(load, Turn.GROW)
+    return ManualAction(save, Turn.RESCUE), shutdown, start, ManualAction(load, Turn.LAST)
 
 
 def _has_complete_aof(evidence: ReplicationEvidence) -> bool:

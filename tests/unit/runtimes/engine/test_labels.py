@@ -175,7 +175,7 @@ def test_new_nodes_are_found_by_their_own_labels_if_the_new_record_is_gone() -> 
                   read_record(None, [newcomer, *members], runtime="docker")):  # fmt: skip
         assert [node.index for node in there.nodes] == [*range(12), 13]
         assert (there.spec["nodes"], there.spec["replicas"]) == (13, 1)
-        again = build_plan(with_node_counts(original.spec, there.nodes), SITE, retained=there.kept)
+        again = build_plan(with_node_counts(original.spec, there.nodes), SITE, retained=there.retained_choices)
         assert again.nodes[-1].addresses == grown(original).nodes[-1].addresses
         assert again.arithmetic == "13 nodes = 6 primaries + 6 replicas + 1 extra replica"
 
