@@ -95,6 +95,13 @@ def test_a_changed_cluster_is_replaced(keep, summary, change, reason):
     assert blocking.attach(name, runtime="process").status().healthy
 
 
+def test_a_cluster_whose_slots_were_moved_is_replaced(keep, summary):
+    spec = replace(SPEC, replicas=0)
+    keep(spec).reshard(0, count=10)
+    outcome, _delete = summary(spec)
+    assert ", because its slots were moved;" in outcome
+
+
 FAULTS = {
     "kill": lambda cluster: cluster.kill(3),
     "freeze": lambda cluster: cluster.freeze(3, wait=False),

@@ -30,7 +30,8 @@ from valkey_bootstrap.operations.security.auth_check import warn_if_open
 from valkey_bootstrap.operations.security.protection import open_deployment, with_default_user
 from valkey_bootstrap.operations.state.locking import acquire_cluster_lock
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
+from valkey_bootstrap.planning.slots import slot_ranges
+from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports, replica_counts
 from valkey_bootstrap.reconcile.deployment import Access, ManagedDeployment, require_record
 from valkey_bootstrap.reconcile.rules.convergence import ROUTINE_ISSUES
 from valkey_bootstrap.runtimes import choose_runtime
@@ -41,8 +42,6 @@ from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.transfer.source_summary import SourceData
-
-_FINGERPRINT_FILE = "fingerprint"
 
 _CLEAR_STATISTICS = (
     ("CONFIG", "RESETSTAT"), ("SLOWLOG", "RESET"), ("LATENCY", "RESET"), ("ACL", "LOG", "RESET"),
@@ -168,7 +167,7 @@ class _KeptCluster:
                 return None
             if record is None:
                 return await self._create(await self._make_room())
-            problem = _describe_recorded_problem(record)
+            problem = _describe_recorded_problem(record, self.spec)
             if problem:
                 return await self._replace_locked(problem)
             try:
@@ -245,9 +244,8 @@ class _KeptCluster:
                     self.request.key, result.deployment, result.plan, self.data, clients
                 )
             if fingerprint is not None:
-                parts = differences.encode_parts({**fingerprint.parts, **self._option_parts()})
-                files = {differences.PARTS_FILE: parts, _FINGERPRINT_FILE: fingerprint.digest}
-                await self.runtime.store_secrets(name, files)
+                parts = differences.encode_parts({**fingerprint, **self._option_parts()})
+                await self.runtime.store_secrets(name, {differences.PARTS_FILE: parts})
         return result
 
     async def _replace_locked(self, reason: str) -> Acquired:
@@ -259,8 +257,9 @@ class _KeptCluster:
     async def _reset_if_unchanged(self, record: Record) -> CreateResult:
         """Reset the cluster. Raises `_CannotReuseError` if that would not make it equal to a new one."""
         stored = await self.runtime.stored_secrets(record.name)
-        if _FINGERPRINT_FILE not in stored.files:
-            raise _CannotReuseError("its creation was interrupted, or used another state directory")
+        missing = differences.describe_missing_fingerprint(stored)
+        if missing:
+            raise _CannotReuseError(missing)
         cluster = await open_deployment(record, self.runtime, self.access)
         plan = await prepare_resources(await plan_with_current_server(cluster), self.runtime)
         async with cluster.all_clients() as clients:
@@ -271,8 +270,9 @@ class _KeptCluster:
             fingerprint = await read_fingerprint(self.request.key, cluster, plan, self.data, clients)
             if fingerprint is None:
                 raise _CannotReuseError("a node did not respond")
-            if fingerprint.digest != stored.files[_FINGERPRINT_FILE]:
-                raise _CannotReuseError(differences.describe_changed_cluster(stored, fingerprint.parts))
+            difference = differences.describe_changed_cluster(stored, fingerprint)
+            if difference:
+                raise _CannotReuseError(difference)
             await run_per_node(cluster.addresses, lambda name: clients.run(name, *_CLEAR_STATISTICS))
         return await self._reset(cluster, plan)
 
@@ -305,7 +305,7 @@ def _is_in_use(record: Record | None) -> bool:
     return record is not None and not record.orphan
 
 
-def _describe_recorded_problem(record: Record) -> str:
+def _describe_recorded_problem(record: Record, spec: ClusterSpec) -> str:
     """Return why the record of an idle cluster rules out its reuse, or ""."""
     # A killed pytest session takes its tests with it, but the command of `run` is a separate process.
     if record.owner.get("requester") == RUN_REQUESTER and not record.owner.get("released"):
@@ -318,4 +318,11 @@ def _describe_recorded_problem(record: Record) -> str:
     # `start` ends a fault but leaves the roles to `heal`. The reset restores them, too.
     if record.underway is not None or replace(record.state, before_faults=BeforeFaults()) != StoredState():
         return "a command had not finished with it"
+    if spec.discovery.cluster_mode and len(record.nodes) == spec.nodes and not _has_initial_slots(record, spec):
+        return "its slots were moved"
     return ""
+
+
+def _has_initial_slots(record: Record, spec: ClusterSpec) -> bool:
+    slots = [slot_range for node in record.nodes for slot_range in node.slots]
+    return slots == list(slot_ranges(len(replica_counts(spec))))

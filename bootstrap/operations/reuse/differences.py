@@ -1,4 +1,4 @@
-"""Explains why a kept cluster is replaced.
+"""Compares a kept cluster with its stored fingerprint, and explains why it is replaced.
 
 A cluster stores a digest of each of its parts, such as a setting. Only their names are reported: a value may be secret.
 """
@@ -23,6 +23,8 @@ Parts: TypeAlias = Mapping[str, object]
 """The values that must be unchanged, by name. Options and settings have a prefix."""
 
 PARTS_FILE = "fingerprint.json"
+_SINGLE_DIGEST_FILE = "fingerprint"  # all that 0875f195 stored
+PLAN = "plan"
 SETTING = "setting "
 _OPTION = "option "
 
@@ -55,15 +57,26 @@ def encode_parts(parts: Parts) -> bytes:
     return json.dumps(_digests(parts)).encode()
 
 
+def describe_missing_fingerprint(stored: Secrets) -> str:
+    """Return why a cluster has no fingerprint to compare with, or "" if it has one."""
+    if _stored_digests(stored):
+        return ""
+    if _SINGLE_DIGEST_FILE in stored.files:
+        return "an older version of this tool kept it"
+    return "its creation was interrupted, or used another state directory"
+
+
 def describe_changed_options(stored: Secrets, options: Parts) -> str:
     """Return how the `option_parts` of a request differ from those of a kept cluster."""
     names = _with_prefix(_find_changed(stored, options), _OPTION)
     return f"its options have changed ({listing(names)})" if names else "its options have changed"
 
 
-def describe_changed_cluster(stored: Secrets, parts: Parts) -> str:
-    """Return how the parts of a `Fingerprint` differ from those that the cluster had when it was new."""
-    changed = _find_changed(stored, parts)
+def describe_changed_cluster(stored: Secrets, fingerprint: Parts) -> str:
+    """Return how a fingerprint differs from the stored one, or "" if it does not."""
+    changed = {name for name in _find_changed(stored, fingerprint) if not name.startswith(_OPTION)}
+    if not changed:
+        return ""
     for part, cause in _CAUSES_OF_OTHERS.items():
         if part in changed:
             return cause
@@ -73,16 +86,25 @@ def describe_changed_cluster(stored: Secrets, parts: Parts) -> str:
         causes.insert(0, f"the setting {settings[0]} was changed")
     elif settings:
         causes.insert(0, f"its settings were changed ({listing(settings)})")
-    return ", and ".join(causes) or "its server, configuration, users or clients differed from those of a new one"
+    return ", and ".join(causes) or "its roles or configuration differed from those of a new one"
 
 
 def _find_changed(stored: Secrets, parts: Parts) -> set[str]:
-    """Return the names of the parts that differ. There are none if the cluster has no digests, as in 0875f195."""
+    """Return the names of the parts that differ. There are none if the cluster has no fingerprint."""
+    old = _stored_digests(stored)
+    if not old:
+        return set()
+    new = _digests(parts)
+    if PLAN not in old:  # kept by 46840513
+        new.pop(PLAN, None)
+    return {name for name in old.keys() | new.keys() if old.get(name) != new.get(name)}
+
+
+def _stored_digests(stored: Secrets) -> dict[str, str]:
+    """Return the contents of `PARTS_FILE`, or nothing if it is missing or truncated."""
     with suppress(KeyError, ValueError):
-        old = json.loads(stored.files[PARTS_FILE])
-        new = _digests(parts)
-        return {name for name in old.keys() | new.keys() if old.get(name) != new.get(name)}
-    return set()
+        return dict(json.loads(stored.files[PARTS_FILE]))
+    return {}
 
 
 def _with_prefix(names: set[str], prefix: str) -> list[str]:

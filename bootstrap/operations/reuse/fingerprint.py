@@ -1,17 +1,16 @@
-"""Computes a digest of everything in a kept cluster that a reset does not restore."""
+"""Reads the fingerprint of a kept cluster: everything that a reset does not restore."""
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
-from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from valkey_bootstrap.concurrency import in_thread, run_per_node
-from valkey_bootstrap.operations.reuse.differences import SETTING, Parts
+from valkey_bootstrap.operations.reuse.differences import PLAN, SETTING, Parts
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply
@@ -29,45 +28,15 @@ _MONITOR_SETTINGS = {
 }  # fmt: skip
 """The fields of `SENTINEL MASTERS` that are settings. The others are its state."""
 
-_Settings: TypeAlias = list[tuple[str, str]]
-
-
-class Fingerprint(NamedTuple):
-    """The `digest` decides whether a cluster is reused. Its `parts` explain a difference."""
-
-    digest: bytes
-    parts: Parts
-
-
-class _ServerState(NamedTuple):
-    settings: _Settings
-    users: Reply
-    modules: list[str]
-    waiting: int
-
-    def list_parts(self) -> Iterator[tuple[str, object]]:
-        yield from ((SETTING + key, value) for key, value in self.settings)
-        yield from (("users", self.users), ("modules", self.modules), ("waiting", self.waiting))
-
-
-class _SentinelState(NamedTuple):
-    monitors: list[_Settings]
-    settings: _Settings
-    timers: _Settings
-    users: Reply
-
-    def list_parts(self) -> Iterator[tuple[str, object]]:
-        for settings in (*self.monitors, self.settings, self.timers):
-            yield from ((SETTING + key, value) for key, value in settings)
-        yield "users", self.users
+_NodeParts: TypeAlias = list[tuple[str, object]]
 
 
 async def read_fingerprint(
     key: str, cluster: Deployment, plan: Plan, data: SourceData | None, clients: Clients
-) -> Fingerprint | None:
+) -> Parts | None:
     """Return the fingerprint, or None if a node does not respond. `plan` has the server that a new cluster gets."""
 
-    async def read_node(name: str) -> _ServerState | _SentinelState:
+    async def read_node(name: str) -> _NodeParts:
         if name in cluster.sentinels:
             return await _read_sentinel(name, clients)
         return await _read_server(name, clients)
@@ -75,41 +44,31 @@ async def read_fingerprint(
     by_node, errors = await run_per_node(clients.names, read_node)
     if errors:
         return None
-    states = dict(sorted(by_node.items()))
-    server = (str(plan.server), plan.server.path, plan.server.build)
-    module_files = await in_thread(_describe_module_files, plan)
-    seed_commands = await in_thread(list, _node_local_lines(data))
-    # Any change to this list replaces the clusters that earlier versions have kept.
-    values = [
-        key,
-        server,
-        plan.nodes,
-        [(name, list(state)) for name, state in states.items()],
-        module_files,
-        seed_commands,
-    ]
-    digest = sha256(repr(values).encode(errors="backslashreplace")).hexdigest().encode()
-
-    parts = _merge_parts(states)
-    parts["modules"] += module_files
-    return Fingerprint(digest, {**parts, "server": server, "nodes": list(states), "seed": seed_commands})
-
-
-def _merge_parts(states: Mapping[str, _ServerState | _SentinelState]) -> dict[str, list[object]]:
-    """Return the values of each part on all nodes."""
+    # Any change to these parts replaces the clusters that earlier versions have kept.
+    nodes = sorted(by_node)
     parts: dict[str, list[object]] = defaultdict(list)
-    for state in states.values():
-        for name, value in state.list_parts():
+    for node in nodes:
+        for name, value in by_node[node]:
             parts[name].append(value)
-    return parts
+    parts["modules"] += await in_thread(_describe_module_files, plan)
+    return {
+        **parts,
+        "server": (str(plan.server), plan.server.path, plan.server.build),
+        "nodes": nodes,
+        "seed": await in_thread(list, _node_local_lines(data)),
+        PLAN: (key, plan.nodes),
+    }
 
 
-async def _read_server(name: str, clients: Clients) -> _ServerState:
+async def _read_server(name: str, clients: Clients) -> _NodeParts:
     commands = (("CONFIG", "GET", "*"), ("ACL", "LIST"), ("MODULE", "LIST"), ("CLIENT", "LIST"))
     settings, users, modules, connections = await clients.read(name, *commands)
-    fixed_settings = [(key, value) for key, value in _sorted_pairs(settings) if key not in _ROLE_SETTINGS]
-    waiting = _count_waiting_clients(str(connections))
-    return _ServerState(fixed_settings, users, sorted(map(repr, _as_list(modules))), waiting)
+    return [
+        *((SETTING + key, value) for key, value in _sorted_pairs(settings) if key not in _ROLE_SETTINGS),
+        ("users", users),
+        ("modules", sorted(map(repr, _as_list(modules)))),
+        ("waiting", _count_waiting_clients(str(connections))),
+    ]
 
 
 def _count_waiting_clients(client_list: str) -> int:
@@ -120,14 +79,14 @@ def _count_waiting_clients(client_list: str) -> int:
     return sum(bool(_WAITING.search(line)) for line in client_list.splitlines() if " name=sentinel-" not in line)
 
 
-async def _read_sentinel(name: str, clients: Clients) -> _SentinelState:
+async def _read_sentinel(name: str, clients: Clients) -> _NodeParts:
     commands = (("SENTINEL", "MASTERS"), ("SENTINEL", "CONFIG", "GET", "*"), ("SENTINEL", "DEBUG"), ("ACL", "LIST"))
     primaries, settings, timers, users = await clients.read(name, *commands)
-    monitors = [
-        [(key, value) for key, value in _sorted_pairs(fields) if key in _MONITOR_SETTINGS]
-        for fields in _as_list(primaries)
-    ]
-    return _SentinelState(monitors, _sorted_pairs(settings), _sorted_pairs(timers), users)
+    pairs: list[tuple[str, str]] = []
+    for fields in _as_list(primaries):
+        pairs += [(key, value) for key, value in _sorted_pairs(fields) if key in _MONITOR_SETTINGS]
+    pairs += _sorted_pairs(settings) + _sorted_pairs(timers)
+    return [*((SETTING + key, value) for key, value in pairs), ("users", users)]
 
 
 def _as_list(reply: Reply) -> list[Reply]:
@@ -135,7 +94,7 @@ def _as_list(reply: Reply) -> list[Reply]:
     return list(reply) if isinstance(reply, list) else []
 
 
-def _sorted_pairs(reply: Reply) -> _Settings:
+def _sorted_pairs(reply: Reply) -> list[tuple[str, str]]:
     return sorted((key, str(value)) for key, value in as_map(reply).items())
 
 

@@ -9,8 +9,10 @@ from valkey_bootstrap import ClusterSpec, Login
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 from valkey_bootstrap.operations.reuse.differences import (
     PARTS_FILE,
+    PLAN,
     describe_changed_cluster,
     describe_changed_options,
+    describe_missing_fingerprint,
     encode_parts,
     option_parts,
 )
@@ -28,6 +30,7 @@ STORED = SimpleNamespace(files={PARTS_FILE: encode_parts(PARTS | option_parts(SP
         ({"setting hz": 2, "setting save": "1 1"}, "its settings were changed (hz, save)"),
         ({"setting hz": 2, "users": []}, "the setting hz was changed, and its users were changed"),
         ({"waiting": [1]}, "a client was still blocked or subscribed"),
+        ({"setting notification-script": "x"}, "the setting notification-script was changed"),
         ({"server": "9.2", "setting new": 1}, "the server binary or image has changed"),
         ({"nodes": ["a", "b"], "setting hz": 2}, "nodes were added or removed"),
     ],
@@ -43,8 +46,22 @@ def test_changed_options_are_named_without_their_values():
     assert b"secret" not in STORED.files[PARTS_FILE]
 
 
-@pytest.mark.parametrize("files", [{}, {PARTS_FILE: b'{"ser'}], ids=["kept by 0875f195", "truncated"])
-def test_a_cluster_without_digests_gets_a_general_reason(files):
+@pytest.mark.parametrize(
+    ("files", "reason"),
+    [
+        ({"fingerprint": b"0a1b"}, "an older version of this tool kept it"),
+        ({PARTS_FILE: b'{"ser'}, "its creation was interrupted, or used another state directory"),
+    ],
+    ids=["kept by 0875f195", "truncated"],
+)
+def test_a_cluster_without_digests_gets_a_general_reason(files, reason):
     stored = SimpleNamespace(files=files)
-    assert describe_changed_cluster(stored, PARTS).endswith("differed from those of a new one")
+    assert describe_missing_fingerprint(stored) == reason
     assert describe_changed_options(stored, option_parts(SPEC, OPTIONS)) == "its options have changed"
+
+
+def test_the_plan_counts_unless_46840513_kept_the_cluster_without_it():
+    assert describe_changed_cluster(STORED, PARTS | {PLAN: 1}) == ""
+    stored = SimpleNamespace(files={PARTS_FILE: encode_parts(PARTS | {PLAN: 1})})
+    assert describe_changed_cluster(stored, PARTS | {PLAN: 1}) == ""
+    assert describe_changed_cluster(stored, PARTS | {PLAN: 2}).endswith("differed from those of a new one")
