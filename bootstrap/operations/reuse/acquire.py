@@ -119,9 +119,9 @@ async def adopt_unchanged(runtime: Runtime, name: str, owner_pid: int | None) ->
         return False
     async with runtime.claim(name):
         record = await require_record(name, runtime)
-        if record.orphan:
+        if retention.is_idle(record):
             await runtime.store_owner(name, _make_owner(owner_pid, record.owner.get("requester", "")))
-        return record.orphan
+        return retention.is_idle(record)
 
 
 async def release(runtime: Runtime, name: str, owner_pid: int | None) -> Record | None:
@@ -132,7 +132,7 @@ async def release(runtime: Runtime, name: str, owner_pid: int | None) -> Record 
     with suppress(BootstrapError):  # it also becomes idle when its owner exits
         record = await find_record(name, runtime)
         # No other test run can adopt the cluster while this one owns it, so that needs no lock.
-        if record is not None and not record.orphan and record.owner["pid"] == owner_pid:
+        if record is not None and not retention.is_idle(record) and record.owner["pid"] == owner_pid:
             await runtime.store_owner(name, {**record.owner, "released": True, "since": clock.now().isoformat()})
         return record
     return None
@@ -302,7 +302,7 @@ def _make_owner(pid: int | None, requester: str) -> dict[str, Any]:
 
 
 def _is_in_use(record: Record | None) -> bool:
-    return record is not None and not record.orphan
+    return record is not None and not retention.is_idle(record)
 
 
 def _describe_recorded_problem(record: Record, spec: ClusterSpec) -> str:

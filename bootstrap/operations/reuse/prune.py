@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable
-from valkey_bootstrap.operations.reuse.retention import describe_expiry
+from valkey_bootstrap.operations.reuse.retention import describe_expiry, is_idle
 from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind, StateRoot, process_only_field
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.owners import KEPT_PREFIX, is_kept
@@ -72,7 +72,7 @@ class Pruner:
             reason = describe_expiry(record)
             if not reason:
                 continue
-            if wanted and record.orphan and record.name.startswith(wanted):
+            if wanted and is_idle(record) and record.name.startswith(wanted):
                 self.postponed.append(record)
             else:
                 by_reason[reason].append(record)

@@ -23,10 +23,15 @@ MAX_RUN_CLUSTERS = 8
 """How many clusters `run` keeps for a project. Copies count, so changed options cannot multiply them."""
 
 
+def is_idle(record: Record) -> bool:
+    """Return whether no test run is using a kept cluster. It then counts as an orphan, for ``delete --orphans``."""
+    return record.orphan
+
+
 def describe_expiry(record: Record) -> str:
     """Return why any test run deletes a kept cluster, or "" if it stays."""
     # Case 1: it is in use. In another container, its owner may have been killed unnoticed.
-    if not record.orphan:
+    if not is_idle(record):
         return "in use in another container for over a day" if has_stale_owner(record) else ""
 
     # Case 2: another machine shares this state directory. Its local processes can only be stopped there.
@@ -107,12 +112,12 @@ def has_room_for_run(request: ReuseRequest, kept: Sequence[Record]) -> bool:
 
 
 def _count_in_use(kept: Sequence[Record], project: str) -> int:
-    in_use = [record for record in kept if not record.orphan and record.name.startswith(project)]
+    in_use = [record for record in kept if not is_idle(record) and record.name.startswith(project)]
     return sum(not has_stale_owner(record) for record in in_use)
 
 
 def select_idle(kept: Sequence[Record], project: str) -> list[Record]:
-    return [record for record in kept if record.orphan and record.name.startswith(project)]
+    return [record for record in kept if is_idle(record) and record.name.startswith(project)]
 
 
 def _select_requested_by(kept: Sequence[Record], requester: str) -> list[Record]:
