@@ -238,14 +238,14 @@ def _name_clusters(report: pytest.TestReport, item: pytest.Item, pool: Pool) -> 
         cluster for cluster in pool.owned.values() if cluster is not pool.fixture_values.get("valkey_cluster")
     ]
     for cluster in used or from_factory:
-        add_section(f"cluster {cluster.name}", describe_access(cluster.name, pool.state_roots[cluster.name]))
+        add_section(f"cluster {cluster.name}", describe_access(cluster.name, pool.details[cluster.name].state_root))
 
 
 def _attach_warnings(report: pytest.TestReport, pool: Pool) -> None:
     from valkey_bootstrap.pytest_plugin.reports import read_warnings
 
     for cluster in pool.clusters:
-        runtime = pool.deployments[cluster.name].runtime
+        runtime = pool.details[cluster.name].deployment.runtime
         in_containers = runtime is not None and runtime.kind == "docker"
         lines = read_warnings(cluster, since=pool.phase_start, in_containers=in_containers, limit=LOG_LINES)
         if lines:

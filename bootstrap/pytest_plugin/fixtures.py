@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -12,7 +13,7 @@ import pytest
 
 from valkey_bootstrap.pytest_plugin.markers import requested_fields, warn_of_ignored_parameter
 from valkey_bootstrap.pytest_plugin.options import get_option, get_spec_options, get_timeout
-from valkey_bootstrap.pytest_plugin.pool import TEST_KEY, Data, find_deployment, get_pool
+from valkey_bootstrap.pytest_plugin.pool import TEST_KEY, ClusterDetails, Data, find_deployment, get_pool
 from valkey_bootstrap.pytest_plugin.summary import CONFIG_LABEL_KEY, warn
 
 if TYPE_CHECKING:
@@ -249,9 +250,9 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
         )
         raise UsageError("`valkey_run_cluster` needs a cluster started by `run`", code="no-such-cluster", hint=hint)
     pool = get_pool(request.config)
-    pool.deployments[run_ref.name] = find_deployment(run_ref.name, run_ref.runtime, run_ref.state_root)
-    pool.state_roots[run_ref.name] = run_ref.state_root
-    pool.run_cluster = blocking.wrap_handle(RunHandle(pool.deployments[run_ref.name]))
+    deployment = find_deployment(run_ref.name, run_ref.runtime, run_ref.state_root)
+    pool.details[run_ref.name] = ClusterDetails(deployment, run_ref.state_root, os.getpid())
+    pool.run_cluster = blocking.wrap_handle(RunHandle(deployment))
     return pool.run_cluster
 
 

@@ -83,6 +83,16 @@ def get_run(config: pytest.Config) -> Run:
     return config.stash[_RUN_KEY]
 
 
+@dataclass(frozen=True, slots=True)
+class ClusterDetails:
+    """What the plugin needs to know about a cluster, beyond its handle."""
+
+    deployment: Deployment
+    state_root: StateRoot
+    creator_pid: int
+    """The process that created or adopted the cluster. A forked child inherits its parent's clusters."""
+
+
 @dataclass(slots=True)
 class Pool:
     """The clusters of this process: one for each specification, and the one that it shares with other workers."""
@@ -95,14 +105,11 @@ class Pool:
     """The cluster created by `valkey-bootstrap run`, once a test has requested it."""
     fixture_values: Mapping[str, object] = field(default_factory=dict)
     """The values of `valkey_cluster` and the fixtures that configure it, recorded when that cluster was created."""
-    deployments: dict[str, Deployment] = field(default_factory=dict)  # of the `clusters`, by name
+    details: dict[str, ClusterDetails] = field(default_factory=dict)  # of the `clusters`, by name
     swept_runtimes: set[RuntimeKind] = field(default_factory=set)
     """The runtimes that were searched for orphans."""
     pruners: list[Pruner] = field(default_factory=list)
     """One for each of those searches, with the expired kept clusters that it has postponed."""
-    state_roots: dict[str, StateRoot] = field(default_factory=dict)  # of the `clusters`, by name
-    creator_pids: dict[str, int] = field(default_factory=dict)
-    """The process that created or adopted each cluster, by name. A forked child inherits its parent's clusters."""
     reuses: bool = False
     """Whether the session has ``--valkey-reuse``."""
     requesting_fixture: str = ""
@@ -221,9 +228,7 @@ class Pool:
             if spec.state_root is None:
                 recommend_state_home(error)
             raise
-        self.deployments[result.plan.name] = result.deployment
-        self.state_roots[result.plan.name] = spec.state_root
-        self.creator_pids[result.plan.name] = os.getpid()
+        self.details[result.plan.name] = ClusterDetails(result.deployment, spec.state_root, os.getpid())
         make_handle = SharedHandle if shared else api.make_handle
         return blocking.wrap_handle(make_handle(result.deployment, result))
 
@@ -293,15 +298,15 @@ class Pool:
 
         errors: list[BootstrapError] = []
         for key, cluster in list(self.owned.items()):
-            if self.creator_pids[cluster.name] != os.getpid():
+            details = self.details[cluster.name]
+            if details.creator_pid != os.getpid():
                 continue  # pytest-forked tears down the session's fixtures in each child
-            deployment = self.deployments[cluster.name]
             try:
                 if is_kept(cluster.name):
-                    _keep(self.config, self.run, deployment, self.state_roots[cluster.name])
+                    _keep(self.config, self.run, details.deployment, details.state_root)
                 else:
                     # Unlike `cluster.delete`, this waits for an operation that a failed test left running.
-                    blocking.run(partial(delete_temporary, deployment))
+                    blocking.run(partial(delete_temporary, details.deployment))
                 # If a test is rerun, its fixtures may be set up again and need a new cluster.
                 del self.owned[key]
                 self._record_file(cluster.name).unlink(missing_ok=True)
