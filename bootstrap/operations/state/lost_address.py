@@ -4,21 +4,9 @@ from __future__ import annotations
 
 from valkey_bootstrap.errors import NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.state.policy_table import NODE_STARTS, Starts
 from valkey_bootstrap.planning.addressing import lost_address_hint, lost_address_message, lost_bind_address_warning
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
-
-_STARTING_ROWS = frozenset({"create", "start", "start --node", "serve", "heal", "reset", "reset after attach"})
-"""The commands that start stopped nodes. Those that add nodes check the address once they know that they need any."""
-
-_RESTARTING_ROWS = frozenset({"restart", "upgrade"})
-
-_CREDENTIAL_ROWS = frozenset(
-    {"set --password-file", "set --generate-password", "set --sentinel-auth", "set --acl-file"}
-)
-"""The commands that restart the running Sentinels, after they have stored new credentials.
-
-`set --retire-old` checks the address itself, once it knows that there is an old password.
-"""
 
 
 def admit_without_address(cluster: ManagedDeployment, row: str, reporter: Reporter) -> None:
@@ -37,12 +25,13 @@ def _needs_address(row: str, cluster: ManagedDeployment) -> bool:
     if record.network is not None:
         return row not in ("stop", "set")
     # 2. Processes that bind the address cannot start. Those that only announce it may, so that their data can be saved.
-    if row in _STARTING_ROWS:
+    starts = NODE_STARTS.get(row)
+    if starts is Starts.STOPPED_NODES:
         return bool(record.host_address) and record.has_stopped_nodes
     # 3. No running node is restarted.
-    if row in _CREDENTIAL_ROWS:
+    if starts is Starts.RUNNING_SENTINELS:
         return not record.running.isdisjoint(cluster.sentinels)
-    return row in _RESTARTING_ROWS
+    return starts is Starts.RUNNING_NODES
 
 
 def describe_lost_bind_address(cluster: Deployment) -> str:

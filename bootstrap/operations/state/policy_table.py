@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, auto
 
 from valkey_bootstrap.errors import Conflict, UsageError
 from valkey_bootstrap.planning.modes import Mode
@@ -115,6 +115,27 @@ SKIP_DATA_LOSS_CHECK: Mapping[str, str] = {
     "stop": "leaves no server to ask",
 }
 """The rows whose commands skip the data loss check, each with the reason."""
+
+
+class Starts(Enum):
+    """Which nodes a command starts or restarts."""
+
+    STOPPED_NODES = auto()
+    RUNNING_NODES = auto()
+    RUNNING_SENTINELS = auto()  # after it has stored new credentials
+
+
+NODE_STARTS: Mapping[str, Starts] = {
+    **dict.fromkeys(("create", "start", "start --node", "serve", "heal"), Starts.STOPPED_NODES),
+    **dict.fromkeys(("reset", "reset after attach"), Starts.STOPPED_NODES),
+    **dict.fromkeys(("restart", "upgrade"), Starts.RUNNING_NODES),
+    **dict.fromkeys(("set --password-file", "set --generate-password"), Starts.RUNNING_SENTINELS),
+    **dict.fromkeys(("set --sentinel-auth", "set --acl-file"), Starts.RUNNING_SENTINELS),
+}
+"""The rows that `lost_address.py` may refuse, because a node cannot start without its address.
+
+Commands that learn only later whether they start a node check the address then, such as `scale` and `set --retire-old`.
+"""
 
 
 @dataclass(frozen=True, slots=True)

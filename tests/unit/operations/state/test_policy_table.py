@@ -4,7 +4,15 @@ import pytest
 
 from valkey_bootstrap import Conflict
 from valkey_bootstrap.cli.app import COMMANDS
-from valkey_bootstrap.operations.state.policy_table import EXEMPT_COMMANDS, POLICY_TABLE, Intent, admit_command
+from valkey_bootstrap.operations.state.policy_table import (
+    CLUSTER_ONLY_ROWS,
+    EXEMPT_COMMANDS,
+    NODE_STARTS,
+    POLICY_TABLE,
+    SKIP_DATA_LOSS_CHECK,
+    Intent,
+    admit_command,
+)
 from valkey_bootstrap.reconcile.rules.pending_state import Condition, PendingState
 
 
@@ -20,6 +28,10 @@ def test_every_command_has_a_row_or_a_reason():
 
 def test_every_row_has_a_cell_for_every_condition():
     assert {len(cells) for cells in POLICY_TABLE.values()} == {len(Condition)}
+
+
+def test_the_other_tables_name_only_rows():
+    assert {*CLUSTER_ONLY_ROWS, *SKIP_DATA_LOSS_CHECK, *NODE_STARTS} <= POLICY_TABLE.keys()
 
 
 def test_a_refusal_names_the_pending_state_and_how_to_end_it():
