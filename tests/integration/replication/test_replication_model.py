@@ -1,6 +1,7 @@
 """Sequences of commands on plain servers and Sentinels, with kills of the commands and of servers in between.
 
-`tests/memory/test_model.py` does the same for clusters. Here the servers are real, since Sentinels act by themselves.
+`tests/memory/lifecycle/test_model.py` does the same for clusters. Here the servers are real, since Sentinels act by
+themselves.
 """
 
 import random
