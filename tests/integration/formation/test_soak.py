@@ -1,6 +1,6 @@
 """Consecutive formations, all of which must converge.
 
-VALKEY_BOOTSTRAP_SOAK sets how many. If it is set, the machine must be idle: then no node may be flagged as failing.
+VALKEY_BOOTSTRAP_TESTS_SOAK sets how many. If it is set, the machine must be idle: no node may be flagged as failing.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from valkey_bootstrap.planning.slots import format_ranges
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 
-COUNT = int(os.environ.get("VALKEY_BOOTSTRAP_SOAK", "3"))
-CONTAINER_COUNT = int(os.environ.get("VALKEY_BOOTSTRAP_SOAK", "2"))
+COUNT = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_SOAK", "3"))
+CONTAINER_COUNT = int(os.environ.get("VALKEY_BOOTSTRAP_TESTS_SOAK", "2"))
 SECONDS = 60
 FLAGGED = re.compile(r"as failing|FAIL message|state changed: fail|failover", re.IGNORECASE)
-FORBIDDEN = (FORBIDDEN_LOG_PATTERN, FLAGGED) if "VALKEY_BOOTSTRAP_SOAK" in os.environ else (FORBIDDEN_LOG_PATTERN,)
+FORBIDDEN = (
+    (FORBIDDEN_LOG_PATTERN, FLAGGED) if "VALKEY_BOOTSTRAP_TESTS_SOAK" in os.environ else (FORBIDDEN_LOG_PATTERN,)
+)
 
 
 @pytest.mark.thorough
