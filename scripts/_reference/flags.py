@@ -73,6 +73,9 @@ def _description(name: str, command: click.Command) -> Iterator[str]:
 def _flags(name: str, command: click.Command, shared: Mapping[str, Rows]) -> Iterator[str]:
     """List a command's flags. Those in `shared`, whose keys are links, are only linked."""
     rows = _rows(command.params)
+    if name == "reset":
+        # It deletes all keys, so it refuses a name that comes only from the environment.
+        rows["--cluster"] = rows["--cluster"].replace("`_NAME`", "")
     own, links = dict(rows), []
     for link, group in shared.items():
         same = [flag for flag, row in group.items() if rows.get(flag) == row]
