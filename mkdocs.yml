@@ -74,6 +74,7 @@ nav:
       - reference/errors.md
       - reference/doctor.md
       - reference/lifecycle.md
+      - reference/temporary-clusters.md
       - reference/persistence.md
       - reference/sources.md
       - reference/networking.md
