@@ -126,7 +126,7 @@ class Starts(Enum):
 
 
 NODE_STARTS: Mapping[str, Starts] = {
-    **dict.fromkeys(("create", "start", "start --node", "serve", "heal"), Starts.STOPPED_NODES),
+    **dict.fromkeys(("start --node", "start", "create", "serve", "heal"), Starts.STOPPED_NODES),
     **dict.fromkeys(("reset", "reset after attach"), Starts.STOPPED_NODES),
     **dict.fromkeys(("restart", "upgrade"), Starts.RUNNING_NODES),
     **dict.fromkeys(("set --password-file", "set --generate-password"), Starts.RUNNING_SENTINELS),
