@@ -60,10 +60,10 @@ def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
             file.write_text("".join(f"SET key:{number} value\n" for number in range(SEEDED)))
             cluster.load(file)
             cluster.save(Path(directory, "seed.d"))
-        for title, data in (("commands", file), ("snapshot keys", Path(directory, "seed.d"))):
-            with blocking.cluster(spec, from_=data) as cluster:
-                elapsed = _reset_milliseconds(cluster)
-            yield f"a reset with {SEEDED} {title}: {elapsed / empty:.1f} times as long as without data"
+        # `per-test` measures a reset with seed commands.
+        with blocking.cluster(spec, from_=Path(directory, "seed.d")) as cluster:
+            elapsed = _reset_milliseconds(cluster)
+        yield f"a reset with {SEEDED} snapshot keys: {elapsed / empty:.1f} times as long as without data"
 
 
 def _parallel_shell_command(commands: Iterable[str]) -> str:
