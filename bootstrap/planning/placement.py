@@ -74,8 +74,8 @@ _TWO_VACANCIES_IN_SHARD = _outweighing(_HOST_OUTAGE)
 
 _OUTAGE_COSTS: Mapping[DomainKind, int] = {"host": _HOST_OUTAGE, "zone": _ZONE_OUTAGE}
 
-_PLACEHOLDER = FailureDomain("")
-"""Fills a position that stays vacant."""
+_VACANT = FailureDomain("")
+"""Pads the smaller shards in `place_replicas`, so that a replica can be swapped into them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,9 +94,9 @@ class Placement:
 def place_nodes(domains: Sequence[FailureDomain], replicas: Sequence[int]) -> Placement:
     """Return the best placement found for primaries with these replica counts. `domains` has each node's host and zone.
 
-    It survives the loss of any host or zone if that is possible. By the other rules, it is optimal for up to 8 nodes.
-    The placement of `valkey-cli --cluster create` is preferred if it is equally good (valkey-cli.c,
-    clusterManagerCommandCreate).
+    It survives the loss of any host or zone if that is possible. Beyond that, as few nodes as possible share a host or
+    zone: see the rules above, and `colocation_cost`. For up to 8 nodes, the result is optimal. The placement of
+    `valkey-cli --cluster create` is preferred if it is equally good (valkey-cli.c, clusterManagerCommandCreate).
     """
     if not replicas or min(replicas) < 0 or len(replicas) + sum(replicas) != len(domains):
         raise ValueError(f"{len(domains)} places cannot hold primaries with {list(replicas)} replicas")
@@ -117,7 +117,7 @@ def place_nodes(domains: Sequence[FailureDomain], replicas: Sequence[int]) -> Pl
         best = cli_arrangement
     best = _ensure_survival(best)
 
-    # 3. An arrangement has only failure domains. Put a node of that domain into each position.
+    # 3. An arrangement has only failure domains. Put a node of that domain into each position. Rank 0 is a primary.
     positions = best.assign(domains, cli_order if best is cli_arrangement else order)
     primary_by_shard = {position.shard: node for node, position in positions.items() if position.rank == 0}
     primary_nodes = [primary_by_shard[shard] for shard in range(shard_count)]
@@ -145,7 +145,7 @@ def place_replicas(shards: Sequence[Sequence[FailureDomain]], replicas: Sequence
     largest = max((position.rank + 1 for position in arrangement.positions), default=0)
     for index, shard in enumerate(arrangement.shards):
         if len(shard) < largest:
-            arrangement.add(_Position(index, len(shard)), _PLACEHOLDER)
+            arrangement.add(_Position(index, len(shard)), _VACANT)
     arrangement.improve()
     positions = arrangement.assign(replicas, range(len(replicas)))
     return [positions[node].shard for node in range(len(replicas))]
@@ -163,8 +163,8 @@ def colocation_cost(first: FailureDomain, second: FailureDomain, *, with_primary
 
     `with_primary` is whether one of them is the primary.
     """
-    if first.host == second.host == _PLACEHOLDER.host:
-        return _TWO_VACANCIES_IN_SHARD
+    if first.host == second.host == _VACANT.host:
+        return _TWO_VACANCIES_IN_SHARD  # only when replicas are added: the shards must stay even in size
     cost = 0
     if first.host == second.host:
         cost += _SHARD_MEMBERS_SHARE_HOST

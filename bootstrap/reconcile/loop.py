@@ -68,8 +68,8 @@ class ReconcileLoop:
     on_round: RoundCallback
     announced: Mapping[str, Address] = field(default_factory=dict)  # where clients should connect, if known
     tuner: PingTuner | None = None  # None leaves the settings unchanged
-    tolerated: Collection[HealthIssueKind] = ()  # may remain when the goal is reached
-    move: Callable[[Sequence[SlotMove]], Awaitable[None]] | None = None  # None if no slot has to move
+    tolerated_issues: Collection[HealthIssueKind] = ()  # may remain when the goal is reached
+    move_slots: Callable[[Sequence[SlotMove]], Awaitable[None]] | None = None  # None if no slot has to move
     remove_servers: Callable[[Sequence[str]], Awaitable[None]] | None = None  # once no member knows them
     on_progress: Callable[[], None] = lambda: None  # called when a step has run for the first time
     stalls: StallDetector = field(default_factory=StallDetector)
@@ -87,16 +87,16 @@ class ReconcileLoop:
             views = await self.poll()
             report = self.check_converged(goal)
             todo = next_steps(goal, views)
-            if todo.done and report.has_only(*self.tolerated):
+            if todo.done and report.has_only(*self.tolerated_issues):
                 break
-            steps, seen_once = confirm_steps(self._due_steps(todo.steps), seen_once)
+            steps, seen_once = confirm_steps(self._without_steps_in_progress(todo.steps), seen_once)
             self._record_meet_retries(steps)
 
             # 2. Send the commands. Only scaling moves slots, and sends CLUSTER FORGET for the leaving nodes.
-            if todo.moves and self.move is not None and may_move_slots(report):
-                await self.move(todo.moves)
+            if todo.moves and self.move_slots is not None and may_move_slots(report):
+                await self.move_slots(todo.moves)
                 continue
-            self.on_round(report, todo, steps)
+            self.on_round(report, todo, steps)  # reports the progress
             if todo.forgets and may_forget_leaving(goal, report, views):
                 # All members forget the nodes at the same time. They refuse to learn the ids again for a minute. After
                 # that, a member that still knew an id would spread it again.
@@ -126,8 +126,8 @@ class ReconcileLoop:
         self.stalls.observe(self.last_views)
         return self.last_views
 
-    def report_progress(self, views: Views) -> HealthReport:
-        """Report the progress in these views, for a caller that sends steps itself."""
+    def check_and_report(self, views: Views) -> HealthReport:
+        """Check these views for convergence, and report the progress. This is for a caller that sends steps itself."""
         report = check_converged(views, self.announced)
         self.on_round(report, NextSteps(), ())
         return report
@@ -152,7 +152,7 @@ class ReconcileLoop:
                 return
         await anyio.sleep(poll_seconds(len(goal.members)))
 
-    def _due_steps(self, steps: Sequence[Step]) -> list[Step]:
+    def _without_steps_in_progress(self, steps: Sequence[Step]) -> list[Step]:
         """Filter out the failovers and MEET retries that are still in progress."""
         now = anyio.current_time()
 

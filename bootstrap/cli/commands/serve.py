@@ -80,7 +80,7 @@ def serve(timeout: float, healthy_file: Path | None, **flags: Any) -> None:
         certificates=certificates,
         given=explicit_fields,
         sources=make_sources(*sources.values()),
-        in_use=lambda: tracker.in_use,
+        may_have_writes=lambda: tracker.in_use,
     )
 
     noun = spec.discovery.noun

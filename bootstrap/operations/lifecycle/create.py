@@ -86,7 +86,7 @@ async def create(
         # Releasing the lock is shielded. A cancellation that arrived meanwhile must be raised inside this block.
         await anyio.lowlevel.checkpoint()
     except BaseException:
-        if result is not None and result.made and not (options.retain or options.in_use()):
+        if result is not None and result.made and not (options.retain or options.may_have_writes()):
             # The call was cancelled while releasing the lock, so the caller never learns of the new cluster.
             reporter.emit_safely("rollback.started", reason="interrupted")
             await run_shielded(partial(delete_temporary, result.deployment))
@@ -130,11 +130,13 @@ class _ClusterCreator:
     async def run(self, existing: ManagedContext | None, busy_ports: Mapping[int, str]) -> CreateResult:
         """Plan, start, form, verify and load. If a step fails, a new cluster is rolled back."""
         inputs = await self._plan(existing, busy_ports)
-        policy = RollbackPolicy(is_new=inputs.is_new, retain=self.options.retain, in_use=self.options.in_use)
+        policy = RollbackPolicy(
+            is_new=inputs.is_new, retain=self.options.retain, may_have_writes=self.options.may_have_writes
+        )
         async with rollback(self.runtime, self.spec.name, self.reporter, policy):
-            inputs = await self._prepare(inputs)
+            inputs = await self._prepare(inputs)  # the record, the directory or network, and the secrets
             ctx = await self._open_context(existing, inputs)
-            await self._record_sources(ctx)
+            await self._mark_seed_data_pending(ctx)
             driver = driver_for(ctx.deployment)  # for cluster mode, or for replication
             async with ctx.connected():
                 started = await self._start(ctx, inputs)
@@ -264,7 +266,7 @@ class _ClusterCreator:
         ctx.is_first_start = inputs.is_first_start
         return ctx
 
-    async def _record_sources(self, ctx: ManagedContext) -> None:
+    async def _mark_seed_data_pending(self, ctx: ManagedContext) -> None:
         """Record the sources before any server starts, so that a killed creation is never reported as ready."""
         sources = self.options.sources
         if sources is not None and ctx.is_first_start:

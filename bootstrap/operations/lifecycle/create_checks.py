@@ -51,7 +51,7 @@ class CreateOptions:
             or creates new ones.
         sources: the seed data, which is loaded before a new cluster counts as ready.
         command: the running command, as named in `POLICY_TABLE`.
-        in_use: returns whether clients may have written to the cluster. If so, an interruption does not remove it.
+        may_have_writes: returns whether clients may have written to the cluster. If so, an interruption keeps it.
         working_directory: what a new cluster records instead of the current directory; see `Record`.
     """
 
@@ -63,7 +63,7 @@ class CreateOptions:
     given: frozenset[str] | None = None
     sources: Sources | None = None
     command: str = "create"
-    in_use: Callable[[], bool] = field(default=_never)
+    may_have_writes: Callable[[], bool] = field(default=_never)
     working_directory: str = ""
 
     async def source_names(self) -> tuple[str, ...]:

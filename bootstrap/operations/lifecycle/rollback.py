@@ -32,12 +32,12 @@ class RollbackPolicy:
     Args:
         is_new: whether the cluster did not exist before this command. An existing cluster is always kept.
         retain: keep the cluster, and only report the command that deletes it.
-        in_use: returns whether clients may have written to the cluster. If so, it is removed only after an error.
+        may_have_writes: returns whether clients may have written to the cluster. If so, only an error removes it.
     """
 
     is_new: bool
     retain: bool
-    in_use: Callable[[], bool]
+    may_have_writes: Callable[[], bool]
 
 
 @asynccontextmanager
@@ -47,7 +47,7 @@ async def rollback(runtime: Runtime, name: str, reporter: Reporter, policy: Roll
         yield
     except BaseException as error:
         interrupted = not isinstance(error, Exception)
-        if not policy.is_new or (interrupted and policy.in_use()):
+        if not policy.is_new or (interrupted and policy.may_have_writes()):
             raise
         if policy.retain:
             reporter.emit_safely(

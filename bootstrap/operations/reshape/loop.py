@@ -76,7 +76,7 @@ async def reach_goal(
         on_round,
         cluster.announced,
         PingTuner(override, members, reporter),
-        move=move,
+        move_slots=move,
         remove_servers=remove_servers,
         on_progress=extend_deadline,
     )

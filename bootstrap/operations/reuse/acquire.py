@@ -236,7 +236,7 @@ class _KeptCluster:
 
         name = self.spec.name
         result = await create_locked(self.spec, self.access, self.runtime, self.reporter, self.options)
-        policy = RollbackPolicy(is_new=True, retain=False, in_use=self.options.in_use)
+        policy = RollbackPolicy(is_new=True, retain=False, may_have_writes=self.options.may_have_writes)
         async with rollback(self.runtime, name, self.reporter, policy):
             await self.runtime.store_owner(name, self._owner())
             async with result.deployment.all_clients() as clients:

@@ -65,7 +65,7 @@ class RecordingLoop:
         self.simulation = simulation
         self.calls = []
 
-    def report_progress(self, views):
+    def check_and_report(self, views):
         pass
 
     async def send(self, steps):

@@ -23,9 +23,9 @@ def test_a_repeated_meeting_is_not_repeated_immediately(monkeypatch):
     loop = ReconcileLoop(None, None, None)
     loop._record_meet_retries([meet("a", "b"), meet("a", "c", again=False)])
     wanted = [meet("a", "b"), meet("b", "a"), meet("a", "c")]
-    assert loop._due_steps(wanted) == wanted[1:]
+    assert loop._without_steps_in_progress(wanted) == wanted[1:]
     now += MEET_RETRY_SECONDS
-    assert loop._due_steps(wanted) == wanted
+    assert loop._without_steps_in_progress(wanted) == wanted
 
 
 def test_two_nodes_that_have_both_moved_meet_each_other():

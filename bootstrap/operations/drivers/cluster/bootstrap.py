@@ -30,17 +30,17 @@ if TYPE_CHECKING:
 async def bootstrap_cluster(loop: ReconcileLoop, goal: Goal, views: Views) -> None:
     """Form the cluster, and wait for convergence. `goal` has the planned nodes, and `views` their replies to a poll."""
     nodes = goal.members
-    if _are_before_meet(nodes, views):
+    if _have_not_met(nodes, views):
         # 1. Epochs and slots. Under `create`, `start.py` has usually sent them all.
-        loop.report_progress(views)
+        loop.check_and_report(views)
         steps = missing_epochs_and_slots(nodes, views)
         if steps:
             await loop.send(steps)
             views = await loop.poll()
 
-    if _are_ready_to_meet(nodes, views):
+    if _have_epochs_and_slots(nodes, views):
         # 2. MEET.
-        health = loop.report_progress(views)
+        health = loop.check_and_report(views)
         await loop.send(meet_commands(nodes))
 
         # 3. REPLICATE, on each replica as soon as it knows its primary. Other nodes may still be meeting.
@@ -94,12 +94,12 @@ def replicate_commands(nodes: Sequence[PlannedNode], node_ids: Mapping[str, str]
     ]
 
 
-def _are_before_meet(nodes: Sequence[PlannedNode], views: Views) -> bool:
+def _have_not_met(nodes: Sequence[PlannedNode], views: Views) -> bool:
     """Return whether all servers respond, and none has progressed beyond step 1."""
     return all(_is_unused(views[node.name]) or _has_only_epoch_and_slots(node, views[node.name]) for node in nodes)
 
 
-def _are_ready_to_meet(nodes: Sequence[PlannedNode], views: Views) -> bool:
+def _have_epochs_and_slots(nodes: Sequence[PlannedNode], views: Views) -> bool:
     return len(nodes) > 1 and all(_has_only_epoch_and_slots(node, views[node.name]) for node in nodes)
 
 

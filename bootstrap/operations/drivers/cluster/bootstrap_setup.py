@@ -94,7 +94,7 @@ async def _open_to_clients(ctx: OperationContext[D], loop: ReconcileLoop, goal: 
     if loop.check_converged(goal).has_only("open"):
         return loop.last_views
     await show_cluster_state(ctx, loop.last_views)
-    loop.tolerated = ["open"]
+    loop.tolerated_issues = ["open"]
     return await loop.run(goal)
 
 

@@ -72,7 +72,7 @@ async def converge_cluster(
     def report_progress(health: HealthReport, *_: object) -> None:
         on_progress(summarize(health, len(plan.nodes)))
 
-    loop = ReconcileLoop(ctx.clients, ctx.reporter, report_progress, plan.announced, tolerated=tolerated)
+    loop = ReconcileLoop(ctx.clients, ctx.reporter, report_progress, plan.announced, tolerated_issues=tolerated)
     with anyio.move_on_after(ctx.deadline.remaining):
         # Reapply the override after each restart, because a restarted server has its configured settings.
         async with fast_gossip(ctx, ctx.clients), ctx.fail_fast(loop.stalls, ctx.clients.names):

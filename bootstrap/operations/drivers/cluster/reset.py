@@ -115,7 +115,7 @@ class ClusterRepair:
                 ctx.reporter,
                 _ignore_round,
                 plan.announced,
-                move=abort_on_move,
+                move_slots=abort_on_move,
                 on_progress=extend_deadline,
             )
             return await loop.run(Goal(plan.nodes, plan.layout))

@@ -322,6 +322,7 @@ async def _assign_epoch_and_slots(ctx: ManagedContext, node: PlannedNode) -> Non
         # Another server may have bound the port first. The planned one is identified by its working directory.
         [reply] = await clients.run(node.name, ("CONFIG", "GET", "dir"))
         if reply == ["dir", node.setting("dir")]:
+            # Force `cluster_state:ok`, and deny CLUSTER INFO to clients until the cluster has really formed.
             await hide_cluster_state(ctx, node.name)
             views = await clients.only({node.name}).poll()
             await run_steps(clients, ctx.reporter, missing_epochs_and_slots([node], views))

@@ -56,7 +56,7 @@ async def verify_cluster(ctx: OperationContext[D], formed: FormResult) -> Views:
                 ctx.reporter,
                 report_progress,
                 plan.announced,
-                tolerated=_TOLERATED_ISSUES,
+                tolerated_issues=_TOLERATED_ISSUES,
                 stalls=stalls,
             )
             goal = Goal(plan.nodes)
