@@ -49,7 +49,14 @@ HEADLINES = (
     Headline("Form 100 running servers, until ready", SPEEDUP, "--nodes", "100", 6),
     Headline("Import a server", SPEEDUP, "data", "a server with 300000 keys", 2),
     Headline("Back up", SPEEDUP, "data", "saving 300000 keys", 2),
-    Headline("Reshard on Valkey 9", SPEEDUP, "reshard-command", "valkey-bootstrap reshard", 1, inverse=True),
+    Headline(
+        "Reshard on Valkey 9, the whole command",
+        SPEEDUP,
+        "reshard-command",
+        "valkey-bootstrap reshard",
+        1,
+        inverse=True,
+    ),
 )
 
 
