@@ -90,10 +90,10 @@ def describe_changed_cluster(stored: Secrets, fingerprint: Parts) -> str:
 
 
 def _find_changed(stored: Secrets, parts: Parts) -> set[str]:
-    """Return the names of the parts that differ. There are none if the cluster has no fingerprint."""
+    """Return the names of the parts that differ. A cluster without a fingerprint never counts as unchanged."""
     old = _stored_digests(stored)
     if not old:
-        return set()
+        return {PLAN}
     new = _digests(parts)
     if PLAN not in old:  # kept by 46840513
         new.pop(PLAN, None)

@@ -57,6 +57,7 @@ def test_changed_options_are_named_without_their_values():
 def test_a_cluster_without_digests_gets_a_general_reason(files, reason):
     stored = SimpleNamespace(files=files)
     assert describe_missing_fingerprint(stored) == reason
+    assert describe_changed_cluster(stored, PARTS).endswith("differed from those of a new one")
     assert describe_changed_options(stored, option_parts(SPEC, OPTIONS)) == "its options have changed"
 
 
