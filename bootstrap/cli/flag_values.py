@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from valkey_bootstrap.cli.options import env_var
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import Problem, SpecError, UsageError
-from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE, ClusterSpec
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, parse_spec
 
 if TYPE_CHECKING:
@@ -98,7 +97,7 @@ def _parse_settings(field: str, assignments: Sequence[str]) -> tuple[dict[str, s
 def read_password(file: Path | None) -> str | None:
     """Return the password from the first line of a file or, without a file, from the environment."""
     if file is None:
-        return os.environ.get(env_var("password")) or None
+        return os.environ.get(PASSWORD_VARIABLE) or None
     return read_first_line(file)
 
 

@@ -12,7 +12,7 @@ import click
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.cluster_arguments import pop_clusters, reject_multiple_clusters
 from valkey_bootstrap.cli.context import CliContext, ClusterCliContext
-from valkey_bootstrap.cli.flag_values import read_spec
+from valkey_bootstrap.cli.flag_values import is_from_command_line, read_spec
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.cli.project_config import choose_config
@@ -183,7 +183,7 @@ def _explicit_options() -> Iterator[_ExplicitOption]:
     """Yield the parameters that were passed on the command line."""
     context = click.get_current_context()
     for param in context.command.params:
-        if param.name and context.get_parameter_source(param.name) is click.core.ParameterSource.COMMANDLINE:
+        if param.name and is_from_command_line(param.name):
             yield _ExplicitOption(param.name, param.opts[0], context.params[param.name])
 
 
