@@ -6,6 +6,7 @@ A kept cluster is never repaired: unless it is healthy and has its original fing
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -318,11 +319,18 @@ def _describe_recorded_problem(record: Record, spec: ClusterSpec) -> str:
     # `start` ends a fault but leaves the roles to `heal`. The reset restores them, too.
     if record.underway is not None or replace(record.state, before_faults=BeforeFaults()) != StoredState():
         return "a command had not finished with it"
-    if spec.discovery.cluster_mode and len(record.nodes) == spec.nodes and not _has_initial_slots(record, spec):
-        return "its slots were moved"
+    if spec.discovery.cluster_mode and len(record.nodes) == spec.nodes:
+        return _describe_changed_shards(record, spec)
     return ""
 
 
-def _has_initial_slots(record: Record, spec: ClusterSpec) -> bool:
-    slots = [slot_range for node in record.nodes for slot_range in node.slots]
-    return slots == list(slot_ranges(len(replica_counts(spec))))
+def _describe_changed_shards(record: Record, spec: ClusterSpec) -> str:
+    """Return how the recorded shards differ from those of a new cluster, or ""."""
+    initial_counts = replica_counts(spec)
+    primaries = [node for node in record.nodes if node.primary is None]
+    if [node.slots for node in primaries] != [(slots,) for slots in slot_ranges(len(initial_counts))]:
+        return "its slots were moved"
+    counts = Counter(node.primary for node in record.nodes)
+    if tuple(counts[node.name] for node in primaries) != initial_counts:
+        return "its replicas were moved to other primaries"
+    return ""

@@ -102,6 +102,15 @@ def test_a_cluster_whose_slots_were_moved_is_replaced(keep, summary):
     assert ", because its slots were moved;" in outcome
 
 
+def test_a_cluster_whose_replica_has_another_primary_is_replaced(keep, summary):
+    spec = replace(SPEC, nodes=4)
+    cluster = keep(spec)
+    cluster.remove_node(3, fewer_replicas=True)
+    cluster.add_node(replica_of=1)
+    outcome, _delete = summary(spec)
+    assert ", because its replicas were moved to other primaries;" in outcome
+
+
 FAULTS = {
     "kill": lambda cluster: cluster.kill(3),
     "freeze": lambda cluster: cluster.freeze(3, wait=False),
