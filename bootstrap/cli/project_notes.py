@@ -55,7 +55,7 @@ def _note_origin(record: Record, output: OutputOptions) -> None:
 
 def _was_created_elsewhere(record: Record) -> bool:
     if not record.working_directory:
-        return False  # an older version did not record it
+        return False
     try:
         return is_outside_project(Path(record.working_directory), Path.cwd())
     except OSError:

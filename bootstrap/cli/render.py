@@ -134,7 +134,7 @@ def _resource_lines(plan: Plan) -> Iterable[str]:
     by_kind: dict[str, list[PlannedResource]] = {}
     for resource in plan.creations:
         if resource.name not in names or resource.kind == "folder":
-            label = "directory" if resource.kind == "folder" else resource.kind  # JSON keeps the released spelling
+            label = "directory" if resource.kind == "folder" else resource.kind
             by_kind.setdefault(label, []).append(resource)
     for kind, resources in by_kind.items():
         if len(resources) == 1:

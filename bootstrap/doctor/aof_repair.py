@@ -20,7 +20,7 @@ def aof_repair_command(record: Record, node: str, log: str) -> str:
     `valkey-check-aof` 9.1.0 wrongly reports the snapshot as corrupt and aborts.
     """
     corrupt_files = _CORRUPT_INCR_AOF.findall(log)
-    if not corrupt_files or record.spec.get("ephemeral"):
+    if not corrupt_files or record.spec["ephemeral"]:
         return ""
     file = PurePosixPath(aof_manifest_path(record.spec["settings"])).with_name(corrupt_files[-1])
     binary = record.program_of(node)

@@ -306,19 +306,19 @@ class OperationContext(Generic[D]):
         assert isinstance(cluster, ManagedDeployment), "external servers have no record"
         assert not self.dry_run, "a dry run records nothing"
         await cluster.runtime.store_state(cluster.name, stored)
-        if self.state.legacy_files:
-            await cluster.runtime.store_secrets(cluster.name, dict.fromkeys(self.state.legacy_files, b""))
+        if self.state.state_files:
+            await cluster.runtime.store_secrets(cluster.name, dict.fromkeys(self.state.state_files, b""))
         self._shared.state = build_cluster_state(cluster, stored, has_commands=self.state.has_commands)
 
     async def _store_checked_state(self, cluster: Deployment) -> None:
         """Store the checked state. Otherwise a resolved fault would reappear when its node next stops."""
         if not isinstance(cluster, ManagedDeployment):
             return
-        outdated = self.stored != cluster.record.state or self.state.legacy_files
+        outdated = self.stored != cluster.record.state or self.state.state_files
         # Pruned containers take their part of the record with them. Their nodes are planned again, and must not be
         # lost.
         if outdated and len(cluster.nodes) >= cluster.spec.nodes + cluster.spec.sentinel_count:
-            checked = replace(self.state, legacy_files=())
+            checked = replace(self.state, state_files=())
             await self.store_state(checked.stored)
             self._shared.state = checked
 

@@ -97,7 +97,7 @@ def _change_command(spec: ClusterSpec, record: Record, differing: Mapping[str, t
     fields = set(differing)
     if fields == {"settings"}:
         changeable = {key: value for key, value in spec.settings.items() if key != CLIENT_AUTH_SETTING}
-        if changeable and client_auth(spec.settings) == client_auth(record.spec.get("settings", {})):
+        if changeable and client_auth(spec.settings) == client_auth(record.spec["settings"]):
             return format_set_command(record.name, changeable)
     if not record.discovery.cluster_mode:
         return ""

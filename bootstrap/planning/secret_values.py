@@ -44,7 +44,7 @@ class SecretValues:
         return {VALUES_FILE: json.dumps(self.values).encode()} if self.values else {}
 
     def conceal_spec(self, spec: ClusterSpec, recorded: Mapping[str, Any] | None = None) -> ClusterSpec:
-        """Replace secrets with placeholders. Values recorded by a released version are kept, as they are compared."""
+        """Replace secrets with placeholders. A value that is recorded in plain text is kept, as it is compared."""
         recorded = recorded or {}
         settings = self.conceal_settings(spec.settings, kept=recorded.get("settings", {}).items())
         modules = [

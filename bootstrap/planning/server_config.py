@@ -61,7 +61,7 @@ A spare replica could otherwise move to a primary that is down but not yet flagg
 that shard's keys, and erase them. `cluster-allow-replica-migration no` would also keep an emptied primary from becoming
 a replica.
 
-It is not among the `DEFAULT_SETTINGS`: servers that an older version started would seem to be changed manually.
+It is not among the `DEFAULT_SETTINGS`, because a server that runs without it does not count as changed manually.
 """
 
 DEFAULT_SETTINGS: Mapping[str, str] = {"cluster-node-timeout": NODE_TIMEOUT, "appendonly": "yes"}
@@ -118,7 +118,7 @@ def render_config(node: PlannedNode, secret: Sequence[ConfigLine] = ()) -> bytes
     lines = [f"# {node.name}: valkey-bootstrap rewrites this file on every start, so manual edits are lost"]
     modules = [("loadmodule", *args) for args in node.modules]
     lines += [" ".join((key, *map(quote_arg, values))) for key, *values in (*node.settings, *modules, *secret)]
-    # Earlier versions recorded values with bytes that are not UTF-8.
+    # A recorded value or a path may have bytes that are not UTF-8.
     return ("\n".join(lines) + "\n").encode(errors="surrogateescape")
 
 

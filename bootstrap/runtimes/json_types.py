@@ -30,7 +30,7 @@ def check_types(value: Any, schema: Any, key: str = "the record") -> None:
 
 def _has_type(value: Any, expected: Any) -> bool:
     if isinstance(value, bool):
-        return expected is bool
+        return expected in (bool, object)
     if expected is int:
         return isinstance(value, int) and value >= 0
     return isinstance(value, expected)

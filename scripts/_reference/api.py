@@ -52,9 +52,8 @@ INTERNAL_MEMBERS = {
     ),
     "ClientAccess": "discovery files",
     "Status": "discovery",
-    "Finding": "mend needs turn",
+    "Finding": "needs turn",
     "Diagnosis": "evidence",
-    "Timeline": "floor last_start",
     "CreateResult": "deployment views proven sources state unprotected unresolved",
 }
 

@@ -1,4 +1,4 @@
-"""Restores the clusters and directories stored by released versions. `tests/released/store.py` created them."""
+"""Restores the clusters and directories that earlier commits stored. `tests/released/store.py` created them."""
 
 from __future__ import annotations
 
@@ -56,6 +56,16 @@ def restore(stored: Path, root: Path, *, record_format: int = 1) -> None:
 
 def has_containers(stored: Path) -> bool:
     return ".tar" not in stored.suffixes
+
+
+def read_stored_record(stored: Path) -> dict[str, Any]:
+    """Return the JSON of a stored cluster's record. For containers, it is the one in the network's labels."""
+    if has_containers(stored):
+        labels = json.loads(lzma.decompress(stored.read_bytes()))["network"]["Labels"]
+        return json.loads(labels["valkey-bootstrap.record"])
+    with tarfile.open(stored) as opened:
+        (record,) = [member for member in opened if member.name.endswith("/cluster.json")]
+        return json.load(opened.extractfile(record))
 
 
 def unpack(archive: Path, directory: Path) -> None:

@@ -27,7 +27,7 @@ def is_pipe(full_name: str) -> bool:
 def recorded_sources(record: Record) -> tuple[str, ...]:
     """Return the sources that a cluster was created from. Raises `UsageError` if they cannot be read again."""
     if record.sources is None:
-        message = f'"{record.name}" was stored by an older version, which did not record its seed data'
+        message = f'the record of "{record.name}" does not name its seed data'
     elif any(map(is_pipe, record.sources)):
         message = f'"{record.name}" was created from a pipe, which cannot be read again'
     else:

@@ -169,7 +169,7 @@ async def _collect_settings(cluster: ManagedDeployment, state: ClusterState) -> 
 
 
 def _redact_value(key: str, value: str) -> str:
-    """Return a recorded value with its secrets hidden. Released versions recorded secrets in plain text."""
+    """Return a recorded value with its secrets hidden. A record may have them in plain text."""
     if is_secret_name(key) and value and not is_concealed(value):
         return REDACTED
     return mask_secrets(value)

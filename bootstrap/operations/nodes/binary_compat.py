@@ -111,7 +111,7 @@ class VersionCheck:
 
 
 def _last_binary(name: str, record: Record, running: Mapping[str, NodeView]) -> ServerInfo:
-    """Return the binary that a node runs or last ran. Earlier versions of this tool did not record every change."""
+    """Return the binary that a node runs or last ran. What a running server reports overrides the record."""
     recorded = record.program_of(name)
     if name in running and running[name].server != str(recorded):
         return ServerInfo(running[name].flavor, running[name].version, recorded.path)

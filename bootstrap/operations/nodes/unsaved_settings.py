@@ -40,7 +40,7 @@ _SIDE_EFFECT_SETTINGS = ("appendonly", "maxmemory", "repl-backlog-size")
 """Settings that must not be applied even briefly: the server would start to write files, or to free memory."""
 
 _DEFAULT_BARRIER = "1"
-"""A server that 41b2b2b or an earlier version started has this `MIGRATION_BARRIER` until it restarts."""
+"""The server's own `MIGRATION_BARRIER`. It applies if the configuration file had none when the server started."""
 
 
 async def read_live_settings(

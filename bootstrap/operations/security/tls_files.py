@@ -122,7 +122,7 @@ async def check_user_certificate(secrets: Secrets, plan: Plan) -> None:
     """Check that the nodes of a plan would accept the user-supplied certificate, if there is one.
 
     Use this for a certificate that is new, or that nodes have not yet presented to each other. One that a cluster has
-    already run with is not checked again: an earlier version may have accepted what this check rejects.
+    already run with is not checked again, so that the check never keeps a stored cluster from starting.
     """
     files = secrets.files
     if not has_user_certificate(secrets):

@@ -22,6 +22,7 @@ from valkey_bootstrap.planning.slots import common, gaps
 from valkey_bootstrap.runtimes import owners
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.engine.connection import is_remote_engine
+from valkey_bootstrap.runtimes.migrations import migrate_node
 from valkey_bootstrap.runtimes.records import dump_record, load_record, node_document
 
 CLUSTER = "valkey-bootstrap.cluster"
@@ -121,7 +122,7 @@ def _record_from_members(members: Sequence[Labels], runtime: str) -> Record:
     node_count = None
     if isinstance(document.get("spec"), dict):
         node_count = document["spec"]["nodes"]
-    if isinstance(node_count, int) and any(_index_of(node) >= node_count for node in nodes if not node.get("sentinel")):
+    if isinstance(node_count, int) and any(_index_of(node) >= node_count for node in nodes if not node["sentinel"]):
         return _recounted_record(document, nodes, runtime)
     # Some nodes may be missing, since their containers and volumes were pruned. They are planned again.
     return _merge_node_entries(document, nodes, runtime)
@@ -131,7 +132,7 @@ def _recounted_record(document: Mapping[str, Any], nodes: Sequence[dict[str, Any
     """Reconstruct the record of a cluster whose nodes changed after creation, recounting nodes and replicas."""
     record = _merge_node_entries({**document, "spec": {**document["spec"], "nodes": len(nodes)}}, nodes, runtime)
     replicas = fewest_replicas({node.name: node.primary for node in record.nodes})
-    requested = record.spec.get("replicas")
+    requested = record.spec["replicas"]
     if isinstance(requested, int):
         replicas = min(requested, replicas)
     return replace(record, spec={**record.spec, "replicas": replicas, "extra_replica_of": []})
@@ -147,7 +148,7 @@ def _merge_node_entries(document: Mapping[str, Any], nodes: Sequence[dict[str, A
     record = load_record(json.dumps({**document, "nodes": _sort_by_index(nodes)}), runtime=runtime, directory="")
     primaries = [node.name for node in record.nodes if node.role == "primary"]
     invalid_primaries = {node.primary for node in record.nodes} - {None, *primaries}
-    node_count = record.spec.get("nodes")
+    node_count = record.spec["nodes"]
     if isinstance(node_count, int) and sum(not node.sentinel for node in record.nodes) < node_count:
         invalid_primaries &= {node.name for node in record.nodes}  # a primary that is missing will be planned again
     merged: list[PlannedNode] = []
@@ -165,7 +166,7 @@ def _parse_member(labels: Labels) -> dict[str, Any]:
     node = json.loads(labels.get(MEMBER, "null"))
     if not isinstance(node, dict):
         raise ValueError("its labels contain no record")
-    return node
+    return migrate_node(node)
 
 
 def _sort_by_index(nodes: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:

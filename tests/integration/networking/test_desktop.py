@@ -172,7 +172,7 @@ def test_a_dev_container_does_not_report_the_laptops_servers_as_down(desktop, la
 
 
 @pytest.mark.parametrize("archive", sorted(path.name for path in CLUSTERS_DIR.glob("*-dev-container.*")))
-def test_a_new_dev_container_opens_the_cluster_of_a_released_version(desktop, laptop, archive):
+def test_a_new_dev_container_opens_a_stored_cluster(desktop, laptop, archive):
     stored = replace(laptop, name=NAME)
     try:
         restore_containers(CLUSTERS_DIR / archive, desktop.client.api)

@@ -27,12 +27,15 @@ def test_json(command):
     assert "cannot be combined" in command.fails(2, "create", "--json", "--output", "env")
 
 
-@pytest.mark.parametrize("word", ["--json", "--config", "--dry-run"])
-def test_new_flags_stay_arguments_of_the_command_that_is_sent(command, word):
+@pytest.mark.parametrize("subcommand", ["call", "cli"])
+@pytest.mark.parametrize("word", ["--config", "--timeout"])
+def test_own_flags_after_the_server_command_are_sent_only_after_two_hyphens(command, subcommand, word):
     command.ok("--nodes", 1)
-    command.ok("call", "SET", "key", word)
+    assert f"{word} must come before the server command" in command.fails(2, subcommand, "SET", "key", word)
+    command.ok("call", "--", "SET", "key", word)
+    command.ok("call", "SET", "other", "--dry-run")
     (node,) = command.servers.simulation.nodes.values()
-    assert node.data["db0"] == {"key": word}
+    assert node.data["db0"] == {"key": word, "other": "--dry-run"}
 
 
 def test_a_node_by_its_flag(command):

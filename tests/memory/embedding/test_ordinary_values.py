@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import json
 import pickle
-import typing
 from dataclasses import asdict, replace
 from unittest import mock
 
@@ -46,7 +45,7 @@ def test_a_status_with_issues_becomes_json(cluster, monkeypatch):
 def test_a_record_says_which_nodes_run(cluster):
     cluster.stop(5)
     (record,) = blocking.clusters(runtime="process")
-    assert [node.running for node in record.nodes] == [True] * 5 + [False]
+    assert record.running == {f"shop{index}" for index in range(5)}
     assert pickle.loads(pickle.dumps(record)) == record
 
 
@@ -55,12 +54,7 @@ def test_the_deployment_of_a_change_has_its_facts(cluster):
     assert hash(change) == hash(replace(change))
     deployment = change.deployment
     (record,) = blocking.clusters(runtime="process")
-    assert (deployment.created_at, deployment.saves_nothing, deployment.tls) == (record.created_at, False, False)
-
-
-def test_annotations_can_be_evaluated(cluster):
-    assert "seconds" in typing.get_type_hints(type(cluster.created))
-    assert typing.get_type_hints(blocking.attach)["return"] is blocking.Cluster
+    assert (deployment.created_at, deployment.credentials.tls) == (record.created_at, False)
 
 
 async def test_mocks_of_asynchronous_functions_can_be_awaited():

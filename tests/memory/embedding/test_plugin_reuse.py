@@ -95,11 +95,14 @@ def test_a_changed_cluster_is_replaced(keep, summary, change, reason):
     assert blocking.attach(name, runtime="process").status().healthy
 
 
+OTHER_LAYOUT = ", because its slots, roles or configuration differed from those of a new one;"
+
+
 def test_a_cluster_whose_slots_were_moved_is_replaced(keep, summary):
     spec = replace(SPEC, replicas=0)
     keep(spec).reshard(0, count=10)
     outcome, _delete = summary(spec)
-    assert ", because its slots were moved;" in outcome
+    assert OTHER_LAYOUT in outcome
 
 
 def test_a_cluster_whose_replica_has_another_primary_is_replaced(keep, summary):
@@ -108,7 +111,21 @@ def test_a_cluster_whose_replica_has_another_primary_is_replaced(keep, summary):
     cluster.remove_node(3, fewer_replicas=True)
     cluster.add_node(replica_of=1)
     outcome, _delete = summary(spec)
-    assert ", because its replicas were moved to other primaries;" in outcome
+    assert OTHER_LAYOUT in outcome
+
+
+def test_a_cluster_whose_replicas_traded_primaries_is_replaced(keep, summary):
+    """Its nodes, slots and replica counts are those of a new cluster."""
+    spec = replace(SPEC, nodes=4)
+    cluster = keep(spec)
+    primaries = {node.name: node.primary for node in cluster.plan.replicas}
+    cluster.remove_node(*primaries, fewer_replicas=True)
+    for primary in reversed(primaries.values()):
+        cluster.add_node(replica_of=primary)
+    traded = {node.name: node.primary for node in cluster.status().nodes if node.primary}
+    assert traded == dict(zip(primaries, reversed(primaries.values()), strict=True))
+    outcome, _delete = summary(spec)
+    assert OTHER_LAYOUT in outcome
 
 
 FAULTS = {

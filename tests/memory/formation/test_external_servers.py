@@ -87,9 +87,3 @@ def test_wait_tolerates_a_server_that_is_not_in_cluster_mode_yet(command: InMemo
     stderr = command.fails(5, "wait", HERE, "--timeout", 1)
     assert stderr.count(f"warning: waiting alone will probably not help: {HERE} is not in cluster mode") == 1
     assert "(no-cluster-mode)" in stderr
-
-
-def test_the_old_flag_for_an_address_can_be_repeated(command: InMemoryCli) -> None:
-    start(command, *MACHINES)
-    command.ok("form", *MACHINES)
-    assert command.ok("call", "--address", MACHINES[0], "--address=10.0.0.9:6379", "PING").count("PONG") == 3

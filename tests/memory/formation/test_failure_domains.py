@@ -68,7 +68,7 @@ def uneven_form(command):
     return ("form", *listed, "--replicas", 2)
 
 
-def test_form_keeps_a_layout_of_a_released_version(command, monkeypatch):
+def test_form_keeps_a_layout_that_a_new_plan_would_not_have(command, monkeypatch):
     form = uneven_form(command)
     with monkeypatch.context() as patch:
         patch.setattr(placement, "_ensure_survival", lambda arrangement: arrangement)
@@ -78,7 +78,7 @@ def test_form_keeps_a_layout_of_a_released_version(command, monkeypatch):
     assert (roles(again), again["changed"]) == (before, False)
 
 
-def test_a_managed_cluster_keeps_a_layout_of_a_released_version(command, monkeypatch):
+def test_a_managed_cluster_keeps_a_layout_that_a_new_plan_would_not_have(command, monkeypatch):
     create = ("--nodes", 24, "--replicas", 4, "--zones", "a,b,c,d")
     with monkeypatch.context() as patch:
         patch.setattr(placement, "_ensure_survival", lambda arrangement: arrangement)
@@ -91,7 +91,7 @@ def test_a_managed_cluster_keeps_a_layout_of_a_released_version(command, monkeyp
 
 
 @pytest.mark.parametrize("commands", range(35, 100, 12))
-def test_an_unfinished_form_of_a_released_version_is_completed_or_left_alone(command, monkeypatch, commands):
+def test_an_unfinished_form_with_another_layout_is_completed_or_left_alone(command, monkeypatch, commands):
     monkeypatch.setattr("valkey_bootstrap.platforms.is_file_held", lambda *_: False)  # in memory, locks outlive a kill
     form = uneven_form(command)
     with monkeypatch.context() as patch:

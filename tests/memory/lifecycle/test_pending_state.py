@@ -18,8 +18,8 @@ from valkey_bootstrap.operations.state import policy_table
 SIX = ("--nodes", 6, "--replicas", 1)
 
 
-def record_format(command):
-    return json.loads(command.runtime._clusters["valkey"].record)["format_version"]
+def recorded_state(command):
+    return json.loads(command.runtime._clusters["valkey"].record)["state"]
 
 
 def allow(monkeypatch, row):
@@ -248,32 +248,33 @@ async def test_serve_follows_a_new_password(command, monkeypatch):
     ("begin", "end"),
     [("kill 0 --no-wait", "heal"), ("fill-memory 0", "start"), ("set --generate-password", "set --retire-old")],
 )
-def test_older_versions_are_kept_out_only_while_they_could_do_harm(command, begin, end):
+def test_pending_state_is_in_the_record_until_it_ends(command, begin, end):
     command.ok("--nodes", 1, "--generate-password")
-    assert record_format(command) == 1
+    initial = recorded_state(command)
     command.ok(*begin.split())
-    assert record_format(command) == 2
+    assert recorded_state(command) != initial
     assert anyio.run(command.runtime.stored_secrets, "valkey").files.keys() <= {"password", "old-password"}
     command.ok(*end.split())
-    assert record_format(command) == 1
+    state = recorded_state(command)
+    assert (state["faults"], state["two_passwords"]) == ([], False)
 
 
-def test_older_versions_are_kept_from_partly_loaded_data(half_loaded, seed):
-    assert record_format(half_loaded) == 2
+def test_partly_loaded_data_is_in_the_record_until_it_is_loaded(half_loaded, seed):
+    assert recorded_state(half_loaded)["loading"]
     half_loaded.ok("load", seed)
-    assert record_format(half_loaded) == 1
+    assert recorded_state(half_loaded)["loading"] is None
 
 
-def test_the_files_of_e9f1d8c_move_into_the_record_at_the_first_change(command):
+def test_the_state_files_of_format_1_move_into_the_record_at_the_first_change(command):
     command.ok("--nodes", 2)
     command.servers["valkey1"].paused = True
     fault = {"kind": "freeze", "nodes": ["valkey1"], "at": 1.5, "undo": {}}
     old = {"faults": json.dumps({"faults": [fault], "shards": {}, "owners": {}}).encode(), "filling": b"yes"}
     anyio.run(command.runtime.store_secrets, "valkey", old)
     before = command.json("status")
-    assert (len(before["faults"]), record_format(command)) == (1, 1)
+    assert (len(before["faults"]), recorded_state(command)["faults"]) == (1, [])
     command.ok("set")
-    assert record_format(command) == 2
+    assert recorded_state(command)["faults"] == [fault]
     assert not any(anyio.run(command.runtime.stored_secrets, "valkey").files.values())
     assert command.json("status") == before
 

@@ -249,18 +249,15 @@ def test_a_command_after_the_image_is_not_a_name(command: InMemoryCli) -> None:
     assert "`docker exec CONTAINER valkey-bootstrap status`" in stderr
 
 
-@pytest.mark.parametrize(
-    ("words", "warned"), [(["--name", "load"], False), (["--name", "status"], False), (["load"], True), (["top"], True)]
-)
-def test_a_new_command_takes_no_name_away(command: InMemoryCli, monkeypatch, words: list[str], warned: bool) -> None:
+@pytest.mark.parametrize("name", ["status", "load", "top"])
+def test_a_command_is_a_cluster_name_only_after_the_flag(command: InMemoryCli, monkeypatch, name: str) -> None:
     async def exit_immediately(_foreground) -> None:
         pass
 
     monkeypatch.setattr(_ForegroundMonitor, "run", exit_immediately)
-    done = command("serve", *words, "--nodes", 1)
-    assert done.returncode == 0, done.stderr
-    assert command.ok("list", "--quiet").split() == words[-1:]
-    assert (f"docker exec CONTAINER valkey-bootstrap {words[-1]}" in done.stderr) == warned
+    assert f"docker exec CONTAINER valkey-bootstrap {name}" in command.fails(2, "serve", name, "--nodes", 1)
+    command.ok("serve", "--name", name, "--nodes", 1)
+    assert command.ok("list", "--quiet").split() == [name]
 
 
 async def test_new_settings_that_would_delete_everything_are_refused(command: InMemoryCli) -> None:

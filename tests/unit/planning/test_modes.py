@@ -1,7 +1,6 @@
 """Specifications, plans and records of plain servers, replicas and Sentinels."""
 
 import copy
-import json
 import pickle
 from dataclasses import asdict, astuple, replace
 
@@ -19,7 +18,6 @@ from valkey_bootstrap.planning.sentinel_file import (
 )
 from valkey_bootstrap.planning.server_config import render_config, replicaof_lines
 from valkey_bootstrap.planning.site import Engine
-from valkey_bootstrap.planning.spec import SENTINEL_FIELDS
 from valkey_bootstrap.planning.spec_parsing import parse_spec
 from valkey_bootstrap.runtimes.engine import labels
 from valkey_bootstrap.runtimes.records import (
@@ -132,21 +130,12 @@ def test_sentinels_share_a_namespace_where_only_published_ports_are_reachable():
 
 
 @pytest.mark.parametrize(
-    ("place", "mode", "version"),
-    [
-        ("desktop", "cluster", 1),
-        ("desktop", "standalone", 3),
-        ("local", "sentinel", 3),
-        ("desktop", "sentinel", 4),
-        ("dev-container", "cluster", 4),
-    ],
+    ("place", "mode"),
+    [("desktop", "cluster"), ("local", "sentinel"), ("desktop", "sentinel"), ("dev-container", "cluster")],
 )
-def test_only_new_network_layouts_have_a_new_record_format(place, mode, version):
+def test_a_record_keeps_the_network_layout(place, mode):
     planned = plan(site=replace(Site.assumed(), engine=Engine(place, "28.0.0")), mode=mode)
     text = dump_record(planned, created_at="", owner={})
-    document = json.loads(text)
-    assert document["format_version"] == version
-    assert {"attached", "shared_namespace"}.isdisjoint(document["announcement"]) == (version < 4)
     assert load_record(text, runtime="docker", directory="").announcement == planned.announcement
 
 
@@ -174,13 +163,6 @@ def test_a_sentinel_knows_everything_from_its_file():
 def test_the_role_is_read_as_this_tool_and_a_server_write_it(line):
     assert replicaof_lines(b"port 1\n" + line + b"\n") == [("replicaof", "10.0.0.1", "6379")]
     assert replicaof_lines(b"# " + line + b"\n") == []
-
-
-def test_only_records_without_cluster_mode_have_the_new_format():
-    of_cluster = json.loads(dump_record(plan(), created_at="", owner={}))
-    assert of_cluster["format_version"] == 1
-    assert of_cluster["spec"].keys().isdisjoint({"mode", *SENTINEL_FIELDS})
-    assert json.loads(dump_record(plan(mode="standalone"), created_at="", owner={}))["format_version"] == 3
 
 
 @pytest.mark.parametrize("runtime", ["process", "docker"])

@@ -165,6 +165,7 @@ def test_valid_specifications(fields: dict[str, Any]) -> None:
         ({"settings": {"save": "1\nport 1"}}, "settings", "the value of save must be a single line"),
         ({"settings": {"cluster-announce-ip": "x"}}, "settings", "cluster-announce-ip is reserved"),
         ({"settings": {"port": "1"}}, "settings", "port is reserved"),
+        ({"settings": {"loadmodule": "/x.so"}}, "settings", "loadmodule is reserved"),
         ({"settings": {"requirepass": "x"}}, "settings", "requirepass is reserved"),
     ],
     ids=str,

@@ -6,9 +6,8 @@ from importlib import import_module
 from valkey_bootstrap import pytest_plugin
 
 
-def test_every_hook_fixture_and_released_name_is_exported():
+def test_every_hook_and_fixture_is_exported():
     found = pkgutil.iter_modules(pytest_plugin.__path__, f"{pytest_plugin.__name__}.")
     modules = [pytest_plugin, *(import_module(module.name) for module in found)]
     for_pytest = {name for module in modules for name in vars(module) if name.startswith(("pytest_", "valkey_"))}
-    released = {"ClusterFactory", "Data", "LOG_LINES", "Pool", "PREFIX", "PROGRAMMING_ERRORS", "Run"}
-    assert for_pytest | released <= set(pytest_plugin.__all__) & set(vars(pytest_plugin))
+    assert for_pytest <= set(pytest_plugin.__all__) & set(vars(pytest_plugin))

@@ -48,7 +48,7 @@ def test_a_wheel_has_the_whole_package(symlinks, through_sdist, windows_clone, t
     source = windows_clone / "bootstrap"
     package = {f"valkey_bootstrap/{path.relative_to(source)}" for path in source.rglob("*") if path.is_file()}
     packed = {name for name in ZipFile(wheel).namelist() if ".dist-info/" not in name}
-    assert packed == package | {"bootstrap/__init__.py", "bootstrap/__main__.py", "pytest_valkey_bootstrap.py"}
+    assert packed == package | {"bootstrap/__init__.py", "bootstrap/__main__.py"}
     # Python imports from a wheel, too.
     monkeypatch.setenv("PYTHONPATH", str(wheel))
     command = [sys.executable, "-m", "bootstrap", "--version"]

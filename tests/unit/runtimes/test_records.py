@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import sys
-from dataclasses import field, make_dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support.planned_nodes import LINUX, PROCESSES, identity_of_nodes, member, with_node_counts
-from tests.support.stored_clusters import CLUSTERS_DIR, NAME, unpack
 from valkey_bootstrap.errors import Conflict
 from valkey_bootstrap.operations.plan_inputs import require_matching_spec
 from valkey_bootstrap.planning.build import build_plan
@@ -265,30 +264,3 @@ def test_a_corrupt_record_is_rejected(change: dict[str, Any]) -> None:
     document = json.loads(dump_record(plan, created_at="2026-01-02T03:04:05+00:00", owner={}))
     with pytest.raises(ValueError, match="not"):
         load_record(json.dumps(document | change), runtime="process", directory="/x")
-
-
-@pytest.mark.parametrize(
-    ("mode", "archive"),
-    [("cluster", "f1dcc97-plain"), ("standalone", "a099fa3-standalone"), ("sentinel", "a099fa3-sentinel-failover")],
-)
-@pytest.mark.parametrize(("default", "value"), [(None, 0), (True, False), ("auto", None), ((), ["a"])])
-def test_a_new_field_of_the_specification_is_stored_only_if_it_is_set(
-    monkeypatch, tmp_path, mode, archive, default, value
-):
-    """Released versions refuse a record whose specification has a field that they do not know."""
-    unpack(CLUSTERS_DIR / f"{archive}.tar.xz", tmp_path)
-    released = json.loads((tmp_path / NAME / "cluster.json").read_text())["spec"]
-    later = make_dataclass("ClusterSpec", [("new", Any, field(default=default))], bases=(ClusterSpec,), frozen=True)
-    monkeypatch.setattr("valkey_bootstrap.runtimes.records.ClusterSpec", later)
-
-    unset = recorded(later(mode=mode))
-    assert unset.spec.keys() == released.keys()
-    assert recorded(later(mode=mode, new=value)).spec == {**unset.spec, "new": value}
-    assert spec_differences(later(mode=mode), unset) == {}
-    assert spec_differences(later(mode=mode, new=value), unset) == {"new": (default, value)}
-
-
-def test_the_parts_of_a_record_have_only_the_fields_that_released_versions_accept():
-    document = json.loads(dump_record(build_plan(ClusterSpec(), LINUX), created_at="", owner={}))
-    assert document["announcement"].keys() == {"strategy", "why", "name", "address", "gateway", "inside", "routed"}
-    assert document["network"].keys() == {"name", "subnet", "gateway", "clients"}

@@ -46,23 +46,16 @@ def test_changed_options_are_named_without_their_values():
     assert b"secret" not in STORED.files[PARTS_FILE]
 
 
-@pytest.mark.parametrize(
-    ("files", "reason"),
-    [
-        ({"fingerprint": b"0a1b"}, "an older version of this tool kept it"),
-        ({PARTS_FILE: b'{"ser'}, "its creation was interrupted, or used another state directory"),
-    ],
-    ids=["kept by 0875f195", "truncated"],
-)
-def test_a_cluster_without_digests_gets_a_general_reason(files, reason):
+@pytest.mark.parametrize("files", [{}, {PARTS_FILE: b'{"ser'}], ids=["missing", "truncated"])
+def test_a_cluster_without_digests_gets_a_general_reason(files):
     stored = SimpleNamespace(files=files)
-    assert describe_missing_fingerprint(stored) == reason
+    assert describe_missing_fingerprint(stored).startswith("it has no fingerprint")
     assert describe_changed_cluster(stored, PARTS).endswith("differed from those of a new one")
     assert describe_changed_options(stored, option_parts(SPEC, OPTIONS)) == "its options have changed"
 
 
-def test_the_plan_counts_unless_46840513_kept_the_cluster_without_it():
-    assert describe_changed_cluster(STORED, PARTS | {PLAN: 1}) == ""
+def test_the_plan_counts():
+    assert describe_changed_cluster(STORED, PARTS | {PLAN: 1}).endswith("differed from those of a new one")
     stored = SimpleNamespace(files={PARTS_FILE: encode_parts(PARTS | {PLAN: 1})})
     assert describe_changed_cluster(stored, PARTS | {PLAN: 1}) == ""
     assert describe_changed_cluster(stored, PARTS | {PLAN: 2}).endswith("differed from those of a new one")
