@@ -13,6 +13,9 @@ _CONNECTION_COMMAND = re.compile(rb"[PS]?SUBSCRIBE|MONITOR|AUTH|HELLO|RESET|QUIT
 _PROMPT = re.compile(rb"[\w.:\[\]()/-]{0,100}>|\$|(redis|valkey)(-cli(\.exe)?)?", re.IGNORECASE)
 _LUA_COMMAND = re.compile(rb"(EVAL(_RO)?|SCRIPT\s+LOAD|FUNCTION\s+LOAD)\s", re.IGNORECASE)
 _QUOTED = re.compile(rb'"(?:[^"\\]++|\\.)*+"|' + rb"'[^']*+'")
+_UNICODE_LINE_END = re.compile("\x85|\N{LINE SEPARATOR}|\N{PARAGRAPH SEPARATOR}".encode())
+
+_UTF8_HINT = r"save it as UTF-8; in a value, write other bytes as \xHH inside double quotes"
 
 _SUSPICIOUS_PATTERNS = {
     # A pattern outside quotes -> why it is probably not meant as data.
@@ -28,6 +31,18 @@ class ScriptProblem(NamedTuple):
 
     reason: str
     hint: str
+
+
+def check_text(number: int, text: bytes) -> ScriptProblem | None:
+    """Return a problem if a stripped line is not UTF-8, or consists of several lines with other ends than LF."""
+    try:
+        text.decode()
+    except UnicodeDecodeError:
+        return ScriptProblem(f"is not UTF-8 text on line {number}", _UTF8_HINT)
+    if b"\r" in text or _UNICODE_LINE_END.search(_QUOTED.sub(b"x", text)):
+        hint = r"save it with LF or CRLF line endings; in a value, write a line break as \n or \r inside double quotes"
+        return ScriptProblem(f"has a line ending other than LF or CRLF on line {number}", hint)
+    return None
 
 
 def lint_line(text: bytes) -> list[str]:
@@ -80,6 +95,8 @@ def check_supported(number: int, command: bytes, *, is_resp: bool) -> ScriptProb
 
 
 def _invalid_command_hint(command: bytes) -> str:
+    if b"\0" in command:
+        return "if it is a command file, save it as UTF-8"
     if command.startswith((b"//", b"--", b"/*")):
         return "start comments with `#`"
     if command.endswith(b";"):

@@ -94,7 +94,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
 
 
 @click.command(cls=GroupedCommand, short_help="Form a cluster from servers that are already running.")
-@click.argument("servers", nargs=-1, metavar="[HOST:PORT[@MACHINE[/ZONE]]]...")
+@click.argument("servers", nargs=-1, metavar="[HOST:PORT[@MACHINE[/ZONE]]]...", callback=options.strip_line_ends)
 @click.option(
     "--replicas",
     type=click.IntRange(min=0),
@@ -102,7 +102,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     help="Number of replicas per primary.  [default: 1 with 6 or more servers, otherwise 0]",
 )
 @click.option(
-    "--shard", "shards", multiple=True, metavar="HOST:PORT,...",
+    "--shard", "shards", multiple=True, metavar="HOST:PORT,...", callback=options.strip_line_ends,
     help="A primary and its replicas, instead of individual servers and --replicas. Repeatable.",
 )  # fmt: skip
 @click.option("--wait", is_flag=True, help="Wait up to --timeout for servers that are not running yet.")

@@ -53,7 +53,7 @@ def _reshape_options(cluster: Callable[[F], F]) -> Callable[[F], F]:
 
 
 @click.command("add-node", cls=GroupedCommand, short_help="Add nodes to a cluster.")
-@click.argument("new", nargs=-1, metavar="[HOST:PORT[@MACHINE[/ZONE]]]...")
+@click.argument("new", nargs=-1, metavar="[HOST:PORT[@MACHINE[/ZONE]]]...", callback=options.strip_line_ends)
 @click.option("--node", "flagged", multiple=True, metavar="HOST:PORT", help="Alternative to the HOST:PORT argument.")
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Number of servers to start.  [default: 1]")
 @click.option("--primary", is_flag=True, help="Add primaries and move slots to them.")

@@ -77,7 +77,7 @@ def _is_compressed_duplicate(file: Path, entries: Sequence[Path]) -> bool:
 def _manifest_files(directory: Path) -> list[Path]:
     """Return the files that `save` wrote to a directory, even missing ones, except those compressed since."""
     try:
-        manifest = json.loads((directory / MANIFEST_FILE).read_text())
+        manifest = json.loads((directory / MANIFEST_FILE).read_text("utf-8-sig"))
         return [directory / name for name in manifest["files"] if not (directory / f"{name}{_GZIP_SUFFIX}").exists()]
     except (ValueError, LookupError, TypeError):
         raise source_error(str(directory), f"has a damaged {MANIFEST_FILE}") from None

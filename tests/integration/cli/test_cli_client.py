@@ -56,6 +56,17 @@ def replies(rig, script, *args):
     return pipe(rig, script.replace("; ", "\n").encode(), *args).stdout.decode().split()
 
 
+@pytest.mark.parametrize(
+    ("script", "hint"),
+    [(b"RPUSH text a\rRPUSH text b\r", b"LF or CRLF"), ("RPUSH text Zoë\n".encode("cp1252"), b"save it as UTF-8")],
+    ids=["CR", "cp1252"],
+)
+def test_piped_lines_must_be_utf8_with_lf_or_crlf(shop, script, hint):
+    done = pipe(shop, script)
+    assert (done.returncode, hint in done.stderr) == (2, True)
+    assert pipe(shop, "EXISTS text\r\nECHO Zoë\r\n".encode("utf-8-sig")).stdout.decode().split() == ["0", "Zoë"]
+
+
 @contextmanager
 def prompt(rig):
     """Run `cli` in a terminal. Yield its process, and a function that types keys and waits for some output."""

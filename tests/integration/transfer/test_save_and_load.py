@@ -132,7 +132,7 @@ def test_commands_run_until_the_first_error_and_a_reset_restores_them(processes,
     lines = ["# seed", "", 'SET "a b" "\\x41\\n"', """hset user:1 json '{"a": 1}'""", "INCR n", "INCR n"]
     lines += [f"RPUSH list{number % 7} {number}" for number in range(3000)]
     lines += [f"FUNCTION LOAD {json.dumps(LIBRARY)}", "EVAL \"redis.call('DEL', KEYS[1])\" 1 list0", "SADD list0 x"]
-    (tmp_path / "seed.txt").write_bytes("\r\n".join(lines).encode("utf-16"))
+    (tmp_path / "seed.txt").write_bytes("\r\n".join(lines).encode("utf-8-sig"))
     with (
         blocking.cluster(**processes.spec(nodes=2), from_=tmp_path / "seed.txt") as cluster,
         cluster.client() as client,

@@ -119,8 +119,8 @@ def test_only_the_last_file_counts(command, file):
         assert done.stderr.count("only the last --config is used, not `first.toml`") == 1
 
 
-@pytest.mark.parametrize("value", [rb'"caf\xe9"', b"caf\xe9"], ids=["escaped", "raw"])
-def test_only_the_settings_that_are_used_must_be_utf8(command, tmp_path, value):
+def test_only_the_settings_that_are_used_must_be_utf8(command, tmp_path):
+    value = rb'"caf\xe9"'
     file = tmp_path / "valkey.conf"
     file.write_bytes(b"# %b\nrequirepass %b\nsyslog-ident %b\n" % (value, value, value))
     assert "valkey.conf`, settings: the value of syslog-ident is not UTF-8" in command.fails(2, "--config", file)

@@ -94,7 +94,6 @@ def test_the_name_applies_despite_invalid_fields(command, table, field):
 
 
 @pytest.mark.parametrize("text", ["name = 1", 'name = "a:1"', "broken", pytest.param("a = " + "[" * 5000, id="deep")])
-def test_an_unreadable_name_only_causes_a_warning(command, table, text):
+def test_an_unreadable_name_is_an_error(command, table, text):
     table.write_text(HEADER + text)
-    result = command("stop")
-    assert (result.returncode, "warning: ignoring the project" in result.stderr) == (0, True)
+    assert str(table) in command.fails(2, "stop")

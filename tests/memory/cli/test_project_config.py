@@ -114,9 +114,6 @@ IGNORED_TABLES = {
     "plural": (TABLE.replace("tool.", "tools.").encode(), "did you mean"),
     "no prefix": (TABLE.replace("tool.", "").encode(), "did you mean"),
     "typo": (TABLE.replace("bootstrap", "boostrap").encode(), "did you mean"),
-    "latin-1": (f"# caf\xe9\n{TABLE}".encode("latin-1"), "is not UTF-8 text"),
-    "no byte order mark": (TABLE.encode("utf-16-le"), "is not UTF-8 text"),
-    "large": (b"#" * 5_000_000 + f"\n{TABLE}".encode(), "is larger than 4 MB"),
 }
 
 
@@ -130,12 +127,31 @@ def test_an_ignored_table_causes_one_warning(command, project, content, reason):
 
 
 @pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        (f"# caf\xe9\n{TABLE}".encode("latin-1"), "save it as UTF-8"),
+        (TABLE.encode("utf-16"), "save it as UTF-8"),
+        (TABLE.encode("utf-16-le"), "save it as UTF-8"),
+        (b"#" * 5_000_000 + f"\n{TABLE}".encode(), "is larger than 4 MB"),
+    ],
+    ids=["latin-1", "utf-16", "no byte order mark", "large"],
+)
+def test_a_file_that_is_not_text_is_an_error_unless_the_command_does_not_need_it(command, project, content, reason):
+    project.write_bytes(content)
+    command.ok("create", "other", "--nodes", 1, "--config", os.devnull)
+    for args in (["--nodes", 1], ["status"], ["delete"]):
+        error = command.fails(2, *args)
+        assert (reason in error, str(project) in error) == (True, True)
+    command.ok("status", "other")
+
+
+@pytest.mark.parametrize(
     "content",
     [
         b"[tool.uv.sources.valkey-bootstrap]",
         b"[tool.valkey-bootstrap-extras]",
         b'groups = [\n  ["valkey-bootstrap"]\n]',
-        b'dependencies = ["valkey-bootstrap"]  # caf\xe9',
+        b'dependencies = ["valkey-bootstrap"]',
     ],
 )
 def test_other_mentions_of_the_tool_cause_no_warning(command, project, content):

@@ -164,8 +164,7 @@ def test_only_the_failover_that_gives_up_survival_warns(command):
         ("a:7001@m1,b:7002@m2", "another address, b:7002"),
         ("a:7001@m1/z [::1]:7002", "another address, [::1]:7002"),
         ("a:443@m1;b:443@m2", "another address, b:443"),
-        ("a:7001@m1\r", "a carriage return"),
-        ("\ufeffa:7001", "a byte order mark"),
+        ("a:7001@m1\rb:7002@m2", "an unprintable character"),
         ("a:7001@m1\nb:7002@m2", "a line break"),
         ("a:7001@m1/z\u200b", "an unprintable character"),
     ],
@@ -175,6 +174,17 @@ def test_a_damaged_list_of_servers_is_refused(command, server, cause):
     command.servers.add("seed", Address("127.0.0.1", 7000))
     command.ok("form", "127.0.0.1:7000")
     assert cause in command.fails(2, "add-node", server, "-c", "127.0.0.1:7000")
+
+
+def test_a_list_of_servers_may_come_from_a_file_with_crlf_and_a_byte_order_mark(command):
+    listed = servers(*"aab")
+    for server in listed:
+        command.servers.add(server, Address.parse(server.partition("@")[0]))
+    saved = ["\ufeff" + listed[0] + "\r", listed[1] + "\r", listed[2], "\r"]
+    assert command.json("form", *saved, "--dry-run") == command.json("form", *listed, "--dry-run")
+    command.ok("form", *saved)
+    assert command.json("status", "\ufeff127.0.0.1:7001\r")["health"] == "ok"
+    assert "the cluster name is empty" in command.fails(2, "delete", "\r")
 
 
 @pytest.mark.parametrize(

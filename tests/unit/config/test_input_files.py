@@ -101,11 +101,26 @@ def test_configurations_that_cannot_be_read(tmp_path: Path, text: str, words: st
     assert words in caught.value.message
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_password_that_was_written_on_windows(tmp_path: Path, encoding: str) -> None:
-    file = tmp_path / "password"
-    file.write_bytes("käse \r\nnote\r\n".encode(encoding))
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
+def test_a_byte_order_mark_and_line_ends_make_no_difference(tmp_path, encoding, line_end):
+    file = tmp_path / "file"
+    file.write_text("käse \nnote\n", encoding, newline=line_end)
     assert read_first_line(file) == "käse "
+    file.write_text("# käse\nhz 20\ntimeout 5\n", encoding, newline=line_end)
+    assert read_config(file) == ({"settings": {"hz": "20", "timeout": "5"}}, ())
+
+
+@pytest.mark.parametrize("read", [read_first_line, read_config])
+@pytest.mark.parametrize(
+    "content", ["hz 20".encode("utf-16"), "hz 20".encode("utf-16-le"), "hz 20\n# käse".encode("cp1252")]
+)
+def test_another_encoding_is_refused(tmp_path, read, content):
+    file = tmp_path / "file"
+    file.write_bytes(content)
+    with pytest.raises(UsageError, match="is not UTF-8 text") as caught:
+        read(file)
+    assert caught.value.hint == "save it as UTF-8"
 
 
 @pytest.mark.parametrize(

@@ -44,8 +44,7 @@ def opened(tmp_path):
     [
         TEXT.encode("utf-8-sig"),
         TEXT.replace("\n", "\r\n").encode(),
-        TEXT.replace("\n", "\r").encode(),
-        packed(TEXT.encode("utf-16")),
+        packed(TEXT.replace("\n", "\r\n").encode("utf-8-sig")),
         packed(TEXT[:5].encode()) + packed(TEXT[5:].encode()),
         PROTOCOL.encode(),
         f"# comment\r\n{PROTOCOL}".encode(),
@@ -57,6 +56,38 @@ def test_the_same_commands_in_any_form(opened, content):
     script = opened(content)
     assert [list(line.args) for line in script.lines()] == WORDS
     assert not summarize_sources([script], ()).warnings
+
+
+@pytest.mark.parametrize("keep_going", [False, True])
+@pytest.mark.parametrize(
+    ("content", "hint"),
+    [
+        ("SET a 1\nSET b 2\n".encode("utf-16"), "save it as UTF-8"),
+        ("SET a 1\nSET b 2\n".encode("utf-16-le"), "save it as UTF-8"),
+        ("SET a 1\nSET b Zoë\n".encode("cp1252"), "save it as UTF-8"),
+        (b"RPUSH a 1\rRPUSH b 2\r", "save it with LF or CRLF"),
+        (b"PING\nRPUSH a 1\rRPUSH b 2\n", "save it with LF or CRLF"),
+        (b"# don't\rSET a 'b'\r", "save it with LF or CRLF"),
+        ("RPUSH a 1\u2028RPUSH b 2".encode(), "save it with LF or CRLF"),
+        ("RPUSH a 1\x85RPUSH b 2".encode(), "save it with LF or CRLF"),
+    ],
+)
+def test_other_encodings_and_line_ends_are_refused(opened, content, hint, keep_going):
+    with pytest.raises(UsageError) as caught:
+        opened(content).scan(keep_going=keep_going)
+    assert hint in caught.value.hint
+
+
+@pytest.mark.parametrize(
+    ("content", "value"),
+    [
+        (rb'ECHO "\xff\r"', b"\xff\r"),
+        (b"*2\r\n$4\r\nECHO\r\n$3\r\n\xff\ra\r\n", b"\xff\ra"),
+        ("ECHO 'a\u2028b'".encode(), "a\u2028b".encode()),
+    ],
+)
+def test_a_value_can_have_any_bytes(opened, content, value):
+    assert [line.args for line in opened(content).lines()] == [[b"ECHO", value]]
 
 
 def test_a_backslash_may_end_a_word_in_single_quotation_marks():
