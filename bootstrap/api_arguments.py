@@ -9,7 +9,8 @@ from typing import Any, TypeAlias
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.observe.node_status import NodeStatus
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.planning.spec import ClusterSpec, SpecArguments
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import SpecArguments
 
 NodeLike: TypeAlias = str | int | Node | NodeStatus
 """A node: its name, index, ``host:port`` or node id prefix, or a `Node` or `NodeStatus`."""

@@ -18,7 +18,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 PROJECT = ROOT / "pyproject.toml"
-SPEC = ROOT / "bootstrap/planning/spec.py"
+SPEC = ROOT / "bootstrap/planning/spec_fields.py"
 
 
 def marked_paragraph(comment: str) -> str:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.flag_values import is_from_command_line, is_from_environment, pop_nodes, raw_args
@@ -26,7 +26,7 @@ from valkey_bootstrap.operations.lookup.enclosing_run import (
     state_roots_in_environment,
 )
 from valkey_bootstrap.planning.field_values import is_cluster_name
-from valkey_bootstrap.planning.spec import RuntimeKind
+from valkey_bootstrap.planning.spec_fields import RuntimeKind
 from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
@@ -119,58 +119,60 @@ _NEVER_CLUSTER_NAMES = {"cluster", "sentinel"}
 """Server commands that are also likely names of clusters. As the first argument, they mean the command."""
 
 
-def begins_with_cluster(args: Sequence[str], flags: dict[str, Any]) -> bool:
+class ClusterNames:
+    """Tells whether an argument is the name of a managed cluster. See `list_clusters` for `optional_engine`.
+
+    A command passes this on to its context, which then need not list the clusters again.
+    """
+
+    def __init__(self, runtime: RuntimeKind, state_root: str | None, *, optional_engine: bool = False) -> None:
+        self._runtime: RuntimeKind = runtime
+        self._state_root = state_root
+        self._optional_engine = optional_engine
+        self._inventory: Inventory | None = None
+
+    @classmethod
+    def from_flags(cls, flags: Mapping[str, Any]) -> ClusterNames:
+        return cls(flags["runtime"], flags["state_root"])
+
+    def exists(self, name: str) -> bool:
+        import anyio
+
+        from valkey_bootstrap.runtimes import list_clusters
+
+        if not is_cluster_name(name):
+            return False
+        run_info = current_run_cluster()
+        if run_info is not None and run_info.name == name:
+            return True
+        self._inventory = anyio.run(
+            partial(list_clusters, self._runtime, state_root=self._state_root, optional_engine=self._optional_engine)
+        )
+        return any(listed.record.name == name for listed in self._inventory.clusters)
+
+    def inventory_for(self, runtime: RuntimeKind, state_root: str | None) -> Inventory | None:
+        """Return the clusters that `exists` has listed, if it has done so for this runtime and state root."""
+        if (runtime, state_root) != (self._runtime, self._state_root):
+            return None
+        return self._inventory
+
+
+def begins_with_cluster(args: Sequence[str], names: ClusterNames, *, has_config: bool) -> bool:
     """Return whether the arguments of `call` or `cli` begin with a cluster instead of the server command."""
-    if not args or is_from_command_line("cluster") or flags["config"] or args[0] in _NEVER_CLUSTER_NAMES:
+    if not args or is_from_command_line("cluster") or has_config or args[0] in _NEVER_CLUSTER_NAMES:
         return False
     if "--" in raw_args()[: -len(args)]:
         return False
-    return is_address(args[0]) or is_existing_cluster(args[0], flags)
+    return is_address(args[0]) or names.exists(args[0])
 
 
-class _Listing(NamedTuple):
-    """An inventory, and where it was taken."""
-
-    runtime: RuntimeKind
-    state_root: str | None
-    inventory: Inventory
-
-
-def is_existing_cluster(name: str, flags: dict[str, Any], *, optional_engine: bool = False) -> bool:
-    """Return whether a managed cluster has this name. See `list_clusters` for `optional_engine`.
-
-    The list of clusters is added to `flags`, so that the command need not ask the runtimes again: see `pop_inventory`.
-    """
-    import anyio
-
-    from valkey_bootstrap.runtimes import list_clusters
-
-    if not is_cluster_name(name):
-        return False
-    run_info = current_run_cluster()
-    if run_info is not None and run_info.name == name:
-        return True
-    list_all = partial(list_clusters, flags["runtime"], state_root=flags["state_root"], optional_engine=optional_engine)
-    inventory = anyio.run(list_all)
-    flags["listing"] = _Listing(flags["runtime"], flags["state_root"], inventory)
-    return any(listed.record.name == name for listed in inventory.clusters)
-
-
-def pop_inventory(flags: dict[str, Any], runtime: RuntimeKind, state_root: str | None) -> Inventory | None:
-    """Pop the list of `is_existing_cluster` from `flags`. Return None unless it is for this runtime and state root."""
-    listed: _Listing | None = flags.pop("listing", None)
-    if listed is None or (listed.runtime, listed.state_root) != (runtime, state_root):
-        return None
-    return listed.inventory
-
-
-def pop_optional_nodes(flags: dict[str, Any]) -> tuple[str, ...]:
+def pop_optional_nodes(flags: dict[str, Any], names: ClusterNames) -> tuple[str, ...]:
     """Pop the nodes of a command that needs none. A cluster's name before them selects it, as in ``logs shop``."""
     positionals = flags["node_words"]
     if positionals and not is_from_command_line("cluster"):
         name = positionals[0]
         # A name that ends in a digit may be that of a node.
-        if not name[-1:].isdecimal() and is_existing_cluster(name, flags):
+        if not name[-1:].isdecimal() and names.exists(name):
             flags["words"] = (name,)
             flags["node_words"] = positionals[1:]
     return pop_nodes(flags)

@@ -23,7 +23,7 @@ from valkey_bootstrap.planning.server_config import (
     DATA_DIR,
     KEY_FILE,
 )
-from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER, PASSWORD_VARIABLE
 from valkey_bootstrap.reconcile.connections.credentials import Credentials, must_relax_verification
 from valkey_bootstrap.reconcile.connections.urls import format_public_url
 

@@ -21,8 +21,8 @@ import click
 
 from valkey_bootstrap.cli import render, signals, style
 from valkey_bootstrap.cli.cluster_arguments import (
+    ClusterNames,
     pop_clusters,
-    pop_inventory,
     pop_location,
     reject_multiple_clusters,
     with_scope,
@@ -152,9 +152,17 @@ class ClusterCliContext(CliContext):
         for_one_node: see `ClusterQuery`.
         only_displays: whether the command neither changes the cluster nor directs clients to it. If the project has no
             cluster, such a command falls back to one from elsewhere.
+        names: what the command has used to tell a cluster's name from its other arguments.
     """
 
-    def __init__(self, flags: dict[str, Any], *nodes: str, for_one_node: str = "", only_displays: bool = False) -> None:
+    def __init__(
+        self,
+        flags: dict[str, Any],
+        *nodes: str,
+        for_one_node: str = "",
+        only_displays: bool = False,
+        names: ClusterNames | None = None,
+    ) -> None:
         super().__init__(flags)
         clusters, default = pop_clusters(flags)
         clusters = tuple(address for arg in clusters for address in split_addresses(arg))
@@ -173,7 +181,7 @@ class ClusterCliContext(CliContext):
         if not self._only_managed:
             self._credentials = with_url_credentials(self._credentials, self.urls)
         self._runtime, self._state_root = pop_location(flags, self.query)
-        self._inventory = pop_inventory(flags, self._runtime, self._state_root)
+        self._inventory = names.inventory_for(self._runtime, self._state_root) if names else None
         self._external_seeds: tuple[str, ...] = ()
         self._warn_on_other_cluster = not (clusters or default)
 

@@ -16,7 +16,8 @@ from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import Problem, SpecError, UsageError
-from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE, ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import PASSWORD_VARIABLE
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, parse_spec
 
 if TYPE_CHECKING:

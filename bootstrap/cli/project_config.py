@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from valkey_bootstrap.cli.cluster_arguments import is_existing_cluster
+from valkey_bootstrap.cli.cluster_arguments import ClusterNames
 from valkey_bootstrap.cli.context import CliContext
 from valkey_bootstrap.cli.progress import show_note, show_warning
 from valkey_bootstrap.config.config_file import ConfigFile
@@ -37,7 +37,7 @@ def choose_config(flags: Mapping[str, Any], ctx: CliContext) -> ConfigFile | Non
     # Case 2: the command names another cluster. An existing one keeps its configuration; a new one needs other ports.
     name = flags["name"]
     if name not in (None, config.fields.get("name", ClusterSpec().name)):
-        if is_existing_cluster(name, {**flags, "runtime": "auto"}, optional_engine=True):
+        if ClusterNames("auto", flags["state_root"], optional_engine=True).exists(name):
             show_note(ctx.output, f'ignoring {config.label}: it is not for the existing cluster "{name}"')
             return None
         if "name" in config.fields:

@@ -15,7 +15,7 @@ from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import Progress
 from valkey_bootstrap.cli.style import Style, adapt_commands, stderr
 from valkey_bootstrap.errors import BootstrapError, Problem, SpecError
-from valkey_bootstrap.planning.spec import SPEC_FLAGS
+from valkey_bootstrap.planning.spec_fields import SPEC_FLAGS
 from valkey_bootstrap.planning.spec_parsing import UNKNOWN_FIELD
 from valkey_bootstrap.redaction import redact
 from valkey_bootstrap.text import listing

@@ -13,7 +13,7 @@ import anyio
 from valkey_bootstrap.concurrency import run_concurrently
 from valkey_bootstrap.doctor.evidence import PortKind, PortProbe
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
-from valkey_bootstrap.planning.spec import BUS_OFFSET
+from valkey_bootstrap.planning.spec_fields import BUS_OFFSET
 from valkey_bootstrap.reconcile.rules.views import UNKNOWN_HOST, Views, responding_servers
 from valkey_bootstrap.runtimes.base import ProbeOrigin, ProbeTransport
 

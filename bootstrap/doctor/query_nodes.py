@@ -8,7 +8,7 @@ from typing import Any
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.evidence import AuthFailure, NodeDetails
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command

@@ -12,7 +12,7 @@ import anyio
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, SentinelAccess
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.sentinel_commands import (

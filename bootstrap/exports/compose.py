@@ -16,7 +16,8 @@ from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT
 from valkey_bootstrap.planning.settings import unquoted_value
 from valkey_bootstrap.planning.site import Site
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, DEFAULT_USER, TOOL_IMAGE, ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE, DEFAULT_USER, TOOL_IMAGE
 from valkey_bootstrap.redaction import URL_CREDENTIALS, is_secret_name
 
 OMITTED_SETTINGS = {"bind", "dir", "logfile", "daemonize", "cluster-config-file"}

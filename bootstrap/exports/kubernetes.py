@@ -22,7 +22,8 @@ from valkey_bootstrap.planning.field_values import memory_bytes, split_module_ar
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.server_config import DEFAULT_SETTINGS, client_auth
 from valkey_bootstrap.planning.server_versions import BUS_PROTECTION
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, TOOL_IMAGE, ClusterSpec, replica_counts
+from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE, TOOL_IMAGE
 from valkey_bootstrap.runtimes.binaries import MODULES
 from valkey_bootstrap.runtimes.binary_probes import NO_LISTEN_MESSAGE
 from valkey_bootstrap.text import plural

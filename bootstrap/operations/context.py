@@ -39,7 +39,7 @@ from valkey_bootstrap.operations.state.policy_table import (
 )
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.site import Site
-from valkey_bootstrap.planning.spec import SpecFields
+from valkey_bootstrap.planning.spec_fields import SpecFields
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.pending_state import Condition

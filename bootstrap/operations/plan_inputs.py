@@ -16,7 +16,8 @@ from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.server_config import client_auth
 from valkey_bootstrap.planning.settings import format_set_command
 from valkey_bootstrap.planning.site import Site
-from valkey_bootstrap.planning.spec import ClusterSpec, SpecFields
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import SpecFields
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_differences, spec_from_record

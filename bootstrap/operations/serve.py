@@ -38,7 +38,8 @@ from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.settings import FILE_SETTINGS, canonical_name, normalize_settings, require_utf8_values
-from valkey_bootstrap.planning.spec import SPEC_FLAGS, ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import SPEC_FLAGS
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, ManagedDeployment, require_managed, require_record
 from valkey_bootstrap.reconcile.probe import check_health
 from valkey_bootstrap.reconcile.rules.pending_state import Condition

@@ -29,7 +29,7 @@ from ipaddress import ip_address
 from typing import Literal
 
 from valkey_bootstrap.planning.ports import PortUse
-from valkey_bootstrap.planning.spec import BUS_OFFSET, MAX_PORT
+from valkey_bootstrap.planning.spec_fields import BUS_OFFSET, MAX_PORT
 from valkey_bootstrap.redaction import redact
 
 LOOPBACK = "127.0.0.1"

@@ -26,7 +26,8 @@ from valkey_bootstrap.planning.server_config import client_auth, has_shared_sock
 from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import format_ranges
-from valkey_bootstrap.planning.spec import ClusterSpec, node_name
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import node_name
 from valkey_bootstrap.planning.subnets import Network
 
 INFRA_INDEX = 0

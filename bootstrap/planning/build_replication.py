@@ -38,7 +38,8 @@ from valkey_bootstrap.planning.server_config import (
 )
 from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import ServerInfo, Site
-from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports, sentinel_name
+from valkey_bootstrap.planning.spec import ClusterSpec, explicit_ports
+from valkey_bootstrap.planning.spec_fields import sentinel_name
 from valkey_bootstrap.planning.subnets import Network, choose_network, infra_name
 from valkey_bootstrap.text import plural
 

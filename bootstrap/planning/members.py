@@ -16,7 +16,7 @@ from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.placement import Placement
 from valkey_bootstrap.planning.plan import PlannedNode
-from valkey_bootstrap.planning.spec import node_name
+from valkey_bootstrap.planning.spec_fields import node_name
 from valkey_bootstrap.text import listing
 
 

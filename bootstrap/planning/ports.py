@@ -8,7 +8,8 @@ from typing import Literal
 
 from valkey_bootstrap.errors import Conflict, PortTaken
 from valkey_bootstrap.planning.site import Site
-from valkey_bootstrap.planning.spec import BUS_OFFSET, MAX_DATA_PORT, MAX_PORT, ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import BUS_OFFSET, MAX_DATA_PORT, MAX_PORT
 from valkey_bootstrap.text import listing, plural
 
 DEFAULT_BASE_PORT = 6379

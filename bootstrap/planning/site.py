@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from valkey_bootstrap.planning.server_versions import Version, has_bundled_modules, is_optional_setting, listed_settings
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec, process_only_field
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE, process_only_field
 from valkey_bootstrap.planning.subnets import EngineNetwork
 
 ASSUMED_SERVER: Version = (9, 1, 0)

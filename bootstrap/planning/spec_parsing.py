@@ -10,14 +10,8 @@ from typing import Any, get_args
 from valkey_bootstrap.errors import Problem, SpecError
 from valkey_bootstrap.planning.field_values import format_settings, is_between
 from valkey_bootstrap.planning.modes import ReplicationMode
-from valkey_bootstrap.planning.spec import (
-    BOOLEAN_FIELDS,
-    LIST_FIELDS,
-    MAX_NODES,
-    SPEC_FLAGS,
-    ClusterSpec,
-    fields_of_type,
-)
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import BOOLEAN_FIELDS, LIST_FIELDS, MAX_NODES, SPEC_FLAGS, fields_of_type
 
 INPUT_FIELDS = frozenset({*SPEC_FLAGS, "primaries"})
 """The names that `parse_spec` accepts."""

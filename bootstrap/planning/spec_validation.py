@@ -28,7 +28,7 @@ from valkey_bootstrap.planning.field_values import (
 )
 from valkey_bootstrap.planning.modes import MAX_SENTINELS, RESERVED_SENTINEL_SETTINGS, Mode
 from valkey_bootstrap.planning.reserved_settings import RESERVED_AT_CREATION, RESERVED_SETTINGS
-from valkey_bootstrap.planning.spec import (
+from valkey_bootstrap.planning.spec_fields import (
     BOOLEAN_FIELDS,
     BUS_OFFSET,
     DEFAULT_IMAGE,
@@ -41,7 +41,7 @@ from valkey_bootstrap.planning.spec import (
     SPEC_FLAGS,
     Announce,
     AudienceChoice,
-    ClusterSpec,
+    BaseSpec,
     Pull,
     RuntimeKind,
     container_only_field,
@@ -51,7 +51,7 @@ from valkey_bootstrap.planning.spec import (
 from valkey_bootstrap.text import plural
 
 
-def find_problems(spec: ClusterSpec) -> tuple[Problem, ...]:
+def find_problems(spec: BaseSpec) -> tuple[Problem, ...]:
     """Implement `ClusterSpec.problems`."""
     problems = tuple(_field_problems(spec))
     # The topology and the ports can only be checked if the fields that they are calculated from are valid.
@@ -66,7 +66,7 @@ def find_problems(spec: ClusterSpec) -> tuple[Problem, ...]:
     return problems
 
 
-def _field_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _field_problems(spec: BaseSpec) -> Iterator[Problem]:
     if not is_cluster_name(spec.name):
         hint = "use 1 to 40 lowercase letters, digits and hyphens, such as `valkey`"
         yield Problem("name", f"{spec.name!r} is not a valid name", hint)
@@ -94,7 +94,7 @@ def _server_problems(server: object) -> Iterator[Problem]:
         yield Problem("server", f"{server!r} is not a path", "use the path of a server binary")
 
 
-def _sentinel_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _sentinel_problems(spec: BaseSpec) -> Iterator[Problem]:
     if spec.mode in ("cluster", "standalone"):
         for name in SENTINEL_FIELDS:
             value = getattr(spec, name)
@@ -113,7 +113,7 @@ def _sentinel_problems(spec: ClusterSpec) -> Iterator[Problem]:
     yield from setting_problems("sentinel_settings", spec.sentinel_settings, reserved)
 
 
-def _container_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _container_problems(spec: BaseSpec) -> Iterator[Problem]:
     yield from choice_problems("pull", spec.pull, get_args(Pull))
     yield from choice_problems("announce", spec.announce, get_args(Announce))
     yield from choice_problems("audience", spec.audience, get_args(AudienceChoice))
@@ -130,7 +130,7 @@ def _container_problems(spec: ClusterSpec) -> Iterator[Problem]:
     yield from _runtime_problems(spec)
 
 
-def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _runtime_problems(spec: BaseSpec) -> Iterator[Problem]:
     """Yield a problem for each conflict between container-only and process-only fields."""
     option = container_only_field(spec)
     if option:
@@ -151,7 +151,7 @@ def _runtime_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield from _bind_problems(spec.bind, spec.runtime)
 
 
-def _announce_host_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _announce_host_problems(spec: BaseSpec) -> Iterator[Problem]:
     name = spec.announce_host
     if name is None:
         if spec.announce == "host-name":
@@ -175,7 +175,7 @@ def _announce_host_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("publish", "an announced hostname needs published ports", "omit --no-publish")
 
 
-def _expose_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _expose_problems(spec: BaseSpec) -> Iterator[Problem]:
     if spec.expose is None:
         return
     if not (isinstance(spec.expose, str) and is_reachable_address(spec.expose)):
@@ -211,7 +211,7 @@ def _count_problems(name: str, value: object, low: int, high: int) -> Iterator[P
         yield Problem(name, f"{value} is too many: {limit}", hint)
 
 
-def _topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _topology_problems(spec: BaseSpec) -> Iterator[Problem]:
     replicas = spec.replicas_each
     shard_size = replicas + 1
     primaries = spec.nodes // shard_size
@@ -235,7 +235,7 @@ def _topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
     yield from _extra_replica_problems(spec)
 
 
-def _extra_replica_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _extra_replica_problems(spec: BaseSpec) -> Iterator[Problem]:
     replicas = spec.replicas_each
     primaries, left_over = divmod(spec.nodes, replicas + 1)
     if spec.extra_replica_of and not left_over:
@@ -248,7 +248,7 @@ def _extra_replica_problems(spec: ClusterSpec) -> Iterator[Problem]:
             yield Problem("extra_replica_of", f"{ref!r} is not a primary in this plan", hint)
 
 
-def _port_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _port_problems(spec: BaseSpec) -> Iterator[Problem]:
     port = spec.base_port
     if not isinstance(port, int):
         return
@@ -261,7 +261,7 @@ def _port_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("base_port", message, f"use 1 to {highest}")
 
 
-def _replication_topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _replication_topology_problems(spec: BaseSpec) -> Iterator[Problem]:
     if spec.nodes != spec.replicas_each + 1:
         message = (
             f"one primary with {plural(spec.replicas_each, 'replica')} does not make {plural(spec.nodes, 'server')}"
@@ -273,7 +273,7 @@ def _replication_topology_problems(spec: ClusterSpec) -> Iterator[Problem]:
         yield Problem("min_primaries", f"{spec.mode} mode has one primary", "omit --min-primaries")
 
 
-def _replication_port_problems(spec: ClusterSpec) -> Iterator[Problem]:
+def _replication_port_problems(spec: BaseSpec) -> Iterator[Problem]:
     blocks = {"base_port": (spec.base_port, spec.nodes), "sentinel_port": (spec.sentinel_port, spec.sentinel_count)}
     used: set[int] = set()
     for name, (first, count) in blocks.items():

@@ -12,7 +12,8 @@ from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable
 from valkey_bootstrap.operations.reuse import retention
 from valkey_bootstrap.operations.reuse.prune import Pruner
 from valkey_bootstrap.operations.reuse.request import project_prefix
-from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind, StateRoot
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import RuntimeKind, StateRoot
 from valkey_bootstrap.pytest_plugin.summary import add_note, warn
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.owners import is_kept

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap import Certificates, ClusterSpec, Login, SpecFields
     from valkey_bootstrap.blocking import Cluster, ReplicationGroup
     from valkey_bootstrap.planning.modes import Mode, ReplicationMode
-    from valkey_bootstrap.planning.spec import CommonSpecFields
+    from valkey_bootstrap.planning.spec_fields import CommonSpecFields
     from valkey_bootstrap.pytest_plugin.config import ProjectConfig
 
     class _FactoryArguments(CommonSpecFields, total=False):

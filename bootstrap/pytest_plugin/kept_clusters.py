@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
     from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
-    from valkey_bootstrap.planning.spec import ClusterSpec, StateRoot
+    from valkey_bootstrap.planning.spec import ClusterSpec
+    from valkey_bootstrap.planning.spec_fields import StateRoot
     from valkey_bootstrap.reconcile.deployment import Deployment
 
 

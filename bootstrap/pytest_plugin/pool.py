@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
     from valkey_bootstrap.operations.reuse.prune import Pruner
     from valkey_bootstrap.planning.plan import Plan
-    from valkey_bootstrap.planning.spec import RuntimeKind, StateRoot
+    from valkey_bootstrap.planning.spec_fields import RuntimeKind, StateRoot
     from valkey_bootstrap.reconcile.deployment import Deployment
 
 Data: TypeAlias = "Source | Sequence[Source]"
@@ -174,7 +174,7 @@ class Pool:
         """Return a handle for the cluster that another worker created from this plan."""
         from valkey_bootstrap import BootstrapError, blocking
         from valkey_bootstrap.events import Reporter
-        from valkey_bootstrap.operations.lifecycle.reset import reset
+        from valkey_bootstrap.operations.lifecycle.reset import ResetOptions, reset
 
         with suppress(BootstrapError):
             cluster = self._create(spec, login, data, shared=True)
@@ -182,7 +182,8 @@ class Pool:
                 return cluster
         # A test has changed the nodes or slots, and its worker has not reset them, for example because it crashed.
         deployment = find_deployment(spec.name, _resolve_runtime(spec), spec.state_root)
-        blocking.run(lambda: reset(deployment, plan, Reporter(spec.name, None), timeout=get_timeout(self.config)))
+        options = ResetOptions(get_timeout(self.config))
+        blocking.run(lambda: reset(deployment, plan, Reporter(spec.name, None), options))
         return self._create(spec, login, data, shared=True)
 
     @contextmanager
@@ -371,7 +372,7 @@ def _resolve_runtime(spec: ClusterSpec) -> RuntimeKind:
 
     With ``auto``, `create` would first ask the engine for a cluster of that name. The plugin's names are always new.
     """
-    from valkey_bootstrap.planning.spec import process_only_field
+    from valkey_bootstrap.planning.spec_fields import process_only_field
 
     if spec.runtime == "auto" and process_only_field(spec) and not spec.problems():
         return "process"

@@ -20,7 +20,7 @@ from valkey_bootstrap.runtimes.state_root import resolve_state_root
 
 if TYPE_CHECKING:
     from valkey_bootstrap.blocking import Cluster
-    from valkey_bootstrap.planning.spec import StateRoot
+    from valkey_bootstrap.planning.spec_fields import StateRoot
 
 _HIDDEN_PACKAGES = {"valkey_bootstrap", "anyio", "asyncio", "concurrent", "contextlib", "threading"}
 

@@ -15,7 +15,8 @@ from valkey_bootstrap.runtimes.fallback import SkippedEngine, can_be_skipped, de
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from valkey_bootstrap.planning.spec import ClusterSpec, StateRoot
+    from valkey_bootstrap.planning.spec import ClusterSpec
+    from valkey_bootstrap.planning.spec_fields import StateRoot
     from valkey_bootstrap.runtimes.base import Record, Runtime
 
 
@@ -83,7 +84,7 @@ async def choose_runtime(spec: ClusterSpec, *, owner: int | None = None, probe: 
         RuntimeUnavailable: the engine is unusable, or there is none and the options or the platform need containers.
     """
     from valkey_bootstrap.concurrency import in_thread
-    from valkey_bootstrap.planning.spec import container_only_field, process_only_field
+    from valkey_bootstrap.planning.spec_fields import container_only_field, process_only_field
 
     if _is_gevent_with_native_threads():
         raise RuntimeUnavailable(

@@ -17,7 +17,7 @@ from valkey_bootstrap.concurrency import start_in_thread
 from valkey_bootstrap.errors import RuntimeUnavailable
 from valkey_bootstrap.planning.server_versions import MIN_SERVER_VERSION, Version, probe_optional_settings
 from valkey_bootstrap.planning.site import ASSUMED_SERVER, ServerInfo, parse_version
-from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE
+from valkey_bootstrap.planning.spec_fields import PASSWORD_VARIABLE
 from valkey_bootstrap.runtimes.binary_probes import accepts_settings
 
 VERSION_SECONDS = 10.0

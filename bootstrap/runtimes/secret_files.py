@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from valkey_bootstrap.planning.spec import StateRoot
+from valkey_bootstrap.planning.spec_fields import StateRoot
 from valkey_bootstrap.runtimes import daemons
 from valkey_bootstrap.runtimes.base import Secrets
 from valkey_bootstrap.runtimes.state_root import create_state_root, resolve_state_root, state_error, state_errors

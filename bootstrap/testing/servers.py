@@ -11,7 +11,7 @@ import anyio.lowlevel
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_versions import replicates_setslot
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.planning.spec import BUS_OFFSET
+from valkey_bootstrap.planning.spec_fields import BUS_OFFSET
 from valkey_bootstrap.reconcile.connections.base import (
     Connect,
     NodeClient,

@@ -28,7 +28,7 @@ from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, key_slot
-from valkey_bootstrap.planning.spec import BUS_OFFSET
+from valkey_bootstrap.planning.spec_fields import BUS_OFFSET
 from valkey_bootstrap.reconcile.rules.commands import Step
 from valkey_bootstrap.reconcile.rules.placeholder_primary import PLACEHOLDER
 from valkey_bootstrap.reconcile.rules.views import ClusterView, Peer, PollFailure, View, Views

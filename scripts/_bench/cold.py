@@ -180,7 +180,7 @@ def unavailable_reason(kind: Kind, image: str | None = None) -> str:
     import docker
     from docker.errors import DockerException, ImageNotFound
 
-    from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
+    from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE
 
     try:
         engine = docker.from_env(timeout=5)

@@ -20,7 +20,7 @@ from scripts._bench.servers import START_SECONDS
 from scripts._bench.witness import ExpectedLayout, ReadinessMonitor
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_config import DEFAULT_SETTINGS
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE
 
 PORT = 6379
 SETTINGS = {"cluster-enabled": "yes", "protected-mode": "no", **DEFAULT_SETTINGS}

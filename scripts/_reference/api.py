@@ -60,7 +60,7 @@ INTERNAL_MEMBERS = {
 RELATED_TYPES = (
     "api.FaultOptions",
     "api.FailoverOptions",
-    "planning.spec.SpecArguments",
+    "planning.spec_fields.SpecArguments",
     "planning.addressing.NodeAddresses",
     "operations.lifecycle.create_result.CreateResult",
 )

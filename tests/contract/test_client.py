@@ -11,7 +11,7 @@ import pytest
 from tests.support.contract_world import ContractWorld, eventually, view_of
 from tests.support.server_module import build_module
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.lifecycle.reset import reset
+from valkey_bootstrap.operations.lifecycle.reset import ResetOptions, reset
 from valkey_bootstrap.operations.observe.status import read_status
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import PlannedNode
@@ -488,7 +488,7 @@ async def test_a_reset_cluster_is_as_planned(world: ContractWorld) -> None:
     key = covering_key(*plan.nodes[0].slots[0], "x")
 
     async def ids_after_reset() -> list[str]:
-        await reset(deployment, plan, Reporter(plan.name), timeout=60)
+        await reset(deployment, plan, Reporter(plan.name), ResetOptions(60))
         status = await read_status(deployment)
         assert status.healthy, status.agreement.doubts
         assert status.agreement.layout == plan.layout

@@ -18,7 +18,8 @@ from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, fill_symbols
 from valkey_bootstrap.planning.ports import next_ports
 from valkey_bootstrap.planning.server_config import CONFIG_FILE, render_config
-from valkey_bootstrap.planning.spec import ClusterSpec, node_name
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import node_name
 from valkey_bootstrap.reconcile.connections.base import Connect, NodeClient, Reply, Unreachable
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access

@@ -11,7 +11,8 @@ from valkey_bootstrap.planning.members import fewest_replicas, new_node
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.site import Engine, Host, ServerInfo, Site
 from valkey_bootstrap.planning.slots import SlotRange
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE
 
 PROCESSES = ClusterSpec(runtime="process")
 LINUX = Site("docker", (Host("vm"),), ServerInfo("valkey", (9, 1, 0), DEFAULT_IMAGE), engine=Engine("local", "28.0.0"))

@@ -4,7 +4,7 @@ import ast
 import re
 
 from tests.support.paths import PROJECT
-from valkey_bootstrap.planning.spec import PASSWORD_VARIABLE
+from valkey_bootstrap.planning.spec_fields import PASSWORD_VARIABLE
 
 NOT_FOR_PYTHON = ("cli", "exports", "python_hints.py", "pytest_plugin/options.py", "pytest_plugin/reports.py")
 

@@ -11,7 +11,7 @@ from tests.support.paths import GOLDEN, PROJECT
 from tests.support.source_hints import texts_with_flags
 from valkey_bootstrap import Conflict, UsageError, plan
 from valkey_bootstrap.operations.reshape.requests import Reshard, validate_request
-from valkey_bootstrap.planning.spec import SPEC_FLAGS
+from valkey_bootstrap.planning.spec_fields import SPEC_FLAGS
 from valkey_bootstrap.python_hints import _PHRASES, flags_to_arguments
 
 

@@ -16,7 +16,7 @@ from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.style import Prose
 from valkey_bootstrap.config.input_files import read_first_line, read_text
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.spec import Pull
+from valkey_bootstrap.planning.spec_fields import Pull
 from valkey_bootstrap.redaction import escape_control_chars
 from valkey_bootstrap.text import listing, plural
 

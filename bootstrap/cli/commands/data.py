@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.cluster_arguments import is_existing_cluster
+from valkey_bootstrap.cli.cluster_arguments import ClusterNames
 from valkey_bootstrap.cli.context import ClusterCliContext
 from valkey_bootstrap.cli.flag_values import pop_source_credentials, raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
@@ -87,9 +87,11 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     """
     credentials = pop_source_credentials(flags)
     allow_eviction = bool(flags.pop("allow_eviction"))
-    if len(sources) > 1 and _is_cluster_name(sources[0], flags):
+    names = ClusterNames.from_flags(flags)
+    # A file takes precedence over a cluster of the same name.
+    if len(sources) > 1 and not os.path.lexists(sources[0]) and names.exists(sources[0]):
         flags["words"], sources = sources[:1], sources[1:]
-    ctx = ClusterCliContext(flags)
+    ctx = ClusterCliContext(flags, names=names)
     refuse_database(ctx.urls, "load")
     if dry_run:
         from valkey_bootstrap.api import make_access
@@ -120,8 +122,3 @@ def load(sources: Sequence[str], replace: bool, keep_going: bool, dry_run: bool,
     if result.existing:
         messages.append(f"Kept {plural(result.existing, 'key')} already in the cluster; --replace overwrites them")
     ctx.show(result.as_dict(), messages=messages)
-
-
-def _is_cluster_name(arg: str, flags: dict[str, Any]) -> bool:
-    """Return whether an argument of `load` is a cluster name. A file of the same name takes precedence."""
-    return not os.path.lexists(arg) and is_existing_cluster(arg, flags)

@@ -19,7 +19,8 @@ from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.events import Observer
 from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, find_similar_name, no_cluster_error
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import RuntimeKind
 from valkey_bootstrap.reconcile.connections.urls import url_to_address
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import Record

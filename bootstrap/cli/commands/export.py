@@ -22,7 +22,8 @@ from valkey_bootstrap.exports.clients import CLIENTS, snippet
 from valkey_bootstrap.planning.addressing import Audience
 from valkey_bootstrap.planning.modes import DEFAULT_PRIMARY_NAME, DEFAULT_SENTINEL_PORT, DEFAULT_SENTINELS
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, SENTINEL_FIELDS, TOOL_IMAGE, ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE, SENTINEL_FIELDS, TOOL_IMAGE
 from valkey_bootstrap.redaction import is_secret_name
 
 if TYPE_CHECKING:

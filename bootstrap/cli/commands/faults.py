@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.cluster_arguments import pop_optional_nodes
+from valkey_bootstrap.cli.cluster_arguments import ClusterNames, pop_optional_nodes
 from valkey_bootstrap.cli.context import ClusterCliContext
 from valkey_bootstrap.cli.help_format import GroupedCommand
 
@@ -63,8 +63,9 @@ def _make_fault_command(
     @options.location_options
     @options.output_options("text", "json", quiet="Print only warnings and errors.")
     def command(key: str | None, no_wait: bool, timeout: float, promote: bool = False, **flags: Any) -> None:
-        nodes = pop_optional_nodes(flags)
-        ctx = ClusterCliContext(flags, *nodes)
+        names = ClusterNames.from_flags(flags)
+        nodes = pop_optional_nodes(flags, names)
+        ctx = ClusterCliContext(flags, *nodes, names=names)
 
         async def work(cluster: Cluster) -> tuple[str, Fault]:
             inject = getattr(cluster, name.replace("-", "_"))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from valkey_bootstrap.cli import options
-from valkey_bootstrap.cli.cluster_arguments import pop_optional_nodes
+from valkey_bootstrap.cli.cluster_arguments import ClusterNames, pop_optional_nodes
 from valkey_bootstrap.cli.context import ClusterCliContext
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.errors import UsageError
@@ -102,12 +102,13 @@ def failover(timeout: float, **flags: Any) -> None:
 
     NODE is optional if there is only one primary.
     """
-    arguments = pop_optional_nodes(flags)
+    names = ClusterNames.from_flags(flags)
+    arguments = pop_optional_nodes(flags, names)
     nodes = [node for node in arguments if node]
     if len(nodes) > 1:
         hint = "specify a single node; to select a cluster, use -c CLUSTER"
         raise UsageError(f"expected one node, got {len(nodes)}: {listing(nodes)}", hint=hint)
-    ctx = ClusterCliContext(flags, *nodes)
+    ctx = ClusterCliContext(flags, *nodes, names=names)
 
     async def work(cluster: Cluster) -> Status:
         if arguments and not nodes:

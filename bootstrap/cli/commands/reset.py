@@ -74,16 +74,10 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
         if implied and not implied.is_same(deployment):
             raise _name_required_error()
         sources = await _read_sources(deployment, request, ctx, timeout)
-        await operation.reset(
-            deployment,
-            None,
-            ctx.reporter(deployment),
-            timeout=timeout,
-            sources=sources,
-            allow_eviction=allow_eviction,
-            preview=preview,
-            is_temporary=implied is not None,
+        reset_options = operation.ResetOptions(
+            timeout, sources, allow_eviction=allow_eviction, is_temporary=implied is not None
         )
+        await operation.reset(deployment, None, ctx.reporter(deployment), reset_options, preview=preview)
         return deployment.discovery.title, sources.places if sources else ()
 
     name = ctx.query.name

@@ -34,7 +34,7 @@ from valkey_bootstrap.cli.project_notes import note_reused_cluster, noting_confl
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.exports.environment import OPTIONAL_VARIABLES
 from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster, state_roots_in_environment
-from valkey_bootstrap.planning.spec import RuntimeKind, StateRoot
+from valkey_bootstrap.planning.spec_fields import RuntimeKind, StateRoot
 from valkey_bootstrap.reconcile.connections.urls import format_url
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from valkey_bootstrap.doctor.repair_actions import (
 from valkey_bootstrap.doctor.rules.error_replies import DISK_ADVICE, SNAPSHOT_ADVICE
 from valkey_bootstrap.doctor.rules.full_sync import DEFAULT_REPL_TIMEOUT, LINES_PER_ATTEMPT
 from valkey_bootstrap.doctor.rules.users import nodes_with_same_acl, persist_users_actions
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.text import listing
 

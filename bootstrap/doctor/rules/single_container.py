@@ -12,7 +12,7 @@ from dataclasses import replace
 from valkey_bootstrap.doctor.evidence import Evidence, Finding, PortProbe
 from valkey_bootstrap.planning.addressing import LOOPBACK, Address
 from valkey_bootstrap.planning.slots import format_ranges, merge
-from valkey_bootstrap.planning.spec import BUS_OFFSET
+from valkey_bootstrap.planning.spec_fields import BUS_OFFSET
 from valkey_bootstrap.reconcile.rules.views import cluster_views, responding_servers
 
 _PEER_ADDRESS_SETTINGS = (

@@ -9,7 +9,7 @@ from valkey_bootstrap.doctor.repair_actions import CompleteFormation, RepairActi
 from valkey_bootstrap.doctor.rules.error_replies import explain_error_reply
 from valkey_bootstrap.doctor.rules.users import persist_users_actions
 from valkey_bootstrap.errors import log_hint
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
 from valkey_bootstrap.reconcile.rules.views import PollFailure, Views, responding_servers
 

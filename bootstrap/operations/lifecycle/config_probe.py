@@ -19,7 +19,7 @@ from valkey_bootstrap.operations.security.tls_files import throwaway_certificate
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.probe_config import can_probe_extensions, omitted_settings, render_probe_config
 from valkey_bootstrap.planning.server_config import ACL_FILE, config_file, render_config
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.rules.users import ALL_PERMISSIONS
 from valkey_bootstrap.runtimes.base import Runtime
 from valkey_bootstrap.runtimes.binary_probes import NO_LISTEN_MESSAGE, NO_LISTEN_SETTINGS

@@ -14,7 +14,7 @@ from itertools import pairwise
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.enclosing_run import RunScope
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.planning.spec import node_name, sentinel_name
+from valkey_bootstrap.planning.spec_fields import node_name, sentinel_name
 from valkey_bootstrap.reconcile.connections.urls import is_url
 from valkey_bootstrap.redaction import REDACTED, mask_command_line
 from valkey_bootstrap.text import listing

@@ -13,7 +13,7 @@ from valkey_bootstrap.planning.addressing import Address, NodeAddresses
 from valkey_bootstrap.planning.field_values import looks_like_ipv4
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.slots import SlotRange
-from valkey_bootstrap.planning.spec import BUS_OFFSET
+from valkey_bootstrap.planning.spec_fields import BUS_OFFSET
 from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
 from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.connections.membership import Membership, mismatched_addresses

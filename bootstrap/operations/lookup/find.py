@@ -22,7 +22,7 @@ from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.operations.security.protection import open_deployment
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
-from valkey_bootstrap.planning.spec import StateRoot
+from valkey_bootstrap.planning.spec_fields import StateRoot
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_node
 from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
 from valkey_bootstrap.runtimes.base import Record

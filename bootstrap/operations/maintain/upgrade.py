@@ -25,7 +25,7 @@ from valkey_bootstrap.planning.plan import FORMAT_VERSION, Plan, PlannedNode, Un
 from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME, ENDPOINT_TYPE
 from valkey_bootstrap.planning.server_versions import can_read_rdb, can_transfer_keys
 from valkey_bootstrap.planning.site import ServerInfo
-from valkey_bootstrap.planning.spec import Pull
+from valkey_bootstrap.planning.spec_fields import Pull
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
 from valkey_bootstrap.reconcile.rules.pending_state import Condition

@@ -13,7 +13,7 @@ from valkey_bootstrap.errors import BootstrapError, PortTaken, RuntimeUnavailabl
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
 from valkey_bootstrap.planning.ports import port_taken_error
 from valkey_bootstrap.planning.sentinel_file import peer_address
-from valkey_bootstrap.planning.spec import StateRoot
+from valkey_bootstrap.planning.spec_fields import StateRoot
 from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
 from valkey_bootstrap.reconcile.connections.membership import mismatched_addresses
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment

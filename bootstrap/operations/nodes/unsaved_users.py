@@ -12,7 +12,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.security.acl_file import render_acl_file, users_at_start
 from valkey_bootstrap.operations.security.protection import configured_users
 from valkey_bootstrap.planning.server_config import ACL_FILE
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
 from valkey_bootstrap.reconcile.rules.placeholder_primary import hides_state

@@ -12,7 +12,7 @@ from valkey_bootstrap.doctor.rules.exit_causes import ExitCause, exit_evidence, 
 from valkey_bootstrap.errors import NodeFailed, PortTaken
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE
 from valkey_bootstrap.reconcile.deployment import deleted_error
 from valkey_bootstrap.runtimes.base import LOG_LINES, Runtime
 from valkey_bootstrap.text import plural

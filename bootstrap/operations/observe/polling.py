@@ -8,7 +8,7 @@ from typing import NamedTuple
 import anyio
 
 from valkey_bootstrap.errors import NotConverged
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, nodes_failed_error
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.loop import poll_seconds

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from valkey_bootstrap import runtimes
 from valkey_bootstrap.errors import BootstrapError, Conflict, RuntimeUnavailable
 from valkey_bootstrap.operations.reuse.retention import describe_expiry, is_idle
-from valkey_bootstrap.planning.spec import ClusterSpec, RuntimeKind, StateRoot, process_only_field
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import RuntimeKind, StateRoot, process_only_field
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.owners import KEPT_PREFIX, is_kept
 from valkey_bootstrap.runtimes.secret_files import has_container_secrets

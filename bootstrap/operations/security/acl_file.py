@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER, PASSWORD_VARIABLE
 from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.rules.users import DISABLED_RULES, UNRESTRICTED_RULES, AclRules, Users
 from valkey_bootstrap.text import listing

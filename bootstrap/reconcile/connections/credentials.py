@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.planning.spec import DEFAULT_USER, PASSWORD_VARIABLE
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER, PASSWORD_VARIABLE
 
 if TYPE_CHECKING:
     import ssl

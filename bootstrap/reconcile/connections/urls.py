@@ -12,7 +12,7 @@ from urllib.parse import parse_qs, quote, unquote, urlencode
 
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.addressing import Address
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.credentials import Credentials, auth_kwargs
 
 TLS_BY_SCHEME = {"redis": False, "valkey": False, "rediss": True, "valkeys": True}

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.slots import SlotRange
-from valkey_bootstrap.planning.spec import BUS_OFFSET
+from valkey_bootstrap.planning.spec_fields import BUS_OFFSET
 
 Command = tuple[str, ...]
 

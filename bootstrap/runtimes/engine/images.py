@@ -27,7 +27,7 @@ from valkey_bootstrap.planning.site import (
     parse_version,
     server_from_tag,
 )
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, Pull
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE, Pull
 from valkey_bootstrap.runtimes.addresses import find_in_hosts_file
 from valkey_bootstrap.runtimes.binaries import BUNDLE_ENTRYPOINT, MODULES, parse_version_output
 from valkey_bootstrap.runtimes.binary_probes import (

@@ -16,7 +16,7 @@ from valkey_bootstrap import platforms
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, PortTaken, RuntimeUnavailable, UsageError
 from valkey_bootstrap.planning.addressing import lost_address_hint
 from valkey_bootstrap.planning.plan import Container, PlannedNode
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE
 from valkey_bootstrap.runtimes import local_ports
 from valkey_bootstrap.runtimes.engine.connection import (
     engine_endpoint,

@@ -11,7 +11,7 @@ from tests.support.commands.wine import open_windows
 from tests.support.engine.containers import image_of
 from tests.support.engine.desktop import desktop_engine, laptop_rig
 from tests.support.paths import PROJECT
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE
 
 pytestmark = [
     pytest.mark.thorough,

@@ -13,7 +13,7 @@ from redis.cluster import RedisCluster
 from tests.support.engine.containers import image_of
 from tests.support.paths import PROJECT
 from valkey_bootstrap import blocking
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE
 
 pytestmark = [pytest.mark.servers, pytest.mark.docker]
 

@@ -25,7 +25,7 @@ from tests.support.network.free_ports import can_bind, free_block
 from tests.support.prerequisites import THOROUGH, require_binary
 from tests.support.raw_client import ask
 from tests.support.waiting import until
-from valkey_bootstrap.planning.spec import TOOL_IMAGE as TAG
+from valkey_bootstrap.planning.spec_fields import TOOL_IMAGE as TAG
 
 pytestmark = [
     pytest.mark.servers,

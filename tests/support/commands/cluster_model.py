@@ -21,7 +21,7 @@ from valkey_bootstrap import BootstrapError, ClusterSpec, Plan
 from valkey_bootstrap.api import make_access
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
-from valkey_bootstrap.operations.lifecycle.reset import reset
+from valkey_bootstrap.operations.lifecycle.reset import ResetOptions, reset
 from valkey_bootstrap.operations.plan_inputs import plan_existing, prepare_resources
 from valkey_bootstrap.operations.serve import serve_cluster
 from valkey_bootstrap.planning.site import parse_version
@@ -159,7 +159,8 @@ class ClusterModel:
 
         async def reset_as_planned():
             cluster = await _deployment()
-            await reset(cluster, self.first_plan, Reporter(NAME), timeout=SECONDS, known_servers=self.known_servers)
+            options = ResetOptions(SECONDS, known_servers=self.known_servers)
+            await reset(cluster, self.first_plan, Reporter(NAME), options)
 
         self.keys, previous_keys = {}, self.keys
         outcome = self._call(reset_as_planned)

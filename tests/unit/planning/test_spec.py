@@ -13,14 +13,13 @@ from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.reserved_settings import RESERVED_SETTINGS, WARNED_SETTINGS
 from valkey_bootstrap.planning.server_config import render_config
 from valkey_bootstrap.planning.site import Site
-from valkey_bootstrap.planning.spec import (
+from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
+from valkey_bootstrap.planning.spec_fields import (
     DEFAULT_IMAGE,
     MAX_ANNOUNCED_LENGTH,
     SPEC_FLAGS,
-    ClusterSpec,
     container_only_field,
     node_name,
-    replica_counts,
 )
 from valkey_bootstrap.planning.spec_parsing import parse_spec
 

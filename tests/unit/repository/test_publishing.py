@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import PROJECT
-from valkey_bootstrap.planning.spec import TOOL_IMAGE
+from valkey_bootstrap.planning.spec_fields import TOOL_IMAGE
 
 REPOSITORY = "Example/valkey-bootstrap"
 PUBLISHED = "ghcr.io/example/valkey-bootstrap:9.1"
@@ -43,7 +43,7 @@ def test_all_docs_name_the_image_that_export_prints() -> None:
 def test_a_release_says_what_is_published(checkout: Path) -> None:
     for repository in ("someone/else", REPOSITORY):
         assert release(checkout, "names", repository).returncode == 0
-    assert f'TOOL_IMAGE = "{PUBLISHED}"' in (checkout / "bootstrap/planning/spec.py").read_text()
+    assert f'TOOL_IMAGE = "{PUBLISHED}"' in (checkout / "bootstrap/planning/spec_fields.py").read_text()
     assert f"6379-6384:6379-6384 {PUBLISHED}\n" in (checkout / "docs/integrations/compose.md").read_text()
     assert "pip install pytest valkey-bootstrap\n" in (checkout / "examples/github-actions.yml").read_text()
     assert f"uses: {REPOSITORY}@main\n" in (checkout / "examples/github-actions.yml").read_text()

@@ -16,7 +16,8 @@ from valkey_bootstrap.operations.plan_inputs import require_matching_spec
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.plan import Plan, RetainedChoices
 from valkey_bootstrap.planning.site import Engine, ResolvedAddress, Site
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.records import dump_record, load_record, reserved_ports, spec_differences
 

@@ -14,7 +14,7 @@ from valkey_bootstrap.doctor.repair_actions import CompleteFormation
 from valkey_bootstrap.doctor.rules.unresponsive import report_bad_certificate, report_protected_mode
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.server_config import ANNOUNCE_HOSTNAME
-from valkey_bootstrap.planning.spec import BUS_OFFSET
+from valkey_bootstrap.planning.spec_fields import BUS_OFFSET
 from valkey_bootstrap.reconcile.rules.commands import Meet
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport, find_loopback_announcers
 from valkey_bootstrap.reconcile.rules.views import NodeView, responding_servers

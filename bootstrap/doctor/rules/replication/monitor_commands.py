@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 
 
 def sentinel_remove_commands(evidence: ReplicationEvidence, sentinels: Sequence[str]) -> str:

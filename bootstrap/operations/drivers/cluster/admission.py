@@ -8,7 +8,7 @@ from typing import NamedTuple
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.planning.plan import PlannedNode
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
 from valkey_bootstrap.reconcile.connections.base import Connect
 from valkey_bootstrap.reconcile.connections.urls import CERTIFICATE_HINT

@@ -7,7 +7,7 @@ import secrets
 from valkey_bootstrap.operations.context import D, OperationContext
 from valkey_bootstrap.planning.plan import PlannedNode
 from valkey_bootstrap.planning.server_config import NODES_FILE
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.loop import run_steps
 from valkey_bootstrap.reconcile.rules.placeholder_primary import hide_state, hides_state, initial_nodes_conf, show_state

@@ -16,7 +16,7 @@ from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_u
 from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.planning.addressing import LOOPBACK
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, hello_message
-from valkey_bootstrap.planning.spec import DEFAULT_USER
+from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.replication_views import SentinelView, sentinel_views
 from valkey_bootstrap.reconcile.rules.sentinel_state import are_sentinels_stable

@@ -27,7 +27,8 @@ from valkey_bootstrap.errors import (
 )
 from valkey_bootstrap.planning.build import build_plan
 from valkey_bootstrap.planning.site import Site
-from valkey_bootstrap.planning.spec import DEFAULT_IMAGE, ClusterSpec
+from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.planning.spec_fields import DEFAULT_IMAGE
 from valkey_bootstrap.runtimes.engine.client import EngineClient
 from valkey_bootstrap.runtimes.engine.runtime import EngineRuntime
 from valkey_bootstrap.runtimes.engine.sdk_errors import (
