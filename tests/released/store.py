@@ -1,4 +1,4 @@
-"""Stores small clusters that a released version made, for `tests/integration/compatibility/test_stored_clusters.py`.
+"""Stores small clusters that another commit made, for `tests/integration/compatibility/test_stored_clusters.py`.
 
     .venv/bin/python -m tests.released.store CHECKOUT KIND...
 
@@ -261,6 +261,13 @@ def sentinel_failover(release: Release) -> None:
     release.write_to_primary(1, KEYS)
 
 
+def standalone_docker(release: Release) -> None:
+    """Node 1 is the primary after a manual failover."""
+    release.run("create --mode standalone --replicas 1 --runtime docker")
+    release.run("failover 1 --runtime docker")
+    release.write_to_primary(1, KEYS)
+
+
 def sentinel_docker(release: Release) -> None:
     """Node 1 is the primary after `kill`, and that fault is still active."""
     _create_sentinels(release, "--runtime docker --sentinels 1")
@@ -363,6 +370,7 @@ KINDS: dict[str, tuple[Callable[[Release], None], int]] = {
     "standalone": (standalone, 19917),
     "sentinel-auth": (sentinel_auth, 19920),
     "sentinel-failover": (sentinel_failover, 19925),
+    "standalone-docker": (standalone_docker, 19845),
     "sentinel-docker": (sentinel_docker, 19930),
     "sentinel-infra": (sentinel_infra, 19935),
     "dev-container": (dev_container, 19938),
@@ -374,7 +382,7 @@ KINDS: dict[str, tuple[Callable[[Release], None], int]] = {
     "run-kept": (run_kept, 19809),
 }
 
-CONTAINER_KINDS = ("containers", "sentinel-docker", "sentinel-infra", "dev-container")
+CONTAINER_KINDS = ("containers", "standalone-docker", "sentinel-docker", "sentinel-infra", "dev-container")
 
 
 def store(checkout: Path, kind: str) -> None:

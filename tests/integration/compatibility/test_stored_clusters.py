@@ -1,4 +1,4 @@
-"""Clusters stored by released versions open intact, and clusters stored by a newer version are refused."""
+"""Clusters stored by earlier versions open intact, and clusters stored by a newer version are refused."""
 
 from __future__ import annotations
 
@@ -37,6 +37,8 @@ from tests.support.stored_clusters import (
 )
 from valkey_bootstrap import blocking
 from valkey_bootstrap.planning.server_config import CA_FILE, CERTIFICATE_FILE, KEY_FILE
+from valkey_bootstrap.runtimes.engine import labels
+from valkey_bootstrap.runtimes.migrations import RECORD_FORMAT
 
 pytestmark = pytest.mark.servers
 
@@ -106,6 +108,30 @@ def test_a_cluster_of_an_earlier_version_opens_intact(cluster: Command | Contain
             assert keys_of(cluster) == KEYS
     cluster.ok("delete")
     cluster.assert_nothing_left()
+
+
+@pytest.mark.sampled("8255966-plain", "8255966-standalone", "be420fa-sentinel-failover", "be420fa-containers")
+@stored("8255966-*", "be420fa-*")
+def test_every_mode_and_runtime_keeps_its_keys_and_gets_the_current_format(cluster: Command | ContainerRig) -> None:
+    stopped = cluster.json("status")
+    assert stopped["health"] == "not ok"
+    change = "add-node" if stopped["mode"] == "cluster" else "set maxmemory=64mb"
+    for step in ("start", change, "restart"):
+        cluster.ok(*step.split())
+        assert cluster.json("status")["health"] == "ok"
+        assert keys_of(cluster) == KEYS
+    assert recorded_format(cluster) == RECORD_FORMAT
+    cluster.ok("delete")
+    cluster.assert_nothing_left()
+
+
+def recorded_format(cluster: Command | ContainerRig) -> int:
+    if isinstance(cluster, ContainerRig):
+        (volume,) = cluster.engine.volumes.list(filters={"label": [f"{labels.CLUSTER}={NAME}", labels.GENERATION]})
+        text = volume.attrs["Labels"][labels.RECORD]
+    else:
+        text = (cluster.root / NAME / "cluster.json").read_text()
+    return json.loads(text)["format_version"]
 
 
 @pytest.mark.sampled("tls-comment", "locked-key")
