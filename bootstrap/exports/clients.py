@@ -24,7 +24,8 @@ def snippet(client: Client, source: ClientAccess | Plan | Reachable, audience: A
 
     Args:
         client: the library.
-        source: the cluster, planned or running; or a `ClientAccess` with its connection details.
+        source: a `Plan`, a `ClientAccess` with connection details, or the `Status` of a running cluster, which is
+            what `Reachable` stands for.
         audience: where the snippet runs: on this machine (``host``), or on the servers' network (``network``). This has
             no effect on a `ClientAccess`, whose addresses are for one audience.
 

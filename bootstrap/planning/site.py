@@ -135,7 +135,7 @@ class Engine:
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """The environment in which servers will run, as surveyed by a runtime.
+    """The environment in which servers will run. To describe one, change `assumed` with `dataclasses.replace`.
 
     Args:
         runtime: the kind of runtime, ``docker`` or ``process``.

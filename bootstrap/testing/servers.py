@@ -143,7 +143,7 @@ class FakeServers:
 
 
 class FakeClient(NodeClient):
-    """A `NodeClient` for one address of `FakeServers`."""
+    """A client for one address of `FakeServers`."""
 
     def __init__(self, servers: FakeServers, address: Address, credentials: Credentials) -> None:
         self.address = address

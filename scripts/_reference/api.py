@@ -43,15 +43,20 @@ INTERNAL_MEMBERS = {
     # Class -> the members that only other modules of the package need.
     "ClusterSpec": "discovery",
     "Credentials": "flags cli_variable password_in_shell cli_flags has_cert_reqs_none",
-    "Plan": "underway layout working_directory",
+    "Site": "hosts server engine names",
+    "Plan": (
+        "underway layout working_directory server creations network announcement port_blocks cli_texts cli_warnings"
+    ),
+    "PlannedNode": "container",
     "Problem": "conflicts_with",
     "Record": (
-        "program program_of programs kept discovery upgrading with_files blank state underway empty working_directory "
+        "program program_of programs discovery upgrading with_files blank state underway empty working_directory "
         "paused network_removed lost_address needs_lost_address host_address is_former_address has_stopped_nodes "
-        "retained_choices"
+        "retained_choices base_port server_path server_modules owner announcement network error allow_eviction"
     ),
     "ClientAccess": "discovery files",
-    "Status": "discovery",
+    "Status": "discovery gaps",
+    "ShapeChange": "deployment",
     "Finding": "needs turn",
     "Diagnosis": "evidence",
     "CreateResult": "deployment views proven sources state unprotected unresolved",
@@ -71,10 +76,7 @@ PUBLIC_NAMES = {*valkey_bootstrap.__all__, *(path.rpartition(".")[2] for path in
 
 def page() -> str:
     """Return the text of the page."""
-    with griffe.logger.disable():  # it warns about the legacy names that are added to `__all__` at run time
-        package = griffe.load(
-            "valkey_bootstrap", search_paths=[PROJECT], try_relative_path=False, allow_inspection=False
-        )
+    package = griffe.load("valkey_bootstrap", search_paths=[PROJECT], try_relative_path=False, allow_inspection=False)
     sections = _exports_by_section()
     index = [f"- **{heading}:** {', '.join(_link(package[n]) for n in names)}" for heading, names in sections.items()]
     index.append("- **Modules:** [`blocking`](#blocking-api), [`testing`](#in-memory-fakes)")
@@ -189,9 +191,8 @@ def _class(cls: griffe.Class) -> Iterator[str]:
     members: dict[str, object] = {}
     descriptions: dict[str, str] = {}
     for owner in owners:
-        if not owner.name.startswith("Legacy"):
-            members |= {name: member for name, member in owner.members.items() if not name.startswith("_")}
-            descriptions |= _described_arguments(owner)
+        members |= {name: member for name, member in owner.members.items() if not name.startswith("_")}
+        descriptions |= _described_arguments(owner)
     shown = [member for name, member in members.items() if name not in hidden]
     attributes = [member for member in shown if isinstance(member, griffe.Attribute)]
     if cls.name in ("SpecFields", "SpecArguments"):

@@ -64,3 +64,12 @@ def test_the_api_reference_is_complete():
     assert spec_fields <= described_members("ClusterSpec")
     assert spec_fields == valkey_bootstrap.SpecFields.__optional_keys__  # for these, the page refers to `ClusterSpec`
     assert {name for name in dir(valkey_bootstrap.Cluster) if not name.startswith("_")} <= described_members("Cluster")
+
+
+def test_the_api_reference_names_no_class_that_it_does_not_describe():
+    page = (DOCS / "api.md").read_text()
+    sources = "\n".join(file.read_text() for file in (PROJECT / "bootstrap").rglob("*.py"))
+    classes = set(re.findall(r"(?m)^class (\w+)", sources))
+    named = set(re.findall(r"\b[A-Z]\w+", " ".join(re.findall(r"(?s)```.*?```|`[^`]*`", page))))
+    described = set(re.findall(r"(?m)^(?:### class |- )`(\w+)`", page))
+    assert (named & classes) - described == {"HealthReport", "Reachable"}  # each is explained where it appears
