@@ -71,8 +71,6 @@ def read_spec(
         raise SpecError([*problems, *error.problems]) from None
     if problems:
         raise SpecError(problems)
-    if config is not None:
-        config.check_used_values(spec)
     return spec, frozenset(values)
 
 

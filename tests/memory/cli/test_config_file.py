@@ -119,11 +119,8 @@ def test_only_the_last_file_counts(command, file):
         assert done.stderr.count("only the last --config is used, not `first.toml`") == 1
 
 
-def test_only_the_settings_that_are_used_must_be_utf8(command, tmp_path):
-    value = rb'"caf\xe9"'
+@pytest.mark.parametrize("setting", ["syslog-ident", "loadmodule /json.so"])
+def test_the_escapes_in_a_value_must_be_utf8(command, tmp_path, setting):
     file = tmp_path / "valkey.conf"
-    file.write_bytes(b"# %b\nrequirepass %b\nsyslog-ident %b\n" % (value, value, value))
-    assert "valkey.conf`, settings: the value of syslog-ident is not UTF-8" in command.fails(2, "--config", file)
-    command.ok("--config", file, "--set", "syslog-ident=shop")
-    file.write_bytes(b"loadmodule /json.so %b\n" % value)
-    assert "the value of loadmodule is not UTF-8" in command.fails(2, "--config", file, "--dry-run")
+    file.write_text(f'hz 20\n{setting} "caf\\xe9"\n')
+    assert "line 2: the escapes in a value are not UTF-8" in command.fails(2, "--config", file, "--dry-run")

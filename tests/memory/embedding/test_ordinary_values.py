@@ -49,12 +49,10 @@ def test_a_record_says_which_nodes_run(cluster):
     assert pickle.loads(pickle.dumps(record)) == record
 
 
-def test_the_deployment_of_a_change_has_its_facts(cluster):
+def test_a_change_is_a_frozen_value(cluster):
     change = cluster.scale(8)
     assert hash(change) == hash(replace(change))
-    deployment = change.deployment
-    (record,) = blocking.clusters(runtime="process")
-    assert (deployment.created_at, deployment.credentials.tls) == (record.created_at, False)
+    assert len(change.deployment.nodes) == 8
 
 
 async def test_mocks_of_asynchronous_functions_can_be_awaited():

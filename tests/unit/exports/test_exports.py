@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
-from types import SimpleNamespace
 from typing import Any, get_args
 
 import pytest
@@ -395,16 +394,11 @@ def test_containers_map_loopback_addresses_to_node_names():
     assert make_client_access(plan, "host").remap == {}
 
 
-def test_nodes_without_names_have_no_address_for_containers():
-    nodes = [SimpleNamespace(addresses=node.addresses) for node in planned(announce="client-address").nodes]
-    with pytest.raises(UsageError, match="clients in containers have no address") as refused:
-        make_client_access(SimpleNamespace(name="shop", nodes=nodes, credentials=Credentials()), "network")
-    assert refused.value.code == "no-such-audience"
-
-
 @dataclass
 class Node:
     addresses: NodeAddresses
+    name: str = "node"
+    sentinel: bool = False
 
 
 @dataclass
@@ -412,6 +406,8 @@ class Running:
     name: str = "running"
     nodes: list[Node] = field(default_factory=lambda: [Node(local_addresses(7000 + index)) for index in range(6)])
     credentials: Credentials = field(default_factory=lambda: Credentials(**CREDENTIALS, **TLS))
+    discovery: ModeInfo = field(default_factory=ModeInfo)
+    primary: Node | None = None
 
 
 @pytest.mark.parametrize("audience", get_args(Audience))

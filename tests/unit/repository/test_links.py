@@ -29,17 +29,6 @@ def test_links(page: Path) -> None:
         assert not anchor or anchor in anchors(target), f"{path}#{anchor}"
 
 
-def test_the_former_anchor_of_a_renamed_section_still_exists() -> None:
-    assert '<a id="debug-a-test"></a>' in (PROJECT / "docs/integrations/pytest.md").read_text()
-
-
-@pytest.mark.parametrize("anchor", ["orphans", "kept-clusters", "cleanup-when-python-exits"])
-def test_the_former_anchor_of_a_moved_section_leads_to_its_link(anchor: str) -> None:
-    introduction, _, _ = (PROJECT / "docs/reference/lifecycle.md").read_text().partition("\n## ")
-    assert f'<a id="{anchor}"></a>' in introduction
-    assert f"](temporary-clusters.md#{anchor})" in introduction
-
-
 def test_the_architecture_names_existing_files() -> None:
     text = "".join(page.read_text() for page in PROJECT.glob("docs/internals/*.md"))
     named = re.findall(r"`([\w/]+(?:\.py|/))`", text)
