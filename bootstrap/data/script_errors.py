@@ -13,7 +13,7 @@ _CONNECTION_COMMAND = re.compile(rb"[PS]?SUBSCRIBE|MONITOR|AUTH|HELLO|RESET|QUIT
 _PROMPT = re.compile(rb"[\w.:\[\]()/-]{0,100}>|\$|(redis|valkey)(-cli(\.exe)?)?", re.IGNORECASE)
 _LUA_COMMAND = re.compile(rb"(EVAL(_RO)?|SCRIPT\s+LOAD|FUNCTION\s+LOAD)\s", re.IGNORECASE)
 _QUOTED = re.compile(rb'"(?:[^"\\]++|\\.)*+"|' + rb"'[^']*+'")
-_UNICODE_LINE_END = re.compile("\x85|\N{LINE SEPARATOR}|\N{PARAGRAPH SEPARATOR}".encode())
+_RARE_LINE_END = re.compile("\v|\f|\x85|\N{LINE SEPARATOR}|\N{PARAGRAPH SEPARATOR}".encode())
 
 _UTF8_HINT = r"save it as UTF-8; in a value, write other bytes as \xHH inside double quotes"
 
@@ -39,7 +39,7 @@ def check_text(number: int, text: bytes) -> ScriptProblem | None:
         text.decode()
     except UnicodeDecodeError:
         return ScriptProblem(f"is not UTF-8 text on line {number}", _UTF8_HINT)
-    if b"\r" in text or _UNICODE_LINE_END.search(_QUOTED.sub(b"x", text)):
+    if b"\r" in text or _RARE_LINE_END.search(_QUOTED.sub(b"x", text)):
         hint = r"save it with LF or CRLF line endings; in a value, write a line break as \n or \r inside double quotes"
         return ScriptProblem(f"has a line ending other than LF or CRLF on line {number}", hint)
     return None

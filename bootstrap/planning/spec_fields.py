@@ -117,7 +117,7 @@ class SpecArguments(SpecFields, total=False):
     primaries: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False, repr=False, eq=False)
 class BaseSpec:
     """The fields of a `ClusterSpec`, which documents them. Validation needs no more, so it does not import that."""
 

@@ -168,6 +168,8 @@ def _unreadable_source_hint(error: BootstrapError, table: Path | None, *, has_co
     from_command = with_option(raw_args(), "--from", "SOURCE")
     if table is not None:
         hint = _other_seed_data_advice(table)
+    elif error.code == "bad-source" and error.cli_hint and "cannot be read" not in error.message:
+        hint = error.cli_hint  # the source exists, and this says how to fix it
     elif not has_config and error.code == "bad-source":
         hint = (
             f"{_USES_RECORDED_SOURCES}; load other data once with --config FILE or {from_command};"

@@ -58,7 +58,10 @@ def replies(rig, script, *args):
 
 @pytest.mark.parametrize(
     ("script", "hint"),
-    [(b"RPUSH text a\rRPUSH text b\r", b"LF or CRLF"), ("RPUSH text Zoë\n".encode("cp1252"), b"save it as UTF-8")],
+    [
+        (b"RPUSH text a\rRPUSH text b\r", b"LF or CRLF"),
+        ("PING\nRPUSH text Zoë\n".encode("cp1252"), b"line 2; the lines before it have run"),
+    ],
     ids=["CR", "cp1252"],
 )
 def test_piped_lines_must_be_utf8_with_lf_or_crlf(shop, script, hint):

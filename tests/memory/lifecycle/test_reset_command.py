@@ -122,3 +122,10 @@ def test_reading_the_seed_data_does_not_use_up_the_timeout(command, seed, monkey
     monkeypatch.setattr(Sources, "_open", open_slowly)
     command.ok(subcommand, "shop", "--from", seed, "--timeout", 60)
     assert keys(command) == {"seed"}
+
+
+def test_a_recorded_source_in_another_encoding_gets_its_own_hint(command, seed):
+    command.ok("create", "shop", "--nodes", 1, "--from", seed)
+    seed.write_text("SET newer 1\n", encoding="utf-16")
+    assert "hint: save it as UTF-8" in command.fails(2, "reset", "shop")
+    assert keys(command) == {"seed"}

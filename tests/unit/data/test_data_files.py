@@ -69,6 +69,8 @@ def test_the_same_commands_in_any_form(opened, content):
         (b"PING\nRPUSH a 1\rRPUSH b 2\n", "save it with LF or CRLF"),
         (b"# don't\rSET a 'b'\r", "save it with LF or CRLF"),
         ("RPUSH a 1\u2028RPUSH b 2".encode(), "save it with LF or CRLF"),
+        (b"RPUSH a 1\fRPUSH b 2", "save it with LF or CRLF"),
+        (b"RPUSH a 1\vRPUSH b 2", "save it with LF or CRLF"),
         ("RPUSH a 1\x85RPUSH b 2".encode(), "save it with LF or CRLF"),
     ],
 )
