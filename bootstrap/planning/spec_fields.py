@@ -119,7 +119,7 @@ class SpecArguments(SpecFields, total=False):
 
 @dataclass(frozen=True, slots=True, init=False, repr=False, eq=False)
 class BaseSpec:
-    """The fields of a `ClusterSpec`, which documents them. Validation needs no more, so it does not import that."""
+    """A `ClusterSpec` without its validation, so that `spec_validation.py` can import it. `spec.py` documents it."""
 
     name: str = "valkey"
     nodes: int = _DEFAULT_CLUSTER_NODES
