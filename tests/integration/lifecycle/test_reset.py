@@ -361,7 +361,7 @@ def test_the_command_asks_for_data_that_an_older_version_has_not_recorded(proces
     file = processes.directory / "cluster.json"
     record = json.loads(file.read_text())
     del record["sources"]
-    file.write_text(json.dumps(record))
+    file.write_text(json.dumps(record | {"format_version": 1}))
     processes.error(2, "unknown-sources", "reset", processes.name)
     assert processes.kept()
     processes.ok("reset", processes.name, "--empty")
