@@ -187,6 +187,12 @@ def test_a_list_of_servers_may_come_from_a_file_with_crlf_and_a_byte_order_mark(
     assert "the cluster name is empty" in command.fails(2, "delete", "\r")
 
 
+@pytest.mark.parametrize("node", ["", "\r"])
+def test_an_empty_node_from_a_file_with_crlf_does_not_mean_the_only_primary(command, node):
+    command.ok("create", "shop", "--nodes", 2, "--replicas", 1)
+    assert "no node specified" in command.fails(2, "failover", "shop", node)
+
+
 @pytest.mark.parametrize(
     "label", ["rack 1/us east", "root@box3", "rack:1/zone:2", "fd00::7001", "a,b/zürich", "127.0.0.1:7001"]
 )
