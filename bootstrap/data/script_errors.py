@@ -39,7 +39,9 @@ def check_text(number: int, text: bytes) -> ScriptProblem | None:
         text.decode()
     except UnicodeDecodeError:
         return ScriptProblem(f"is not UTF-8 text on line {number}", _UTF8_HINT)
-    if b"\r" in text or _RARE_LINE_END.search(_QUOTED.sub(b"x", text)):
+    # Removing the quoted parts can be slow, so only a line that has such a character pays for it.
+    has_rare_end = _RARE_LINE_END.search(text) and _RARE_LINE_END.search(_QUOTED.sub(b"x", text))
+    if b"\r" in text or has_rare_end:
         hint = r"save it with LF or CRLF line endings; in a value, write a line break as \n or \r inside double quotes"
         return ScriptProblem(f"has a line ending other than LF or CRLF on line {number}", hint)
     return None
