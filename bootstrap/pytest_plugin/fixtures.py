@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, Unpack, cast, overload
 
 import pytest
 
-from valkey_bootstrap.pytest_plugin.markers import requested_fields, warn_of_ignored_parameter
+from valkey_bootstrap.pytest_plugin.markers import (
+    is_overridden,
+    refuse_ignored_marker,
+    refuse_parameter,
+    requested_fields,
+)
 from valkey_bootstrap.pytest_plugin.options import get_option, get_spec_options, get_timeout
-from valkey_bootstrap.pytest_plugin.pool import TEST_KEY, ClusterDetails, Data, find_deployment, get_pool
+from valkey_bootstrap.pytest_plugin.pool import ClusterDetails, Data, find_deployment, get_pool
 from valkey_bootstrap.pytest_plugin.summary import CONFIG_LABEL_KEY, warn
 
 if TYPE_CHECKING:
@@ -77,20 +81,21 @@ def valkey_cluster_spec(request: pytest.FixtureRequest) -> ClusterSpec | SpecFie
     from valkey_bootstrap import UsageError
     from valkey_bootstrap.pytest_plugin.reports import recommend_state_home
 
-    warn_of_ignored_parameter(request)
+    refuse_parameter(request)
     project = _get_project(request.config)
     try:
         return cast("SpecFields | None", project.read())
     except UsageError as error:
         recommend_state_home(error)
-        if _is_spec_overridden(request.session):
+        if is_overridden(request.session, "valkey_cluster_spec"):
             raise  # the override builds on these fields
         return cast("SpecFields", project.defer(error))
 
 
 @pytest.fixture(scope="session")
-def valkey_cluster_login() -> Login | str | None:
+def valkey_cluster_login(request: pytest.FixtureRequest) -> Login | str | None:
     """The credentials of `valkey_cluster`. Override it in the top-level ``conftest.py`` with a password or `Login`."""
+    refuse_parameter(request)
     return None
 
 
@@ -103,6 +108,7 @@ def valkey_cluster_factory(request: pytest.FixtureRequest) -> Iterator[ClusterFa
 
     Without a `ClusterSpec`, the configured `runtime`, `image` and `server` are the defaults.
     """
+    refuse_parameter(request)
     pool = get_pool(request.config)
 
     def factory(
@@ -116,7 +122,7 @@ def valkey_cluster_factory(request: pytest.FixtureRequest) -> Iterator[ClusterFa
         **fields: Unpack[SpecFields],
     ) -> Cluster:
         inherited = {}
-        if spec is None and not _is_spec_overridden(request.session):
+        if spec is None and not is_overridden(request.session, "valkey_cluster_spec"):
             inherited = _get_project(request.config).inherited_fields(fields)
         requested = _build_spec(request.config, spec, fields)
         return pool.get(requested, _to_login(login, password), from_, certificates, **inherited)
@@ -174,7 +180,10 @@ def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster
 
     If workers share the cluster, tests that use this fixture run one at a time.
     """
-    warn_of_ignored_parameter(request)
+    refuse_parameter(request)
+    if "valkey_cluster" not in request.node.fixturenames:
+        # A marker cannot parametrize a fixture that `getfixturevalue` requests.
+        refuse_ignored_marker(request.node, uses_cluster=True)
     pool = get_pool(request.config)
     pool.requested.append(valkey_cluster)
     timeout = get_timeout(request.config)
@@ -189,7 +198,7 @@ def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster
 @pytest.fixture
 def valkey_cluster_client(request: pytest.FixtureRequest, valkey_clean_cluster: Cluster) -> Iterator[RedisCluster]:
     """A redis-py client for `valkey_clean_cluster`."""
-    warn_of_ignored_parameter(request)
+    refuse_parameter(request)
     client = valkey_clean_cluster.client()
     yield client
     client.close()
@@ -201,6 +210,7 @@ def valkey_standalone(request: pytest.FixtureRequest, valkey_cluster_factory: Cl
 
     For replicas, a password or custom settings, call `valkey_cluster_factory` with ``mode="standalone"``.
     """
+    refuse_parameter(request)
     group = valkey_cluster_factory(mode="standalone")
     group.reset(timeout=get_timeout(request.config))
     return group
@@ -212,21 +222,24 @@ def valkey_sentinel(request: pytest.FixtureRequest, valkey_cluster_factory: Clus
 
     For other node counts, a password or custom settings, call `valkey_cluster_factory` with ``mode="sentinel"``.
     """
+    refuse_parameter(request)
     group = valkey_cluster_factory(mode="sentinel")
     group.reset(timeout=get_timeout(request.config))
     return group
 
 
 @pytest.fixture
-def valkey_standalone_client(valkey_standalone: ReplicationGroup) -> Iterator[Redis]:
+def valkey_standalone_client(request: pytest.FixtureRequest, valkey_standalone: ReplicationGroup) -> Iterator[Redis]:
     """A redis-py client for `valkey_standalone`."""
+    refuse_parameter(request)
     with valkey_standalone.client() as client:
         yield client
 
 
 @pytest.fixture
-def valkey_sentinel_client(valkey_sentinel: ReplicationGroup) -> Iterator[Redis]:
+def valkey_sentinel_client(request: pytest.FixtureRequest, valkey_sentinel: ReplicationGroup) -> Iterator[Redis]:
     """A redis-py client for `valkey_sentinel`."""
+    refuse_parameter(request)
     with valkey_sentinel.client() as client:
         yield client
 
@@ -235,13 +248,13 @@ def valkey_sentinel_client(valkey_sentinel: ReplicationGroup) -> Iterator[Redis]
 def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
     """The cluster of ``valkey-bootstrap run -- pytest``, which the application reaches through VALKEY_URL.
 
-    It is never reset automatically. Call its `reset` method to restore the seed data, but check `created_by_run` first:
-    `run` may have selected your development cluster.
+    It is never reset automatically. Call its `reset` method to restore the seed data.
     """
     from valkey_bootstrap import UsageError, blocking
     from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
     from valkey_bootstrap.pytest_plugin.handles import RunHandle
 
+    refuse_parameter(request)
     run_ref = current_run_cluster()
     if run_ref is None:
         hint = (
@@ -283,19 +296,6 @@ def _get_project(config: pytest.Config) -> ProjectConfig:
             config, get_spec_options(config), partial(warn, config), record_label
         )
     return config.stash[_PROJECT_KEY]
-
-
-def _is_spec_overridden(session: pytest.Session) -> bool:
-    """Return whether the current test sees another `valkey_cluster_spec`.
-
-    pytest has no public API for this. Evaluating the fixture would fail if it is parametrized, or the file is invalid.
-    """
-    test = session.config.stash.get(TEST_KEY, session)
-    location: Any = test if pytest.version_tuple >= (8, 1) else test.nodeid
-    with suppress(AttributeError, TypeError):
-        definitions = session._fixturemanager.getfixturedefs("valkey_cluster_spec", location)  # noqa: SLF001
-        return any(definition.func.__module__ != __name__ for definition in definitions or ())
-    return False
 
 
 def _build_spec(config: pytest.Config, spec: ClusterSpec | None, fields: Mapping[str, Any]) -> ClusterSpec:

@@ -1,15 +1,17 @@
-"""Reads the `valkey_cluster` marker and indirect parameters, and warns if they have no effect."""
+"""Reads the `valkey_cluster` marker and indirect parameters. One that would have no effect fails the test."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from valkey_bootstrap.pytest_plugin.options import get_option
-from valkey_bootstrap.pytest_plugin.pool import Pool
-from valkey_bootstrap.pytest_plugin.summary import warn
+from valkey_bootstrap.pytest_plugin.pool import POOL_KEY, TEST_KEY
+
+_MODES = ("cluster", "standalone", "sentinel")
 
 
 def marker_fields(item: pytest.Item) -> dict[str, Any]:
@@ -18,35 +20,68 @@ def marker_fields(item: pytest.Item) -> dict[str, Any]:
     for marker in item.iter_markers("valkey_cluster"):
         fields = {**marker.kwargs, **fields}
         for argument in marker.args:
-            fields = _parameter_fields(argument) | fields
+            fields = _parameter_fields(argument, f"the `valkey_cluster` marker of {item.nodeid}") | fields
     return fields
 
 
 def requested_fields(request: pytest.FixtureRequest, configured_mode: str) -> dict[str, Any]:
     """Return the mode of `valkey_cluster`, and the fields of its indirect parameter."""
-    fields = _parameter_fields(getattr(request, "param", None))
-    if not fields:
-        warn_of_ignored_parameter(request)
+    parameter = getattr(request, "param", {})
+    fields = {}
+    # Any other parameter is for the fixture that overrides this one.
+    if _is_usable(parameter) or not is_overridden(request.session, "valkey_cluster"):
+        fields = _parameter_fields(parameter, "the parameter of `valkey_cluster`")
     return {"mode": get_option(request.config, "mode") or configured_mode, **fields}
 
 
-def _parameter_fields(parameter: object) -> dict[str, Any]:
-    """Return the fields for a mode or a dict. Any other value has none."""
-    if isinstance(parameter, Mapping):
-        return dict(parameter)
-    return {"mode": parameter} if parameter in ("cluster", "standalone", "sentinel") else {}
+def _is_usable(parameter: object) -> bool:
+    return isinstance(parameter, Mapping) or parameter in _MODES
 
 
-def warn_of_ignored_marker(item: pytest.Item, pool: Pool) -> None:
+def _parameter_fields(parameter: Any, subject: str) -> dict[str, Any]:
+    if not _is_usable(parameter):
+        # Another object may contain a password.
+        value = repr(parameter) if isinstance(parameter, str | int | None) else f"a {type(parameter).__name__}"
+        expected = "'cluster', 'standalone', 'sentinel' or options such as {'nodes': 3}"
+        pytest.fail(f"{subject} must be {expected}, not {value}", pytrace=False)
+    return dict(parameter) if isinstance(parameter, Mapping) else {"mode": parameter}
+
+
+def refuse_ignored_marker(item: pytest.Item, *, uses_cluster: bool) -> None:
+    """Fail a test that does not get its marker's cluster. A marked class or module may have tests without a cluster."""
     fields = marker_fields(item)
+    if not fields:
+        return
+    pool = item.config.stash.get(POOL_KEY, None)
+    cluster = getattr(item, "funcargs", {}).get("valkey_cluster")
     parameter = item.callspec.params.get("valkey_cluster") if hasattr(item, "callspec") else None
-    uses_fixture = getattr(item, "funcargs", {}).get("valkey_cluster") is pool.fixture_values.get("valkey_cluster")
-    if fields and not (uses_fixture and parameter == fields):
-        advice = "put it on a function, class or module that uses the plugin's `valkey_cluster` fixture"
-        warn(item.config, f"the `valkey_cluster` marker has no effect here; {advice}", item.nodeid)
+    if pool and cluster is pool.fixture_values.get("valkey_cluster") and parameter == fields:
+        return
+    if uses_cluster or any(marker.name == "valkey_cluster" for marker in item.own_markers):
+        pytest.fail(
+            "the `valkey_cluster` marker has no effect here; put it only on test functions that have the plugin's"
+            " `valkey_cluster`, `valkey_clean_cluster` or `valkey_cluster_client` as an argument, or on their class or"
+            " module",
+            pytrace=False,
+        )
 
 
-def warn_of_ignored_parameter(request: pytest.FixtureRequest) -> None:
-    if hasattr(request, "param"):
-        advice = "parametrize `valkey_cluster` with modes, or call `valkey_cluster_factory`"
-        warn(request.config, f"`{request.fixturename}` ignores this indirect parameter; {advice}")
+def refuse_parameter(request: pytest.FixtureRequest) -> None:
+    """Fail if a fixture that takes no indirect parameter has one, unless it is for a fixture that overrides it."""
+    name = str(request.fixturename)
+    if hasattr(request, "param") and not is_overridden(request.session, name):
+        advice = "parametrize `valkey_cluster` with modes or options, or call `valkey_cluster_factory`"
+        pytest.fail(f"`{name}` takes no indirect parameter; {advice}", pytrace=False)
+
+
+def is_overridden(session: pytest.Session, fixture: str) -> bool:
+    """Return whether the current test sees another fixture of this name.
+
+    pytest has no public API for this. Evaluating the fixture would fail if it is parametrized, or the file is invalid.
+    """
+    test = session.config.stash.get(TEST_KEY, session)
+    location: Any = test if pytest.version_tuple >= (8, 1) else test.nodeid
+    with suppress(AttributeError, TypeError):
+        definitions = session._fixturemanager.getfixturedefs(fixture, location)  # noqa: SLF001
+        return any(not definition.func.__module__.startswith("valkey_bootstrap.") for definition in definitions or ())
+    return False

@@ -59,9 +59,6 @@ class TestPassing:
 
     def test_without_a_cluster(self, calls): ...
 
-    @pytest.mark.valkey_cluster(nodes=2)
-    def test_with_a_warning(self, calls): ...
-
     def test_no_mock_was_called(self, calls):
         assert calls == []
 
@@ -79,8 +76,7 @@ class TestFailing:
 def test_hooks_neither_raise_nor_call_the_mocks_of_a_passing_test(suite, workers):
     suite.write("test_it.py", MOCKS)
     output = suite("-n", workers, code=1)
-    assert "2 failed, 4 passed, 1 warning" in output
-    assert "the `valkey_cluster` marker has no effect here" in output
+    assert "2 failed, 3 passed" in output
     assert output.count("the server logs could not be read") == 1
 
 
