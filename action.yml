@@ -30,8 +30,8 @@ inputs:
     description: Port of the first node, or auto. Defaults to 6379, or the next free ports.
     default: ""
   name:
-    description: Name of the cluster. Must be unique among the concurrent jobs on a runner, and within a job.
-    default: valkey
+    description: Name of the cluster, unique among a runner's concurrent jobs. Defaults to valkey, which must not exist.
+    default: ""
   sentinels:
     description: Number of Sentinels. Defaults to 3.
     default: ""

@@ -22,7 +22,7 @@ from valkey_bootstrap.operations.context import (
 from valkey_bootstrap.operations.drivers.dispatch import start_if_stopped, stop_nodes
 from valkey_bootstrap.operations.drivers.undo_faults import undo_blocking_faults
 from valkey_bootstrap.operations.lifecycle.create import create
-from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
+from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions, check_existing
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 from valkey_bootstrap.operations.lifecycle.start import start
 from valkey_bootstrap.operations.maintain.config_checks import NewSettings, check_config_risks
@@ -87,6 +87,7 @@ async def serve_cluster(
         async with runtime.claim(spec.name):
             record = await find_record(spec.name, runtime)
             if record:
+                await check_existing(record, options)
                 options = _keep_topology(spec, record, reporter, options)
             if record and not (record.running or record.underway):
                 await _reconfigure(spec, await open_deployment(record, runtime, access), reporter, options)

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.operations.context import ManagedContext
+from valkey_bootstrap.operations.lifecycle.existing_cluster import (
+    refuse_orphan,
+    require_same_seed_data,
+    working_directory,
+)
 from valkey_bootstrap.operations.plan_inputs import plan_for_site
 from valkey_bootstrap.operations.security.protection import Login, build_secrets, with_saved_users
 from valkey_bootstrap.operations.security.tls_files import (
@@ -43,13 +47,14 @@ class CreateOptions:
         timeout: the time limit in seconds. Pulling an image does not count.
         retain: keep what was created if the creation fails or is interrupted.
         owner: the id of the process that owns the cluster. The cluster becomes an orphan when that process exits. An
-            orphan of the same name is deleted first. None creates a persistent cluster, and adopts such an orphan.
+            orphan of the same name is deleted first. None creates a persistent cluster, and refuses an orphan.
         login: the password or ACL file that protects the cluster.
         given: the spec fields that the user set explicitly. An existing cluster is compared on these fields only. None
             compares all fields.
         certificates: the certificates to use if `ClusterSpec.tls` is set. None uses the cluster's stored certificates,
             or creates new ones.
         sources: the seed data, which is loaded before a new cluster counts as ready.
+        compares_sources: whether an existing cluster must have been created from `sources`.
         command: the running command, as named in `POLICY_TABLE`.
         may_have_writes: returns whether clients may have written to the cluster. If so, an interruption keeps it.
         working_directory: what a new cluster records instead of the current directory; see `Record`.
@@ -62,6 +67,7 @@ class CreateOptions:
     certificates: Certificates | None = None
     given: frozenset[str] | None = None
     sources: Sources | None = None
+    compares_sources: bool = True
     command: str = "create"
     may_have_writes: Callable[[], bool] = field(default=_never)
     working_directory: str = ""
@@ -113,13 +119,15 @@ async def check_creation(
 ) -> CreateInputs:
     """Build the plan, and validate the credentials and the certificates. No source is read or contacted."""
     record = existing.deployment.record if existing else None
+    if record is not None:
+        await check_existing(record, options)
     is_first_start = record is None or record.blank
     old_secrets = await runtime.stored_secrets(spec.name)
     values = SecretValues.from_files(old_secrets.files)
     spec = values.conceal_spec(spec, record.spec if record else None)
     plan = await plan_for_site(spec, runtime, record, explicit_fields=options.given, busy=busy_ports)
     if record is None:
-        plan = replace(plan, working_directory=options.working_directory or await in_thread(_working_directory))
+        plan = replace(plan, working_directory=options.working_directory or await in_thread(working_directory))
     if is_first_start:
         plan = replace(plan, sources=await options.source_names())
     if spec.allow_eviction:
@@ -141,8 +149,10 @@ async def check_creation(
     return CreateInputs(plan, record, is_first_start, old_secrets, secrets, warnings, loads_sources)
 
 
-def _working_directory() -> str:
-    try:
-        return str(Path.cwd())
-    except OSError:
-        return ""  # it was deleted
+async def check_existing(record: Record, options: CreateOptions) -> None:
+    """Raise `Conflict` if an existing cluster has the data of a test, or other seed data than requested."""
+    if options.command == "create" and options.owner is None:
+        refuse_orphan(record)
+    is_loaded = not record.blank and record.state.loading is None
+    if is_loaded and options.sources is not None and options.compares_sources:
+        await in_thread(require_same_seed_data, record, await options.source_names())

@@ -2,6 +2,7 @@
 
 import os
 import secrets
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -128,6 +129,26 @@ def test_three_steps_make_the_three_modes(job):
     for outputs, is_cluster in ((plain, False), (cluster, True)):
         with redis.Redis.from_url(outputs["url"]) as client:
             assert client.info("cluster")["cluster_enabled"] == is_cluster
+
+
+def test_without_a_name_it_refuses_the_cluster_of_another_job(job):
+    # The command is a mock, since this engine may have a developer's cluster named `valkey`.
+    scripts = job.workspace / "action/scripts"
+    (scripts / "bin").mkdir(parents=True)
+    shutil.copy(PROJECT / "scripts/action", scripts)
+    (scripts / "_venv").write_text(f"venv={scripts}; ensure_venv() {{ :; }}")
+    (scripts / "bin/valkey-bootstrap").write_text('#!/bin/sh\n[ "$1" = list ] && echo "$EXISTING" || exit 9')
+    (scripts / "bin/valkey-bootstrap").chmod(0o755)
+    job.environment["GITHUB_ACTION_PATH"] = str(scripts.parent)
+
+    def exit_code(name, existing):
+        job.environment["EXISTING"] = existing
+        done = job.use_action(name=name)
+        job.clusters.discard(name)
+        return done.returncode
+
+    assert exit_code("", "shop\nvalkey") == 4
+    assert exit_code("", "valkey2") == exit_code("valkey", "valkey") == 9, "the step went on to `create`"
 
 
 def test_a_switch_that_is_neither_true_nor_false_fails_the_step(job):

@@ -107,6 +107,21 @@ async def test_settings_that_say_where_the_keys_are_stay(command: InMemoryCli) -
             pytest.fail("it would start without its keys")
 
 
+def test_other_seed_data_is_refused_except_for_the_directory_of_the_image(
+    command: InMemoryCli, monkeypatch: pytest.MonkeyPatch, tmp_path
+) -> None:
+    async def exit_at_once(*_: object, **__: object) -> None:
+        pass
+
+    (tmp_path / "seed.txt").write_text("SET a 1")
+    command.ok("create", "shop", "--nodes", 1)
+    command.ok("stop")
+    assert "(spec-differs)" in command.fails(4, "serve", "shop", "--from", tmp_path)
+    monkeypatch.setattr("valkey_bootstrap.cli.commands.serve._IMAGE_SEED_DIRECTORY", str(tmp_path))
+    monkeypatch.setattr("valkey_bootstrap.operations.serve.monitor_cluster", exit_at_once)
+    command.ok("serve", "shop", "--from", tmp_path)
+
+
 async def test_a_cluster_is_served_once(command: InMemoryCli) -> None:
     async with serving(nodes=3):
         with pytest.raises(Conflict, match='another `serve` is running the cluster "shop"'):

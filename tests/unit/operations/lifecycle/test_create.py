@@ -204,17 +204,28 @@ async def test_a_node_that_lost_its_data_may_meet_another_before_it_has_an_epoch
     assert report.layout == result.plan.layout
 
 
-@pytest.mark.parametrize("temporary", [True, False])
-async def test_an_orphan_is_replaced_by_a_temporary_cluster_and_kept_by_others(lab: Lab, temporary: bool) -> None:
+async def create_orphan(lab: Lab) -> None:
     lab.runtime._owner = 2**22 + 1  # no process has this id
-    old = await lab.create()
+    await lab.create()
     lab.runtime._owner = None
     lab.servers.simulation.put("valkey0", "key", "value")
-    new = await lab.create(owner=os.getpid() if temporary else None)
-    assert (old.made, new.made) == (True, temporary)
-    assert bool(lab.servers.simulation.nodes["valkey0"].keys) is not temporary
+
+
+async def test_an_orphan_is_replaced_by_a_temporary_cluster(lab: Lab) -> None:
+    await create_orphan(lab)
+    assert (await lab.create(owner=os.getpid())).made
+    assert not lab.servers.simulation.nodes["valkey0"].keys
     (record,) = await lab.runtime.inventory()
     assert not record.orphan
+
+
+async def test_an_orphan_is_refused_as_a_permanent_cluster(lab: Lab) -> None:
+    await create_orphan(lab)
+    with pytest.raises(Conflict, match='"valkey" is an orphan') as caught:
+        await lab.create()
+    assert caught.value.code == "orphan"
+    assert "`valkey-bootstrap delete valkey`" in caught.value.cli_hint
+    assert lab.servers.simulation.nodes["valkey0"].keys
 
 
 async def test_another_specification_is_refused_by_field(lab: Lab) -> None:
