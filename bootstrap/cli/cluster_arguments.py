@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 from valkey_bootstrap.cli import options
 from valkey_bootstrap.cli.flag_values import is_from_command_line, is_from_environment, pop_nodes, raw_args
 from valkey_bootstrap.cli.output import OutputOptions
-from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.config.project import find_named_project
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import (
@@ -20,11 +19,7 @@ from valkey_bootstrap.operations.lookup.cluster_query import (
     with_arg_replaced,
     with_option,
 )
-from valkey_bootstrap.operations.lookup.enclosing_run import (
-    current_run_cluster,
-    current_run_scope,
-    state_roots_in_environment,
-)
+from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.planning.field_values import is_cluster_name
 from valkey_bootstrap.planning.spec_fields import RuntimeKind
 from valkey_bootstrap.text import listing
@@ -38,16 +33,10 @@ def with_scope(query: ClusterQuery, output: OutputOptions) -> ClusterQuery:
     """Restrict a query that names no cluster to the enclosing `run`, or else to the current project, if any."""
     if query.clusters or query.default:
         return query
-    run = current_run_scope(output.state_root)
-    if run is None:
-        return replace(query, project=find_named_project(partial(show_warning, output)))
-    # The cluster of `run` takes the place of the project's. `run` has already warned about a table that is ignored.
-    if find_named_project(warn=lambda _: None):
-        return replace(query, run=run, default=run.cluster.name)
-    state_roots = state_roots_in_environment()
-    if state_roots and state_roots[0] not in run.cluster.inherited_state_roots:
-        run = replace(run, has_own_state_root=True)
-    return replace(query, run=run)
+    run = current_run_cluster(output.state_root)
+    if run is not None:
+        return replace(query, run=run)
+    return replace(query, project=find_named_project())
 
 
 def pop_location(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKind, str | None]:
@@ -57,11 +46,14 @@ def pop_location(flags: dict[str, Any], query: ClusterQuery) -> tuple[RuntimeKin
     """
     runtime = flags.pop("runtime")
     state_root = flags.pop("state_root")
+    if query.run and not query.nodes:
+        return query.run.runtime, query.run.state_root
     run_info = current_run_cluster()
     if run_info is None or is_from_command_line("state_root"):
         return runtime, state_root
     has_run_node_name = any(map(KnownCluster(run_info.name).has_node, query.nodes))
-    has_run_node_index = query.default == run_info.name and all(node.isdecimal() for node in query.nodes)
+    is_default = query.run is not None or query.default == run_info.name
+    has_run_node_index = is_default and all(node.isdecimal() for node in query.nodes)
     targets_run_node = not query.clusters and (has_run_node_name or has_run_node_index)
     if query.name != run_info.name and not targets_run_node:
         return runtime, state_root
@@ -89,19 +81,22 @@ def pop_clusters(flags: dict[str, Any]) -> tuple[tuple[str, ...], str]:
         # Without this, `delete "$NAME"` would delete the only cluster if the variable is not set.
         raise UsageError("the cluster name is empty", hint="omit it, or check the variable that holds it")
     config: ConfigFile | None = flags.pop("config")
-    if config is not None and not clusters:
-        clusters = (_name_from_config(config, default),)
-        if not (is_from_command_line("runtime") or is_from_environment("runtime")):
-            flags["runtime"] = config.lookup_spec().runtime
-    return clusters, default
+    if config is None or clusters:
+        return clusters, default
+    spec = config.lookup_spec()
+    if "name" not in config.fields and current_run_cluster() is not None:
+        return (), ""
+    if not (is_from_command_line("runtime") or is_from_environment("runtime")):
+        flags["runtime"] = spec.runtime
+    return (_name_from_config(config, default),), default
 
 
 def _name_from_config(config: ConfigFile, env_name: str) -> str:
-    """Return the name of the cluster that `create` or `run` created from a configuration file."""
+    """Return the name of the cluster that `create` created from a configuration file."""
     config_name = config.lookup_spec().name
     run_info = current_run_cluster()
     if "name" not in config.fields:
-        return run_info.name if run_info else env_name or config_name
+        return env_name or config_name
     # A cluster may have been created from this file under another name.
     if run_info is not None and run_info.name != config_name:
         raise _name_conflict_error(config, config_name, f'`run` is using the cluster "{run_info.name}"')

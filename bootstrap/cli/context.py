@@ -239,9 +239,6 @@ class ClusterCliContext(CliContext):
         deployment = await open_cluster_or_seeds(target, access, every_seed=every_seed)
         # External servers respond at these addresses, so no managed cluster can acquire them.
         self._external_seeds = target if isinstance(target, tuple) else ()
-        if self.query.run and self.query.run.cluster.is_same(deployment):
-            # Later lookups must not switch to a cluster that is created meanwhile.
-            self.query = replace(self.query, default=deployment.name)
         self._warn_if_not_run_cluster(deployment)
         return deployment
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from valkey_bootstrap.cli.cluster_arguments import ClusterNames
 from valkey_bootstrap.cli.context import CliContext
-from valkey_bootstrap.cli.progress import show_note, show_warning
+from valkey_bootstrap.cli.progress import show_note
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.config.project import find_project_config, refuse_insecure
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -24,7 +23,7 @@ def choose_config(flags: Mapping[str, Any], ctx: CliContext) -> ConfigFile | Non
         directory = Path.cwd()
     except OSError:
         return None  # the working directory was deleted
-    config = find_project_config(directory, partial(show_warning, ctx.output))
+    config = find_project_config(directory)
     if config is None:
         return None
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_note
 from valkey_bootstrap.config.config_file import ConfigFile
-from valkey_bootstrap.config.project import find_project_file, is_outside_project
+from valkey_bootstrap.config.project import find_usable_project_file, is_outside_project
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.planning.spec import ClusterSpec
 
@@ -47,19 +47,10 @@ def noting_conflicting_cluster(spec: ClusterSpec, output: OutputOptions) -> Iter
 
 
 def _note_origin(record: Record, output: OutputOptions) -> None:
-    if _was_created_elsewhere(record):
+    if is_outside_project(record.working_directory):
         origin = f'"{record.name}" was created outside this project, in `{record.working_directory}`'
         remedy = f"for a separate {record.discovery.noun}, use another name: `valkey-bootstrap create NAME`"
         show_note(output, f"{origin}; {remedy}")
-
-
-def _was_created_elsewhere(record: Record) -> bool:
-    if not record.working_directory:
-        return False
-    try:
-        return is_outside_project(Path(record.working_directory), Path.cwd())
-    except OSError:
-        return False  # the working directory was deleted
 
 
 def find_table_with_other_seed_data(record: Record) -> Path | None:
@@ -71,7 +62,7 @@ def find_table_with_other_seed_data(record: Record) -> Path | None:
         return None
     # The table is not used, so an error in it must not fail the command.
     with suppress(OSError, UsageError):
-        file = find_project_file(Path.cwd(), warn=lambda _: None)
+        file = find_usable_project_file(Path.cwd())
         if file is None:
             return None
         table = ConfigFile.read(file, only=("name", "mode", "from"))
@@ -87,4 +78,4 @@ def _describes(table: ConfigFile, record: Record) -> bool:
         return False
     if record.name == table.fields.get("name", ClusterSpec().name):
         return True
-    return bool(record.working_directory) and not _was_created_elsewhere(record)
+    return bool(record.working_directory) and not is_outside_project(record.working_directory)

@@ -15,15 +15,11 @@ from valkey_bootstrap.reconcile.connections.urls import format_url
 if TYPE_CHECKING:
     from valkey_bootstrap.reconcile.deployment import Deployment
 
-OPTIONAL_VARIABLES = (
-    "VALKEY_REPLICAS",
-    "VALKEY_SENTINELS",
-    "VALKEY_PRIMARY_NAME",
-    "VALKEY_SENTINEL_PASSWORD_FILE",
-    "VALKEY_CERT_FILE",
-    "VALKEY_KEY_FILE",
-)
-"""The environment variables whose inherited values are kept where they do not apply: they may be the user's own."""
+_REDIS_VARIABLES = {"REDIS_URL": "VALKEY_URL", "REDIS_HOST": "VALKEY_HOST", "REDIS_PORT": "VALKEY_PORT"}
+"""The names that most applications read, each with the variable whose value `run` gives it."""
+
+_SELECTING_VARIABLES = ("VALKEY_CLUSTER_NODES", "VALKEY_REPLICAS", "VALKEY_SENTINELS", "VALKEY_BOOTSTRAP_NAME")
+"""The variables that may not apply to the cluster of `run`, and can direct its command to another one."""
 
 _SAFE_IN_ASSIGNMENT = r"(?a)[\w@%+=:,./\[\]-]+"
 
@@ -77,6 +73,24 @@ def client_env_vars(
 def deployment_env_vars(deployment: Deployment, seed_name: str) -> dict[str, str]:
     """Return `client_env_vars` for an existing cluster."""
     return client_env_vars(deployment.name, deployment.nodes, deployment.credentials, deployment.discovery, seed_name)
+
+
+def child_environment(
+    inherited: Mapping[str, str], cluster_variables: Mapping[str, str], urls: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the environment for the command of `run`, in which nothing describes another cluster.
+
+    Args:
+        cluster_variables: the result of `client_env_vars`.
+        urls: the variables of ``--url-env``.
+    """
+    environment = {name: value for name, value in inherited.items() if name not in cluster_variables}
+    # Libraries that read a .env file fill in the variables that are missing, but not those that are empty.
+    environment |= dict.fromkeys(_SELECTING_VARIABLES, "")
+    environment |= {name: value for name, value in cluster_variables.items() if value}
+    if not urls or "REDIS_URL" in urls:
+        environment |= {name: cluster_variables[source] for name, source in _REDIS_VARIABLES.items()}
+    return {**environment, **urls}
 
 
 def _join_addresses(nodes: Iterable[AddressedNode]) -> str:

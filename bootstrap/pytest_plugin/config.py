@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from valkey_bootstrap.config.config_file import ConfigFile, fields_of_other_runtime
-from valkey_bootstrap.config.project import find_project_file, refuse_insecure
+from valkey_bootstrap.config.project import find_usable_project_file, refuse_insecure
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.pytest_plugin.options import SERVER_FIELDS, get_project_directory
 
@@ -83,16 +83,12 @@ class ProjectConfig:
     @cached_property
     def _server_fields(self) -> dict[str, Any]:
         """The configured `SERVER_FIELDS` that no option overrides. No other field has to be valid."""
-        if self._path is None or self._path.is_fifo():  # a pipe can be read only once, for `valkey_cluster`
-            return {}
         if "image" in self.options or "server" in self.options:
             return {}
-        try:
-            file = ConfigFile.read(self._path, only=SERVER_FIELDS).for_runtime(self._requested_runtime)
-            fields = file.as_arguments(self.options)
-        except UsageError as error:
-            self.warn(f"ignoring the configured runtime, image and server: {error.message}")
+        if self._path is None or self._path.is_fifo():  # a pipe can be read only once, for `valkey_cluster`
             return {}
+        file = ConfigFile.read(self._path, only=SERVER_FIELDS).for_runtime(self._requested_runtime)
+        fields = file.as_arguments(self.options)
         for message in file.warnings:
             self.warn(message)
         if file.fields:
@@ -114,7 +110,7 @@ class ProjectConfig:
     @cached_property
     def _path(self) -> Path | None:
         directory = get_project_directory(self.config)
-        return self._explicit_path or find_project_file(directory, self.warn, "--valkey-config")
+        return self._explicit_path or find_usable_project_file(directory, "--valkey-config", self.config.rootpath)
 
 
 def _implied_runtime(fields: Mapping[str, Any]) -> str | None:

@@ -42,7 +42,7 @@ _DEFAULT_TIMEOUT_HELP = "1 per node, and at least 60"
 @click.command(cls=GroupedCommand, short_help="Create a cluster.")
 @click.argument("words", nargs=-1, metavar="[NAME]")
 @click.option("--dry-run", is_flag=True, help="Only print and check the plan. -v adds the commands.")
-@options.spec_options(*options.CLUSTER_FLAGS)
+@options.spec_options()
 @options.timeout_option(default=_DEFAULT_TIMEOUT_HELP)
 @click.option(
     "--survey", is_flag=True,

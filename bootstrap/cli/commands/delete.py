@@ -15,9 +15,15 @@ from valkey_bootstrap.cli.flag_values import raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.signals import print_error
 from valkey_bootstrap.cli.style import Prose
+from valkey_bootstrap.config.project import is_outside_project
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.events import Observer
-from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, find_similar_name, no_cluster_error
+from valkey_bootstrap.operations.lookup.cluster_query import (
+    ClusterQuery,
+    choose_cluster,
+    find_similar_name,
+    no_cluster_error,
+)
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.spec_fields import RuntimeKind
@@ -41,8 +47,8 @@ from valkey_bootstrap.text import plural
 def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     """Delete clusters with their servers, data and logs. The command does not ask for confirmation.
 
-    Without a name, it deletes the only cluster. If pyproject.toml names a cluster, only the project's clusters count.
-    Under `run`, it leaves older clusters alone, unless `run --name` selected one.
+    Without a name, it deletes the only cluster, unless another project created it. If pyproject.toml names a cluster,
+    only the project's clusters count. Under `run`, it deletes the cluster that `run` created.
 
     Your own containers on a cluster's network are detached from it, and otherwise left alone.
 
@@ -56,10 +62,10 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
         raise UsageError("a cluster name, --all and --orphans cannot be combined", hint="pass only one of them")
     queries = [ClusterQuery((cluster,), argv=raw_args(), node_command="remove-node") for cluster in clusters]
     if not (clusters or all_ or orphans):
-        queries = [with_scope(ClusterQuery(default=default, argv=raw_args(), deletes=True), ctx.output)]
+        unnamed = ClusterQuery(default=default, argv=raw_args(), deletes=True, is_foreign=is_outside_project)
+        queries = [with_scope(unnamed, ctx.output)]
     # Several names are all looked up in the regular runtime and state root, even under `run`.
     runtime, state_root = pop_location(flags, queries[0] if len(queries) == 1 else ClusterQuery())
-    queries = [_for_deletion(query, runtime) for query in queries]
     deleter = _ClusterDeleter(runtime, state_root, ctx.progress, dry_run=dry_run)
     if queries:
         ctx.run(lambda: deleter.delete_matching(queries))
@@ -78,16 +84,6 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
         print_error(error, ctx.output)
     if deleter.errors:
         raise deleter.errors[-1]
-
-
-def _for_deletion(query: ClusterQuery, runtime: RuntimeKind) -> ClusterQuery:
-    """Apply the stricter rules of `delete` to a query that names no cluster under `run`."""
-    if query.run is None:
-        return query
-    cluster = query.run.cluster
-    if query.default and cluster.temporary and runtime == cluster.runtime:
-        return query
-    return replace(query, default="")
 
 
 def _format_dry_run(records: Sequence[Record]) -> list[str]:
@@ -207,8 +203,12 @@ class _ClusterDeleter:
 
     async def _resolve_name(self, query: ClusterQuery) -> str:
         """Resolve a query to a cluster name. An explicitly named cluster need not exist."""
-        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds
+        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, known_cluster
 
+        if query.run:
+            inventory = await list_clusters(self._runtime, state_root=self._state_root, name=query.run.name)
+            choose_cluster(query, [known_cluster(listed.record) for listed in inventory.clusters])
+            return query.run.name
         if query.name:
             ClusterSpec(name=query.name).check()
             return query.name

@@ -67,7 +67,9 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
         flags["words"] = (implied.name,)
         flags["runtime"] = implied.runtime
     ctx = ClusterCliContext(flags)
-    if not (ctx.query.clusters and ctx.query.name):
+    # Under `run`, a --config file without a name stands for its cluster.
+    name = ctx.query.run.name if config and ctx.query.run else ctx.query.name
+    if not (name and (ctx.query.clusters or config)):
         raise _name_required_error()
 
     async def work(deployment: Deployment, preview: Preview | None = None) -> tuple[str, Sequence[str]]:
@@ -80,7 +82,6 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
         await operation.reset(deployment, None, ctx.reporter(deployment), reset_options, preview=preview)
         return deployment.discovery.title, sources.places if sources else ()
 
-    name = ctx.query.name
     if dry_run:
         ctx.dry_run("Reset of", work)
         return
@@ -107,7 +108,7 @@ def _name_required_error() -> UsageError:
         return UsageError(
             f'refusing to empty "{run_info.name}": `run` did not create it',
             code="which-cluster",
-            hint="for a temporary cluster, start `run` without that name; or to delete all keys of this one: "
+            hint="for a temporary cluster, start `run` without --name; or to delete all keys of this one: "
             f"`valkey-bootstrap reset {run_info.name}`",
         )
     return UsageError(

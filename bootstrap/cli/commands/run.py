@@ -16,24 +16,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from valkey_bootstrap import clock, platforms
+from valkey_bootstrap import platforms
 from valkey_bootstrap.cli import create_output, options, signals
 from valkey_bootstrap.cli.context import CliContext, Exit
-from valkey_bootstrap.cli.flag_values import (
-    is_from_command_line,
-    is_from_environment,
-    pop_certificates,
-    pop_login,
-    pop_sources,
-    read_spec,
-)
+from valkey_bootstrap.cli.flag_values import is_from_environment, pop_certificates, pop_login, pop_sources, read_spec
 from valkey_bootstrap.cli.help_format import GroupedCommand
-from valkey_bootstrap.cli.progress import show_note, show_warning
+from valkey_bootstrap.cli.progress import show_note
 from valkey_bootstrap.cli.project_config import choose_config
 from valkey_bootstrap.cli.project_notes import note_reused_cluster, noting_conflicting_cluster
 from valkey_bootstrap.errors import BootstrapError, UsageError
-from valkey_bootstrap.exports.environment import OPTIONAL_VARIABLES
-from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster, state_roots_in_environment
+from valkey_bootstrap.exports.environment import child_environment
+from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster
 from valkey_bootstrap.planning.spec_fields import RuntimeKind, StateRoot
 from valkey_bootstrap.reconcile.connections.urls import format_url
 
@@ -43,7 +36,6 @@ if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.cli.output import OutputOptions
     from valkey_bootstrap.cli.run_cluster import ProvidedCluster
-    from valkey_bootstrap.config.config_file import ConfigFile
 
 _IGNORABLE_SIGNALS = platforms.available_signals("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGBREAK")
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, *_IGNORABLE_SIGNALS)
@@ -72,30 +64,32 @@ class CommandNotFound(UsageError):
 )
 @click.option(
     "--url-env", "url_variables", multiple=True, metavar="NAME",
-    help="Set this environment variable, such as REDIS_URL, to the URL with credentials and TLS settings. Repeatable.",
+    help="Set this environment variable to the URL with credentials and TLS settings. Unless it is REDIS_URL, the"
+    " REDIS_ variables then keep their values. Repeatable.",
 )  # fmt: skip
 @click.option(
     "--reuse", is_flag=True, envvar=options.env_var("reuse"),
     help="Keep the cluster with its data. The project's next `run --reuse` with the same options resets and reuses it.",
 )  # fmt: skip
-@options.spec_options(*options.CLUSTER_FLAGS, name="a random name", base_port="auto")
+@options.spec_options(temporary=True)
 @options.timeout_option("Give up if the cluster is not ready after this many seconds.")
 @options.output_options(quiet="Print only warnings and errors.")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[--] COMMAND [ARG]...")
 def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, timeout: float, **flags: Any) -> None:
     """Create a cluster, run a command that uses it, and delete the cluster.
 
-    The command receives the connection details in environment variables such as VALKEY_URL and VALKEY_CLUSTER_NODES.
+    The command receives the connection details in environment variables such as VALKEY_URL and VALKEY_CLUSTER_NODES,
+    and in REDIS_URL, REDIS_HOST and REDIS_PORT.
 
-    If a cluster with the specified name already exists, the command uses it, and it is not deleted. --reuse cannot be
-    combined with a name.
+    If --name is that of an existing cluster, the command uses it, and it is not deleted. A name in a configuration file
+    or in the environment is ignored. --reuse cannot be combined with --name.
 
     Exits with the command's exit code, with 126 or 127 if it cannot be run, or with 128 + N if signal N terminated it.
     """
-    started_at = clock.now().isoformat()
     ctx = CliContext(flags)
     config = choose_config(flags, ctx)
-    if config is not None and config.is_project:
+    name = flags["name"]
+    if config is not None and (config.is_project or config.fields.get("name", name) != name):
         # Tests must neither empty the development cluster nor collide with its ports.
         flags["config"] = config.for_another_cluster()
     if config is not None and not url_variables:
@@ -114,10 +108,8 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
     # Signals that were ignored at startup stay ignored, in the child too, so that `nohup` keeps working.
     ignored = {signum for signum in _IGNORABLE_SIGNALS if signal.getsignal(signum) is signal.SIG_IGN}
     ctx.signal_handler.signals = tuple(signum for signum in FORWARDED_SIGNALS if signum not in ignored)
-    named_by_flag = is_from_command_line("name")
-    name_source = _describe_name_source(config)
-    if reuse and "name" in explicit_fields:
-        _decline_reuse(name_source, ctx.output)
+    if reuse and name is not None:
+        _decline_reuse(ctx.output)
         reuse = False
     create_options = CreateOptions(
         timeout,
@@ -137,11 +129,8 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
                 cluster = api.make_handle(provided.result.deployment, provided.result)
                 if not provided.is_disposable:
                     note_reused_cluster(provided.result, ctx.output)
-                    if not named_by_flag:
-                        show_warning(ctx.output, _existing_cluster_warning(provided, name_source))
-                run_cluster = _make_run_cluster(provided, spec.state_root, started_at, named_by_flag=named_by_flag)
-                environment = _child_environment(cluster, run_cluster)
-                environment |= dict.fromkeys(url_variables, _url_with_credentials(cluster))
+                environment = _child_environment(cluster, url_variables)
+                environment |= _make_run_cluster(provided, spec.state_root).as_env()
                 code = await _run_child(child, provided, cluster, environment, ctx)
         except BootstrapError as failure:
             if not code:
@@ -156,31 +145,14 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
         raise Exit(exit_code)
 
 
-def _describe_name_source(config: ConfigFile | None) -> str:
-    """Return where the cluster's name comes from, if it has one."""
-    if is_from_command_line("name"):
-        return "--name"
-    if config is None or is_from_environment("name"):
-        return options.env_var("name")
-    return f"`name` in {config.label}"
-
-
-def _decline_reuse(name_source: str, output: OutputOptions) -> None:
+def _decline_reuse(output: OutputOptions) -> None:
     """Refuse the flag, or ignore the environment variable: a reset must never empty the development cluster."""
-    if is_from_environment("reuse"):
-        show_note(output, f"ignoring {options.env_var('reuse')}, because {name_source} selects a cluster")
-        return
-    raise UsageError(
-        f"--reuse cannot be combined with {name_source}",
-        hint="remove the name, since a kept cluster gets its own; or omit --reuse",
-    )
-
-
-def _existing_cluster_warning(provided: ProvidedCluster, name_source: str) -> str:
-    return (
-        f"{name_source} selects the existing {provided.label}, so the command can change or delete its data;"
-        f" remove that setting to get a temporary one, or confirm with --name {provided.result.plan.name}"
-    )
+    if not is_from_environment("reuse"):
+        raise UsageError(
+            "--reuse cannot be combined with --name",
+            hint="remove the name, since a kept cluster gets its own; or omit --reuse",
+        )
+    show_note(output, f"ignoring {options.env_var('reuse')}, because --name selects a cluster")
 
 
 async def _run_child(
@@ -208,32 +180,18 @@ async def _run_child(
 def _check_variable_names(names: Sequence[str]) -> None:
     for name in names:
         if not re.fullmatch(r"[A-Za-z_][\w.-]*", name):
-            hint = "pass only the name, without a dollar sign: --url-env REDIS_URL"
+            hint = "pass only the name, without a dollar sign: --url-env CACHE_URL"
             raise UsageError(f"--url-env: {name!r} is not a valid environment variable name", hint=hint)
 
 
-def _url_with_credentials(cluster: Cluster) -> str:
-    """Return `Cluster.url` without querying the servers again."""
+def _child_environment(cluster: Cluster, url_variables: Sequence[str]) -> dict[str, str]:
     credentials = create_output.get_create_result(cluster).deployment.credentials
-    return format_url(create_output.seed_node(cluster).addresses.host, credentials)
+    # `Cluster.url` would query the servers again.
+    url = format_url(create_output.seed_node(cluster).addresses.host, credentials)
+    return child_environment(os.environ, create_output.cluster_env_vars(cluster), dict.fromkeys(url_variables, url))
 
 
-def _child_environment(cluster: Cluster, run_cluster: RunCluster) -> dict[str, str]:
-    """Return the child's environment, including the variables that point to the cluster."""
-    variables = create_output.cluster_env_vars(cluster) | run_cluster.as_env()
-    # This process may itself be the child of another `run`. Remove the outer cluster's variables, including those that
-    # are empty for this cluster.
-    removed = set(variables)
-    if current_run_cluster() is None:
-        # Users may have set these variables for their own servers.
-        removed.difference_update(OPTIONAL_VARIABLES)
-    inherited = {name: value for name, value in os.environ.items() if name not in removed}
-    return {**inherited, **{name: value for name, value in variables.items() if value}}
-
-
-def _make_run_cluster(
-    provided: ProvidedCluster, state_root: StateRoot, started_at: str, *, named_by_flag: bool
-) -> RunCluster:
+def _make_run_cluster(provided: ProvidedCluster, state_root: StateRoot) -> RunCluster:
     from valkey_bootstrap.reconcile.deployment import require_managed
     from valkey_bootstrap.runtimes.state_root import resolve_state_root
 
@@ -245,10 +203,7 @@ def _make_run_cluster(
         str(resolve_state_root(state_root)),
         record.created_at,
         temporary=provided.is_disposable,
-        named_by_flag=named_by_flag,
-        run_started_at=started_at,
         run_pid=os.getpid(),
-        inherited_state_roots=state_roots_in_environment(),
     )
 
 

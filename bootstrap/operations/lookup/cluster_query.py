@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from valkey_bootstrap.errors import UsageError
-from valkey_bootstrap.operations.lookup.enclosing_run import RunScope
+from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec_fields import node_name, sentinel_name
 from valkey_bootstrap.reconcile.connections.urls import is_url
@@ -52,6 +52,8 @@ class KnownCluster:
         orphan: see `Record`.
         kept: whether it is from ``pytest --valkey-reuse`` or ``run --reuse``.
         unrelated: whether it is temporary, and neither its owner nor a test can have started this command.
+        created_at: see `Record`.
+        foreign_directory: where it was created, if `ClusterQuery.is_foreign` says so. Otherwise "".
     """
 
     name: str
@@ -60,6 +62,8 @@ class KnownCluster:
     orphan: bool = False
     kept: bool = False
     unrelated: bool = False
+    created_at: str = ""
+    foreign_directory: str = ""
 
     @property
     def is_idle_kept(self) -> bool:
@@ -82,8 +86,9 @@ class ClusterQuery:
         node_command: the single-node equivalent of the command, for hints: ``remove-node`` for ``delete``; "" if there
             is none.
         project: the project in which the command runs. It applies if nothing else identifies a cluster.
-        run: the enclosing `run`, if the user named no cluster. `default` is then either "" or the name of its cluster.
+        run: the cluster of the enclosing `run`, if the user named no cluster.
         deletes: whether the command is `delete`, which never chooses between two clusters.
+        is_foreign: returns whether a directory belongs to another project than the command. It reads files.
     """
 
     clusters: tuple[str, ...] = ()
@@ -92,8 +97,9 @@ class ClusterQuery:
     argv: tuple[str, ...] = field(default=(), repr=False)
     node_command: str = ""
     project: Project | None = None
-    run: RunScope | None = None
+    run: RunCluster | None = None
     deletes: bool = False
+    is_foreign: Callable[[str], bool] | None = None
 
     @property
     def name(self) -> str:
@@ -130,8 +136,8 @@ def split_addresses(arg: str) -> tuple[str, ...]:
 
 def choose_cluster(
     query: ClusterQuery, known: Sequence[KnownCluster], *, complete: bool = True
-) -> str | tuple[str, ...] | RunScope:
-    """Return the name of the selected cluster, node addresses if this tool did not create it, or the scope to guess in.
+) -> str | tuple[str, ...] | RunCluster:
+    """Return the name of the selected cluster, node addresses if this tool did not create it, or that of `run`.
 
     The first matching case wins.
 
@@ -177,9 +183,11 @@ def choose_cluster(
 
 def _choose_unnamed(
     query: ClusterQuery, known: Sequence[KnownCluster], *, complete: bool
-) -> str | tuple[str, ...] | RunScope:
+) -> str | tuple[str, ...] | RunCluster:
     # Case 1: `run` started the command.
     if query.run:
+        if query.deletes:
+            _require_created_by_run(query.run, known)
         return query.run
 
     # Case 2: there is a default.
@@ -188,9 +196,14 @@ def _choose_unnamed(
 
     # Case 3: there is only one candidate. Inside a project, only its own clusters count.
     in_scope = [cluster for cluster in known if cluster.in_project or not query.project]
-    candidates = _list_names(_find_candidates(query, in_scope))
+    found = _find_candidates(query, in_scope)
+    candidates = _list_names(found)
     if len(candidates) == 1 and complete:
-        return candidates[0]
+        only = found[0]
+        if query.deletes and only.foreign_directory:
+            reason = f"it was created outside this project, in `{only.foreign_directory}`"
+            raise _unnamed_deletion_error(only.name, reason)
+        return only.name
     if not candidates:
         raise no_cluster_error(query, known)
     names = {cluster.name for cluster in known}
@@ -201,6 +214,17 @@ def _choose_unnamed(
         raise misplaced_cluster_error(query.argv, misplaced_name)
     orphans = {cluster.name for cluster in known if cluster.orphan and not cluster.kept}.intersection(candidates)
     raise _ambiguous_cluster_error(query, candidates, len(orphans))
+
+
+def _require_created_by_run(run: RunCluster, known: Sequence[KnownCluster]) -> None:
+    is_replaced = any(cluster.name == run.name and cluster.created_at != run.created_at for cluster in known)
+    if is_replaced or not run.temporary:
+        raise _unnamed_deletion_error(run.name, "`run` did not create it")
+
+
+def _unnamed_deletion_error(name: str, reason: str) -> UsageError:
+    hint = f"to delete it with its data, name it: `valkey-bootstrap delete {name}`"
+    return UsageError(f'refusing to delete "{name}": {reason}', code="which-cluster", hint=hint)
 
 
 def _find_candidates(query: ClusterQuery, clusters: Sequence[KnownCluster]) -> Sequence[KnownCluster]:
@@ -259,16 +283,6 @@ def _ambiguous_cluster_error(query: ClusterQuery, names: Sequence[str], orphan_c
 def describe_orphans(count: int) -> str:
     subject = "1 cluster is an orphan" if count == 1 else f"{count} clusters are orphans"
     return f"{subject}, left behind by a killed `run`, test or application"
-
-
-def name_required_under_run_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:
-    """Return the error for a `delete` for which `RunScope.guess` finds none of these clusters."""
-    names = _list_names(known)
-    message = "`delete` cannot tell which cluster this script under `run` means"
-    hint = f"specify it: {with_option(query.argv, '-c', 'NAME')}; `run` puts its cluster's name in VALKEY_CLUSTER_NAME"
-    if not names:
-        return UsageError(message, code="no-such-cluster", hint=hint)
-    return UsageError(f"{message}; existing clusters: {listing(names)}", code="which-cluster", hint=hint)
 
 
 def no_cluster_error(query: ClusterQuery, known: Sequence[KnownCluster]) -> UsageError:

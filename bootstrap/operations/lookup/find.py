@@ -9,14 +9,8 @@ from dataclasses import replace
 
 from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import RuntimeUnavailable, UsageError
-from valkey_bootstrap.operations.lookup.cluster_query import (
-    ClusterQuery,
-    KnownCluster,
-    Project,
-    choose_cluster,
-    name_required_under_run_error,
-)
-from valkey_bootstrap.operations.lookup.enclosing_run import RunScope, current_run_cluster
+from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, KnownCluster, choose_cluster
+from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster, current_run_cluster
 from valkey_bootstrap.operations.lookup.host_names import resolve_host_refs
 from valkey_bootstrap.operations.observe.status import describe_nodes
 from valkey_bootstrap.operations.security.protection import open_deployment
@@ -26,7 +20,7 @@ from valkey_bootstrap.planning.spec_fields import StateRoot
 from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_node
 from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
 from valkey_bootstrap.runtimes.base import Record
-from valkey_bootstrap.runtimes.owners import is_kept, is_owner_descendant_of, may_have_started_this_process
+from valkey_bootstrap.runtimes.owners import is_kept, may_have_started_this_process
 from valkey_bootstrap.text import listing
 
 PROBE_SECONDS = 1.0
@@ -47,7 +41,7 @@ async def find_cluster_or_seeds(
         Conflict: the cluster's record cannot be read.
         RuntimeUnavailable: an engine cannot be queried, and either no cluster was found or the query has no name.
     """
-    if query.run and query.name:
+    if query.run and not query.nodes:
         return await _find_run_cluster(query, query.run)
     if query.name:
         # Looking up one name is faster than listing all clusters. It also raises an error for an unreadable record,
@@ -71,15 +65,15 @@ async def find_in_inventory(
     query: ClusterQuery, inventory: Inventory, *, stopped: bool = True
 ) -> ListedCluster | tuple[str, ...]:
     """Implement `find_cluster_or_seeds` with a list of all clusters."""
-    known = [await _known_in_project(query.project, listed.record) for listed in inventory.clusters]
+    known = [await _known_in_project(query, listed.record) for listed in inventory.clusters]
     try:
         chosen = choose_cluster(query, known, complete=not inventory.errors)
     except UsageError as error:
         _raise_if_engine_failed(error, inventory.errors, known)
         _mention_skipped_engine(error, inventory, query.name)
         raise
-    if isinstance(chosen, RunScope):
-        return await _find_under_run(query, chosen, inventory)
+    if isinstance(chosen, RunCluster):
+        return await _find_run_cluster(query, chosen)
     if isinstance(chosen, tuple):
         if not stopped:
             return chosen
@@ -92,37 +86,19 @@ async def find_in_inventory(
     return cluster
 
 
-async def _find_under_run(query: ClusterQuery, run: RunScope, inventory: Inventory) -> ListedCluster | tuple[str, ...]:
-    """Return the cluster that the scope guesses, or else the cluster of `run`."""
-
-    def is_owned_by_script(record: Record) -> bool:
-        return is_owner_descendant_of(record.owner, run.cluster.run_pid)
-
-    if query.default:
-        return await _find_run_cluster(query, run)
-    if run.cluster.runtime == "process":
-        _advise_naming_cluster(inventory.errors, run.cluster.name)
-    raise_engine_error(inventory.errors)
-    records = [listed.record for listed in inventory.clusters if not known_cluster(listed.record).is_idle_kept]
-    record = await in_thread(run.guess, records, is_owned_by_script, deletes=query.deletes)
-    if record is None and query.deletes:
-        raise name_required_under_run_error(query, [known_cluster(other) for other in records])
-    if record is None:
-        return await _find_run_cluster(query, run)
-    if record.error:
-        raise record.error
-    return next(listed for listed in inventory.clusters if listed.record is record)
-
-
-async def _find_run_cluster(query: ClusterQuery, run: RunScope) -> ListedCluster | tuple[str, ...]:
+async def _find_run_cluster(query: ClusterQuery, run: RunCluster) -> ListedCluster | tuple[str, ...]:
     """Look only in its own runtime and state directory, since others may have a cluster of the same name."""
-    named = replace(query, clusters=(run.cluster.name,), run=None)
-    return await find_cluster_or_seeds(named, run.cluster.runtime, state_root=run.cluster.state_root)
+    named = replace(query, clusters=(run.name,), run=None)
+    return await find_cluster_or_seeds(named, run.runtime, state_root=run.state_root)
 
 
-async def _known_in_project(project: Project | None, record: Record) -> KnownCluster:
+async def _known_in_project(query: ClusterQuery, record: Record) -> KnownCluster:
     cluster = known_cluster(record)
+    project = query.project
     if project is None:
+        is_foreign = query.is_foreign is not None and await in_thread(query.is_foreign, record.working_directory)
+        if is_foreign:
+            return replace(cluster, foreign_directory=record.working_directory)
         return cluster
     if record.name == project.cluster_name:
         return replace(cluster, in_project=True)
@@ -145,14 +121,10 @@ def _raise_if_engine_failed(
     """Raise an engine failure in preference to `error`, since that engine may be running the cluster."""
     if error.code == "which-cluster" and known:
         example = min(known, key=lambda cluster: (cluster.kept, not cluster.in_project))
-        _advise_naming_cluster(failures, example.name)
+        # With its name, a cluster of local processes is found without the engine.
+        for failure in failures:
+            failure.cli_hint = f"specify the cluster, for example `-c {example.name}`; or {failure.cli_hint}"
     raise_engine_error(failures)
-
-
-def _advise_naming_cluster(failures: Sequence[RuntimeUnavailable], example: str) -> None:
-    """Extend the hints: with its name, a cluster of local processes is found without the engine."""
-    for failure in failures:
-        failure.cli_hint = f"specify the cluster, for example `-c {example}`; or {failure.cli_hint}"
 
 
 def _mention_skipped_engine(error: UsageError, inventory: Inventory, name: str) -> None:
@@ -220,7 +192,9 @@ async def _is_any_port_open(addresses: Sequence[str], record: Record) -> bool:
 def known_cluster(record: Record) -> KnownCluster:
     """Return the name and the addresses by which a command line can refer to a recorded cluster."""
     addresses = _address_aliases(record) if record.running else frozenset()
-    return KnownCluster(record.name, addresses, orphan=record.orphan, kept=is_kept(record.name))
+    return KnownCluster(
+        record.name, addresses, orphan=record.orphan, kept=is_kept(record.name), created_at=record.created_at
+    )
 
 
 def _address_aliases(record: Record) -> frozenset[str]:

@@ -67,14 +67,15 @@ def test_flags_override_the_specification(suite: Suite) -> None:
 
 
 @pytest.mark.root
-def test_the_table_of_another_user_needs_a_flag(suite: Suite) -> None:
+def test_the_table_of_another_user_needs_a_flag_only_outside_the_rootdir(suite: Suite) -> None:
     suite.write("conftest.py", "")
     suite.write("pyproject.toml", "[tool.valkey-bootstrap]\nnodes = 2\n")
     suite.write("test_it.py", "def test_it(valkey_cluster_spec): assert valkey_cluster_spec['nodes'] == 2")
-    file = suite.directory / "pyproject.toml"
-    os.chown(file, 12345, -1)
-    assert f"pass --valkey-config {file}" in suite(code=1)
-    assert "1 passed" in suite("--valkey-config", str(file))
+    os.chown(suite.directory / "pyproject.toml", 12345, -1)
+    assert "1 passed" in suite()
+    file = (suite.directory / "pyproject.toml").rename(suite.directory.parent / "pyproject.toml")
+    assert f"pass --valkey-config {file}" in suite("--rootdir", ".", code=1)
+    assert "1 passed" in suite("--rootdir", ".", "--valkey-config", str(file))
 
 
 def test_the_project_configuration_describes_the_default_cluster(suite: Suite) -> None:
@@ -111,7 +112,6 @@ def test_an_indirect_parameter_chooses_the_mode(suite: Suite) -> None:
         def test_modes(request, valkey_clean_cluster):
             assert request.node.name == f"test_modes[{valkey_clean_cluster.mode}]"
 
-        @pytest.mark.valkey_cluster("cluster")
         def test_clients(valkey_standalone_client, valkey_sentinel_client):
             assert valkey_standalone_client.incr("key") == valkey_sentinel_client.incr("key") == 1
 
@@ -119,15 +119,45 @@ def test_an_indirect_parameter_chooses_the_mode(suite: Suite) -> None:
         def test_fields(valkey_cluster):
             assert (valkey_cluster.mode, len(valkey_cluster.nodes)) == ("standalone", 2)
 
-        @pytest.mark.parametrize("valkey_clean_cluster", ["sentinel"], indirect=True)
         def test_default(valkey_clean_cluster):
             assert (valkey_clean_cluster.mode, len(valkey_clean_cluster.nodes)) == ("standalone", 1)
         """,
     )
-    output = suite("--valkey-runtime", "process", "--valkey-mode", "standalone")
-    assert "`valkey_clean_cluster` ignores this indirect parameter" in output
+    assert "5 passed in" in suite("--valkey-runtime", "process", "--valkey-mode", "standalone")
+
+
+def test_a_marker_or_parameter_without_an_effect_fails_the_test(suite: Suite) -> None:
+    suite = replace(suite, environment={"XDG_STATE_HOME": str(suite.directory.parent / "home")})
+    suite.write(
+        "test_it.py",
+        """
+        import pytest
+
+        @pytest.mark.valkey_cluster("cluster")
+        def test_other_fixture(valkey_standalone): ...
+
+        @pytest.mark.valkey_cluster("sentinel")
+        def test_late_request(request):
+            request.getfixturevalue("valkey_clean_cluster")
+
+        @pytest.mark.parametrize("valkey_cluster", ["sentinal", 3], indirect=True)
+        def test_unknown_parameter(valkey_cluster): ...
+
+        @pytest.mark.parametrize("valkey_clean_cluster", ["sentinel"], indirect=True)
+        def test_wrong_fixture(valkey_clean_cluster): ...
+
+        @pytest.mark.valkey_cluster("sentinel")
+        class TestMarkedClass:
+            def test_without_a_cluster(self): ...
+
+            def test_other_fixture(self, valkey_standalone): ...
+        """,
+    )
+    output = suite("--valkey-runtime", "process", "--valkey-mode", "standalone", code=1)
+    assert "1 passed, 6 errors" in output
     assert "the `valkey_cluster` marker has no effect here" in output
-    assert "5 passed, 2 warnings" in output
+    assert "or options such as {'nodes': 3}, not 'sentinal'" in output
+    assert "`valkey_clean_cluster` takes no indirect parameter" in output
 
 
 def test_every_fixture_runs_the_configured_server(suite: Suite) -> None:

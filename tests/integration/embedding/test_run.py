@@ -26,6 +26,7 @@ from tests.support.waiting import read_stderr_until, wait_for_exit
 pytestmark = pytest.mark.servers
 
 THREE = ("--nodes", 3, "--replicas", 0)
+KEPT = ("--name", "kept")
 """The smallest cluster for which no warning is printed."""
 
 CLIENT = """
@@ -79,7 +80,7 @@ sys.exit(main())
 
 @pytest.fixture(scope="module")
 def kept(shared_command: Command) -> Iterator[Command]:
-    """A command whose `run` finds an existing cluster, which is ready immediately and is not deleted."""
+    """A command with the cluster that `KEPT` selects for `run`. It is ready immediately, and is not deleted."""
     named = Command(shared_command.root, {"VALKEY_BOOTSTRAP_NAME": "kept"})
     named.ok(*THREE, "--base-port", "auto")
     yield named
@@ -132,6 +133,8 @@ def test_a_command_with_a_cluster_of_its_own(command: Command, tmp_path: Path) -
         "VALKEY_CLUSTER_NODES": ",".join([first, *rest]),
         "VALKEY_HOST": "127.0.0.1",
         "VALKEY_PORT": first.rpartition(":")[2],
+        "VALKEY_REPLICAS": "",
+        "VALKEY_SENTINELS": "",
         "VALKEY_URL": f"redis://{first}",
     }
     lines = done.stderr.splitlines()
@@ -147,7 +150,7 @@ def test_a_command_authenticates_over_tls(rig, tmp_path):
     protected = ("--tls", "--generate-password", "--user", "app", "-q")
     # The oldest server, which is always built with TLS.
     server = ("--image", image_of("redis-7.0")) if rig.runtime == "docker" else ("--server", find_server("redis-7.0"))
-    done = rig("run", *THREE, *protected, *server, "--", *script(tmp_path, CLIENT))
+    done = rig("run", "--name", rig.name, *THREE, *protected, *server, "--", *script(tmp_path, CLIENT))
     assert done.returncode == 0, done.stderr
     assert rig.runtime == "docker" or done.stderr == "", "only an old engine causes a warning"
     document = json.loads(done.stdout)
@@ -170,7 +173,9 @@ def test_commands_without_a_name_leave_the_development_cluster_alone(rig, tmp_pa
         "$@" cli FLUSHALL && "$@" stop --node 0 && "$@" delete "$VALKEY_CLUSTER_NAME" && "$@" delete --dry-run
     """
     flags = ("--nodes", 1, "--name", name, "--state-root", tmp_path / "other")
-    done = rig("run", *flags, "--", "sh", "-c", commands, "sh", sys.executable, "-m", "valkey_bootstrap")
+    done = rig(
+        "run", "--name", rig.name, *flags, "--", "sh", "-c", commands, "sh", sys.executable, "-m", "valkey_bootstrap"
+    )
     assert f'Deleted cluster "{name}"\n' in done.stderr
     assert (done.stdout.splitlines()[0], f"  {rig.name}  " in done.stdout) == ("OK", False)
     assert rig.ok("cli", "GET", "a") == "mine\n"
@@ -178,7 +183,7 @@ def test_commands_without_a_name_leave_the_development_cluster_alone(rig, tmp_pa
 
 def test_flags_after_the_command_are_its_own(kept: Command) -> None:
     for separator in ((), ("--",)):
-        done = kept("run", *THREE, *separator, "echo", "--nodes", 9, "--", "-q", "--progress", "json")
+        done = kept("run", *KEPT, *separator, "echo", "--nodes", 9, "--", "-q", "--progress", "json")
         assert (done.returncode, done.stdout) == (0, "--nodes 9 -- -q --progress json\n")
         assert "nothing was changed" in done.stderr
         assert done.stderr.endswith('Kept cluster "kept": it already existed\n')
@@ -187,7 +192,7 @@ def test_flags_after_the_command_are_its_own(kept: Command) -> None:
 
 def test_stdin_is_passed_through_and_quiet_is_quiet(kept: Command) -> None:
     done = subprocess.run(
-        kept.argv("run", *THREE, "--name", "kept", "-q", "cat"), input="a\nb\n", capture_output=True, text=True,
+        kept.argv("run", *KEPT, "-q", "cat"), input="a\nb\n", capture_output=True, text=True,
         timeout=60, env=kept.env(), check=False,
     )  # fmt: skip
     assert (done.returncode, done.stdout, done.stderr) == (0, "a\nb\n", "")
@@ -196,7 +201,7 @@ def test_stdin_is_passed_through_and_quiet_is_quiet(kept: Command) -> None:
 def test_the_command_gets_the_descriptors_that_run_inherited_and_no_others(kept: Command) -> None:
     script = '"$@" sh -c "cat <&7; ls /proc/\\$\\$/fd" 7<<<hello'
     done = subprocess.run(
-        ["bash", "-c", script, "-", *kept.argv("run", "-q", "--name", "kept")],
+        ["bash", "-c", script, "-", *kept.argv("run", "-q", *KEPT)],
         env=kept.env(), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120, check=False,
     )  # fmt: skip
     assert done.stdout.split() == ["hello", "0", "1", "2", "7"], done.stderr
@@ -206,7 +211,7 @@ def test_background_processes_of_the_command_are_not_awaited(kept: Command, tmp_
     output = tmp_path / "output"
     with output.open("w") as stdout:
         done = subprocess.run(
-            kept.argv("run", *THREE, "sh", "-c", "sleep 300 & echo $!"), stdout=stdout, stderr=subprocess.DEVNULL,
+            kept.argv("run", *KEPT, "sh", "-c", "sleep 300 & echo $!"), stdout=stdout, stderr=subprocess.DEVNULL,
             timeout=60, env=kept.env(), check=False,
         )  # fmt: skip
     assert done.returncode == 0
@@ -220,7 +225,7 @@ def test_nothing_reads_the_progress(kept: Command) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     done = subprocess.run(
-        kept.argv("run", *THREE, "sh", "-c", "echo done; exit 3"), stdout=subprocess.PIPE, stderr=writing, text=True,
+        kept.argv("run", *KEPT, "sh", "-c", "echo done; exit 3"), stdout=subprocess.PIPE, stderr=writing, text=True,
         timeout=60, env=kept.env(), check=False,
     )  # fmt: skip
     os.close(writing)
@@ -232,7 +237,7 @@ def test_nothing_reads_the_progress(kept: Command) -> None:
 
 @pytest.mark.parametrize(("line", "code"), [("exit 0", 0), ("exit 3", 3), ("kill -KILL $$", 137), ("kill $$", 143)])
 def test_the_exit_code_is_the_commands(kept: Command, line: str, code: int) -> None:
-    done = kept("run", *THREE, "sh", "-c", line)
+    done = kept("run", *KEPT, "sh", "-c", line)
     assert (done.returncode, done.stdout) == (code, "")
     assert "error" not in done.stderr
 
@@ -264,7 +269,7 @@ def test_a_script_that_the_system_refuses(kept: Command, tmp_path: Path) -> None
     headless = tmp_path / "headless"
     headless.write_text("text\n")
     headless.chmod(0o755)
-    stderr = kept.fails(126, "run", *THREE, headless)
+    stderr = kept.fails(126, "run", *KEPT, headless)
     assert "cannot be executed: Exec format error (command-not-executable)" in stderr
 
 
@@ -310,7 +315,7 @@ def test_a_signal_that_ends_the_command(command: Command) -> None:
 def test_a_keyboard_signal_reaches_the_command_once(kept: Command, tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     take = "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); os.execv(sys.argv[1], sys.argv[1:])"
-    argv = kept.argv("run", *THREE, "-q", *script(tmp_path, LISTENING))
+    argv = kept.argv("run", *KEPT, "-q", *script(tmp_path, LISTENING))
     output = ""
 
     def wait_for_output(word: str) -> None:
@@ -344,7 +349,7 @@ def test_a_keyboard_signal_reaches_the_command_once(kept: Command, tmp_path: Pat
 
 def test_a_hangup_that_is_ignored_stays_ignored(kept: Command) -> None:
     ask = "import signal; print(signal.getsignal(signal.SIGHUP).name, signal.getsignal(signal.SIGQUIT).name)"
-    argv = ["sh", "-c", 'trap "" HUP; exec "$@"', "sh", *kept.argv("run", *THREE, sys.executable, "-c", ask)]
+    argv = ["sh", "-c", 'trap "" HUP; exec "$@"', "sh", *kept.argv("run", *KEPT, sys.executable, "-c", ask)]
     with started(kept, argv=argv) as process:
         assert line_of(process) == "SIG_IGN SIG_DFL"
         assert process.wait(60) == 0

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import subprocess
 from contextlib import chdir
 from functools import cache
@@ -50,34 +49,24 @@ SELECTIONS = [
     # 4. VALKEY_BOOTSTRAP_NAME.
     ("project a; create a; NAME=dev", "", "dev", "dev", ASKS),
     (f"{RUN_ELSEWHERE}; NAME=dev", "", "dev", "dev", ASKS),
-    ("NAME=tests; run --state-root other", "", "tests", "tests", "tests"),
     # 5. `run`, which created its cluster.
     (RUN, "", "tests", "tests", "tests"),
-    (RUN_ELSEWHERE, "", "tests", ASKS, "tests"),
-    (f"{RUN} --runtime docker", "--runtime process", "tests", ASKS, "tests"),
-    (f"{RUN}; delete tests", "", ASKS, ASKS, ASKS),
+    (f"NAME=dev; {RUN_ELSEWHERE}", "", "tests", "tests", "tests"),
+    (f"{RUN} --runtime docker", "--runtime process", "tests", "tests", "tests"),
     (f"{RUN}; delete tests; create tests", "", "tests", ASKS, ASKS),
     (f"project dev; {RUN_ELSEWHERE}; create a", "", "tests", "tests", "tests"),
-    (f"project dev; {RUN} --runtime docker", "--runtime process", "tests", ASKS, "tests"),
-    (f"delete dev; run --name outer; {RUN_ELSEWHERE}", "", "tests", ASKS, "tests"),
-    # 5. `run`, which reused its cluster.
-    ("run --name dev", "", "dev", "dev", ASKS),
-    ("create a; run --name dev", "", "dev", ASKS, ASKS),
-    ("run --name dev; create a", "", "dev", ASKS, ASKS),
-    ("create a; run --name dev; delete dev", "", ASKS, ASKS, ASKS),
-    ("delete dev; create a; run --config a.toml", "", "a", ASKS, ASKS),
-    ("create a --state-root other; project dev; run --name a --state-root other", "", "a", "a", ASKS),
-    # 5. `run`, whose script has a cluster or a state directory of its own.
-    (f"{RUN}; create a", "", "tests", ASKS, "tests"),
-    (f"{RUN_ELSEWHERE}; create a", "", "tests", ASKS, "tests"),  # another job may have created it
-    (f"delete dev; {RUN_ELSEWHERE}; create a", "", "a", "a", "tests"),
-    (f"create a --state-root own; {RUN}", "--state-root own", "a", "a", ASKS),
-    (f"create a --state-root own; {RUN}; STATE_ROOT=own", "", "a", "a", "tests"),
-    (f"STATE_ROOT=own; create a; {RUN_ELSEWHERE}", "", "tests", ASKS, "tests"),
-    (f"STATE_ROOT=own; {RUN}; STATE_ROOT=", "", "tests", ASKS, "tests"),
-    (f"create a --runtime docker; {RUN}; STATE_ROOT=own", "--runtime auto", "tests", ASKS, "tests"),
+    (f"delete dev; run --name outer; {RUN_ELSEWHERE}", "", "tests", "tests", "tests"),
     (f"{RUN}; create {KEPT}", "", "tests", "tests", "tests"),
-    (f"delete dev; {RUN_ELSEWHERE}; create {KEPT}", "", "tests", ASKS, "tests"),
+    # 5. `run`, which was given the name of an existing cluster.
+    ("run --name dev", "", "dev", ASKS, ASKS),
+    ("create a; run --name a --config a.toml", "", "a", ASKS, ASKS),
+    ("create a; run --name dev; delete dev", "", ASKS, ASKS, ASKS),
+    ("create a --state-root other; project dev; run --name a --state-root other", "", "a", ASKS, ASKS),
+    # 5. `run`, whose script has a cluster or a state directory of its own.
+    (f"delete dev; {RUN_ELSEWHERE}; create a", "", "tests", "tests", "tests"),
+    (f"create a --state-root own; {RUN}; STATE_ROOT=own", "", "tests", "tests", "tests"),
+    (f"STATE_ROOT=own; {RUN}; STATE_ROOT=", "", "tests", "tests", "tests"),
+    (f"create a --runtime docker; {RUN}; STATE_ROOT=own", "--runtime auto", "tests", "tests", "tests"),
     # 6. The project.
     (f"project a; create a; create {KEPT}", "", "a", ASKS, ASKS),
     (f"project a; create {KEPT}", "", ASKS, ASKS, ASKS),
@@ -108,7 +97,8 @@ def play(command, monkeypatch, tmp_path):
         return runtime_at(kind, resolve_state_root(spec.state_root) if kind == "process" else None)
 
     async def enter_child(_child, environment):
-        monkeypatch.setenv(RUN_ENV_VAR, environment[RUN_ENV_VAR])
+        for name in (RUN_ENV_VAR, "VALKEY_BOOTSTRAP_NAME"):
+            monkeypatch.setenv(name, environment[name])
         return 0
 
     async def keep_cluster(*_):
@@ -197,18 +187,26 @@ def test_attach_without_a_name_takes_the_cluster_of_run(play):
     play(f"create a --state-root own; {RUN_ELSEWHERE}")
     assert blocking.attach().name == "tests"
     assert blocking.attach("dev").name == "dev"
-    assert blocking.attach(state_root="own").name == "a"
+    assert blocking.attach("a", state_root="own").name == "a"
+    with pytest.raises(UsageError, match='"tests"'):
+        blocking.attach(state_root="own")
 
 
-def test_a_failing_engine_leads_to_the_name_of_the_run_cluster(command, play, monkeypatch):
+@pytest.mark.parametrize(("steps", "flags"), [("delete tests", ()), ("", ("--state-root", "own"))])
+def test_no_other_cluster_takes_the_place_of_that_of_run(command, play, steps, flags):
+    play(f"create a --state-root own; {RUN}; {steps}")
+    assert selected(command, "cli FLUSHALL", *flags) == dry_run(command, "reset", *flags) == ASKS
+    assert command.json("delete", *flags)["deleted"] == []
+
+
+def test_under_run_a_failing_engine_is_not_asked(command, play, monkeypatch):
     async def fail(_name):
         raise RuntimeUnavailable("the engine does not respond", hint="restart it")
 
     play(f"{RUN}; RUNTIME=auto")
     monkeypatch.setattr(runtimes.runtime_for(None, "docker"), "inventory", fail)
     monkeypatch.setattr(runtimes, "can_be_skipped", lambda _: False)
-    assert "`-c tests`" in command.fails(3, "stop")
-    assert selected(command, "stop", "-c", "tests") == "tests"
+    assert selected(command, "stop") == dry_run(command, "delete") == "tests"
 
 
 def create_owned(command, name, owner):
@@ -218,15 +216,6 @@ def create_owned(command, name, owner):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("valkey_bootstrap.testing.runtime.dump_record", dump_with_owner)
         command.ok("create", name, "--nodes", 1)
-
-
-def test_a_temporary_cluster_counts_only_if_the_script_owns_it(command, play, monkeypatch):
-    play(f"delete dev; {RUN_ELSEWHERE}")
-    create_owned(command, "job", owners.owner_info())
-    assert (selected(command, "stop"), dry_run(command, "delete")) == ("tests", ASKS)
-    run_as_parent = current_run_cluster()._replace(run_pid=os.getppid())
-    monkeypatch.setenv(RUN_ENV_VAR, run_as_parent.as_env()[RUN_ENV_VAR])
-    assert (selected(command, "stop"), dry_run(command, "delete")) == ("job", "job")
 
 
 def test_the_named_cluster_wins_over_temporary_ones_that_did_not_start_the_command(command, play, monkeypatch):
@@ -242,23 +231,20 @@ def test_the_named_cluster_wins_over_temporary_ones_that_did_not_start_the_comma
 
 
 @pytest.mark.parametrize(
-    ("steps", "flags", "source"),
+    ("steps", "expected"),
     [
-        ("NAME=a", "", "VALKEY_BOOTSTRAP_NAME"),
-        ("NAME=a", "--config a.toml", "VALKEY_BOOTSTRAP_NAME"),
-        ("", "--config a.toml", "`name` in `a.toml`"),
-        ("", "--config a.toml --name a", None),
-        ("NAME=a", "--name a", None),
-        ("NAME=new", "", None),
-        ("delete a", "--config a.toml", None),
-        ("", "", None),
+        ("NAME=a; run", False),
+        ("NAME=a; run --config a.toml", False),
+        ("run --config a.toml", False),
+        ("run", False),
+        ("run --config a.toml --name a", True),
+        ("NAME=dev; run --name a", True),
     ],
 )
-def test_run_warns_if_it_reuses_a_cluster_that_its_command_line_does_not_name(command, play, steps, flags, source):
+def test_only_its_flag_gives_run_an_existing_cluster(command, play, steps, expected):
     play(f"project a; create a; {steps}")
-    result = command("run", "--nodes", 1, "-q", *flags.split(), "true")
-    assert result.returncode == 0
-    assert re.findall('warning: (.*) selects the existing cluster "a"', result.stderr) == ([source] if source else [])
+    assert (current_run_cluster().name == "a") is expected
+    assert selected(command, "cli FLUSHALL") == current_run_cluster().name != "dev"
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ import re
 import click
 import pytest
 
+from valkey_bootstrap import blocking
 from valkey_bootstrap.cli.app import COMMANDS, cli
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.operations.lookup.enclosing_run import RunCluster
@@ -88,7 +89,8 @@ def test_an_exported_file_follows_it_and_says_what_it_omits(command, file):
 def test_under_run_the_file_selects_no_other_cluster(command, file, monkeypatch):
     command.ok("create", "--config", file)
     command.ok("create", "tests", "--config", file)
-    (variable,) = RunCluster("tests", "process", "/", "").as_env().items()
+    created_at = blocking.clusters(runtime="process")[1].created_at
+    (variable,) = RunCluster("tests", "process", "/", created_at, temporary=True, run_pid=1).as_env().items()
     monkeypatch.setenv(*variable)
     assert '`run` is using the cluster "tests"' in command.fails(2, "reset", "--config", file)
     file.write_text("nodes = 3\n")

@@ -81,9 +81,21 @@ def test_a_nested_project_keeps_its_clusters(command, table):
     assert "(no-such-cluster)" in command.fails(2, "delete")
 
 
-def test_a_table_without_a_name_changes_nothing(command, table):
+def test_with_a_table_without_a_name_only_delete_refuses_another_project(command, table):
     table.write_text(HEADER + "nodes = 1")
-    assert to_delete(command) == ["blog"]
+    assert selected(command) == "blog"
+    assert "`valkey-bootstrap delete blog`" in command.fails(2, "delete")
+
+
+def test_without_a_table_delete_refuses_only_another_repository(command, table, tmp_path):
+    table.unlink()
+    (tmp_path / "blog/.git").mkdir()
+    assert to_delete(command) == ["blog"], "outside any repository"
+    (tmp_path / "shop/.git").mkdir()
+    assert f"outside this project, in `{tmp_path / 'blog'}`" in command.fails(2, "delete")
+    with chdir(tmp_path / "blog/app"):
+        assert to_delete(command) == ["blog"]
+    assert command.json("delete", "blog")["deleted"] == ["blog"]
 
 
 @pytest.mark.parametrize("field", ["knots = 3", "from = 1", 'state-root = "x"', 'runtime = "x"', "insecure = true"])

@@ -84,11 +84,13 @@ def test_a_broken_table_is_an_error_that_names_the_file(command, project, text):
 
 
 @pytest.mark.root
-def test_a_file_of_another_user_is_ignored(command, project):
+def test_a_file_of_another_user_is_an_error_until_it_is_named(command, project):
     os.chown(project, 12345, -1)
+    for args in (["--dry-run"], ["cli", "FLUSHALL"], ["delete"]):
+        assert f"if you trust it, pass --config {project}" in command.fails(2, *args)
+    assert planned(command, "--config", project) == SHOP
+    project.write_text('[project]\ndependencies = ["valkey-bootstrap"]')
     assert planned(command) == DEFAULT
-    assert f"is owned by another user; if you trust it, pass --config {project}" in command("--dry-run").stderr
-    assert planned(command, "--config", project) != DEFAULT
 
 
 def test_insecure_needs_an_explicit_config(command, project):
@@ -110,20 +112,24 @@ def test_another_cluster_does_not_take_an_absolute_socket_path(command, project,
     assert record.spec["settings"] == {"hz": "20", **kept}
 
 
-IGNORED_TABLES = {
-    "plural": (TABLE.replace("tool.", "tools.").encode(), "did you mean"),
-    "no prefix": (TABLE.replace("tool.", "").encode(), "did you mean"),
-    "typo": (TABLE.replace("bootstrap", "boostrap").encode(), "did you mean"),
-}
-
-
-@pytest.mark.parametrize(("content", "reason"), IGNORED_TABLES.values(), ids=IGNORED_TABLES)
-def test_an_ignored_table_causes_one_warning(command, project, content, reason):
-    project.write_bytes(content)
-    for args in (["--nodes", 1], ["status"]):
-        done = command(*args)
-        (warning,) = [line for line in done.stderr.splitlines() if line.startswith("warning: ignoring")]
-        assert (done.returncode, reason in warning, str(project) in warning) == (0, True, True)
+@pytest.mark.parametrize(
+    ("old", "new", "reason"),
+    [
+        ("tool.", "tools.", "has [tools.valkey-bootstrap] instead of"),
+        ("tool.", "", "has [valkey-bootstrap] instead of"),
+        ("bootstrap", "boostrap", "has [tool.valkey-boostrap] instead of"),
+        ("bootstrap]", "bootstrap", "line 1"),
+        ('"shop"', '"shop', "line 2"),
+    ],
+)
+def test_an_unusable_table_never_leads_to_another_cluster(command, project, old, new, reason):
+    project.write_text(TABLE.replace(old, new))
+    command.ok("create", "other", "--nodes", 1, "--config", os.devnull)
+    command.fill()
+    for args in (["create"], ["run", "true"], ["cli", "FLUSHALL"], ["delete"]):
+        error = command.fails(2, *args)
+        assert (reason in error, str(project) in error) == (True, True), error
+    assert command.kept()
 
 
 @pytest.mark.parametrize(
@@ -152,11 +158,15 @@ def test_a_file_that_is_not_text_is_an_error_unless_the_command_does_not_need_it
         b"[tool.valkey-bootstrap-extras]",
         b'groups = [\n  ["valkey-bootstrap"]\n]',
         b'dependencies = ["valkey-bootstrap"]',
+        b'dependencies = ["valkey-bootstrap"\nbroken',
+        b'authors = ["Ren\xe9"]',
+        "[project]".encode("utf-16"),
     ],
 )
-def test_other_mentions_of_the_tool_cause_no_warning(command, project, content):
+def test_a_file_without_the_table_is_never_a_problem(command, project, content):
     project.write_bytes(content)
-    assert "ignoring" not in command("--dry-run").stderr
+    done = command("--dry-run")
+    assert (done.returncode, "pyproject.toml" in done.stderr) == (0, False)
 
 
 @pytest.mark.parametrize("line", ["{key} = 1", "[{key}]", "x = {{ y = 1, {key} = 1 }}"])

@@ -68,19 +68,23 @@ def test_the_environment_variable(run, monkeypatch, value, kept):
     assert len(kept_names()) == kept
 
 
-@pytest.mark.parametrize("source", ["--name", "VALKEY_BOOTSTRAP_NAME", "`name` in `dev.toml`"])
-def test_with_a_name_the_flag_is_an_error_and_the_variable_is_ignored(command, run, monkeypatch, source):
+def test_with_a_name_the_flag_is_an_error_and_the_variable_is_ignored(command, run, monkeypatch):
     command.ok("create", "dev", "--nodes", 1)
     command.fill()
-    Path("dev.toml").write_text('name = "dev"')
-    flags = {"--name": ["--name", "dev"], "`name` in `dev.toml`": ["--config", "dev.toml"]}.get(source, [])
-    if not flags:
-        monkeypatch.setenv(source, "dev")
-    assert f"--reuse cannot be combined with {source}" in command.fails(2, "run", "--reuse", *flags, "true")
+    assert "--reuse cannot be combined with --name" in command.fails(2, "run", "--reuse", "--name", "dev", "true")
     monkeypatch.setenv("VALKEY_BOOTSTRAP_REUSE", "1")
-    assert f"ignoring VALKEY_BOOTSTRAP_REUSE, because {source} selects a cluster" in run(*flags)
+    assert "ignoring VALKEY_BOOTSTRAP_REUSE, because --name selects a cluster" in run("--name", "dev")
     assert command.kept()
     assert kept_names() == []
+
+
+def test_the_names_in_a_file_and_in_the_environment_are_dropped(command, run, environments, monkeypatch):
+    Path("dev.toml").write_text('name = "dev"\nbase-port = 7100')
+    command.ok("create", "--config", "dev.toml", "--nodes", 1)
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_NAME", "dev")
+    run("--reuse", "--config", "dev.toml")
+    assert kept_names() == [environments[0]["VALKEY_CLUSTER_NAME"]]
+    assert environments[0]["REDIS_PORT"] == environments[0]["VALKEY_PORT"] != "7100"
 
 
 def test_the_name_in_the_projects_table_is_dropped(command, run, environments, monkeypatch):

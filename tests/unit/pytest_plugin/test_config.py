@@ -1,9 +1,11 @@
 """Which of the configured fields all clusters of the pytest plugin inherit."""
 
+import os
 from types import SimpleNamespace
 
 import pytest
 
+from valkey_bootstrap import UsageError
 from valkey_bootstrap.pytest_plugin.config import ProjectConfig
 
 
@@ -45,17 +47,20 @@ def test_inherited_fields(inherit, table, fields, options, expected):
     assert inherit(table, fields, options) == (expected, [])
 
 
-@pytest.mark.parametrize(
-    ("table", "options"),
-    [
-        ('runtime = "podman"', {}),
-        ('image = "i"\nserver = "s"', {}),
-        ("image = ", {}),
-        ("server = 7", {}),
-        ('image = "i"', {"runtime": "process"}),
-    ],
-)
-def test_an_unusable_choice_is_only_a_warning(inherit, table, options):
-    fields, [warning] = inherit(table, {}, options)
+@pytest.mark.parametrize("table", ['runtime = "podman"', 'image = "i"\nserver = "s"', "image = ", "server = 7"])
+def test_an_unusable_choice_is_an_error(inherit, table):
+    with pytest.raises(UsageError, match=r"pyproject\.toml"):
+        inherit(table, {}, {})
+
+
+def test_a_field_of_another_runtime_than_the_flag_is_a_warning(inherit):
+    fields, [warning] = inherit('image = "i"', {}, {"runtime": "process"})
     assert fields == {}
     assert "pyproject.toml" in warning
+
+
+@pytest.mark.root
+def test_a_file_of_another_user_in_the_rootdir_applies(inherit, tmp_path):
+    (tmp_path / "pyproject.toml").touch()
+    os.chown(tmp_path / "pyproject.toml", 12345, -1)
+    assert inherit('image = "i"', {}, {}) == ({"image": "i"}, [])
