@@ -28,7 +28,7 @@ def test_the_url_has_credentials_and_tls_and_follows_a_failover(rig):
     assert isinstance(cluster, blocking.ReplicationGroup) == (rig.mode != "cluster")
     write_through(cluster.url, rig.mode)
     assert cluster.sentinels == cluster.connection_kwargs().get("sentinels", [])
-    lines = rig.ok("run", "--url-env", "A_URL", "--url-env", "B_URL", "env").splitlines()
+    lines = rig.ok("run", "--name", rig.name, "--url-env", "A_URL", "--url-env", "B_URL", "env").splitlines()
     expected = {**cluster.env, "A_URL": cluster.url, "B_URL": cluster.url}
     assert {f"{name}={value}" for name, value in expected.items()} <= set(lines)
 

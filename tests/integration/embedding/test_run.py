@@ -169,13 +169,10 @@ def test_commands_without_a_name_leave_the_development_cluster_alone(rig, tmp_pa
     # With processes, only the state directory tells the two clusters apart.
     name = rig.name if rig.runtime == "process" else f"{rig.name}-run"
     commands = """
-        unset VALKEY_BOOTSTRAP_NAME
         "$@" cli FLUSHALL && "$@" stop --node 0 && "$@" delete "$VALKEY_CLUSTER_NAME" && "$@" delete --dry-run
     """
     flags = ("--nodes", 1, "--name", name, "--state-root", tmp_path / "other")
-    done = rig(
-        "run", "--name", rig.name, *flags, "--", "sh", "-c", commands, "sh", sys.executable, "-m", "valkey_bootstrap"
-    )
+    done = rig("run", *flags, "--", "sh", "-c", commands, "sh", sys.executable, "-m", "valkey_bootstrap")
     assert f'Deleted cluster "{name}"\n' in done.stderr
     assert (done.stdout.splitlines()[0], f"  {rig.name}  " in done.stdout) == ("OK", False)
     assert rig.ok("cli", "GET", "a") == "mine\n"

@@ -126,7 +126,7 @@ def test_run_names_the_primary_and_the_sentinels(command):
     variables = json.loads(command.ok("run", "--mode", "sentinel", "--", sys.executable, "-c", show))
     assert variables["VALKEY_PRIMARY_NAME"] == "mymaster"
     assert [len(variables[name].split(",")) for name in ("VALKEY_REPLICAS", "VALKEY_SENTINELS")] == [2, 3]
-    assert "VALKEY_CLUSTER_NODES" not in variables
+    assert not variables["VALKEY_CLUSTER_NODES"]
     command.assert_nothing_left()
 
 
@@ -174,9 +174,9 @@ def test_one_test_uses_all_three_modes(reader):
     assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
-def test_run_with_a_cluster_leaves_the_users_own_sentinels(command, monkeypatch):
+def test_run_with_a_cluster_passes_on_no_other_sentinels(command, monkeypatch):
     monkeypatch.setenv("VALKEY_SENTINELS", "mine:26379")
-    assert command.ok("run", "--nodes", 1, "--", "sh", "-c", "echo $VALKEY_SENTINELS") == "mine:26379\n"
+    assert command.ok("run", "--nodes", 1, "--", "sh", "-c", "echo $VALKEY_SENTINELS") == "\n"
 
 
 def test_the_mode_moves_no_column_of_the_list(command):

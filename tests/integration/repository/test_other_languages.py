@@ -191,7 +191,7 @@ def test_the_go_example(reader, directory, go):
     project.run(one_package)
     assert "(cached)" in project.run(one_package)
     project.edit("valkey.toml", "nodes = 6", 'name = "dev"')
-    assert "--reuse cannot be combined with `name`" in project.run(one_package, passes=False)
+    assert "(cached)" not in project.run(one_package, VALKEY_BOOTSTRAP_NAME="dev")
     project.edit("valkey.toml", 'name = "dev"', 'url_env = "REDIS_URL"')
     assert "url_env does not reach these tests" in project.run(one_package, passes=False)
     project.edit("valkey.toml", 'url_env = "REDIS_URL"', 'mode = "standalone"')
@@ -277,20 +277,20 @@ def test_the_node_js_page(reader, directory):
 
 def test_the_lines_that_wrap_npm_test(reader, directory):
     simplest, _ = copy_page("nodejs", directory)
-    script = 'echo "$VALKEY_URL and redis://$REDIS_HOST:$REDIS_PORT."'
+    script = 'echo "$VALKEY_URL and redis://${CACHE_HOST-$REDIS_HOST}:${CACHE_PORT-$REDIS_PORT}."'
     (directory / "package.json").write_text(json.dumps({"scripts": {"test": script}}))
     project = Project(reader, directory, simplest, prepare_node(reader))
     for _ in range(2):
-        assert "\nredis://127.0.0.1:" in project.run()
-        (line,) = [line for line in project.run(scripts_guide_line("REDIS_HOST")).splitlines() if line[:6] == "redis:"]
-        assert line == "{0} and {0}.".format(line.split()[0])
+        for output in (project.run(), project.run(scripts_guide_line("CACHE_HOST"))):
+            (line,) = [line for line in output.splitlines() if line.startswith("redis://127.0.0.1:")]
+            assert line == "{0} and {0}.".format(line.split()[0])
 
 
 def test_the_node_js_helper_reports_why_it_has_no_cluster(reader, directory):
     copy_example("node_shop", directory)
     project = Project(reader, directory, "node valkey.js", prepare_node(reader))
-    output = project.run(passes=False, VALKEY_BOOTSTRAP_NAME="dev")
-    assert "--reuse cannot be combined with VALKEY_BOOTSTRAP_NAME" in output
+    output = project.run(passes=False, VALKEY_BOOTSTRAP_NODES="many")
+    assert "many" in output
     assert "valkey-bootstrap has exited with 2" in output
     without_path = 'node=$(command -v node); PATH=/missing "$node" valkey.js'
     assert "valkey-bootstrap cannot be started" in project.run(without_path, passes=False)
