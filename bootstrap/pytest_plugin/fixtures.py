@@ -10,12 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Unpack, cast, overload
 
 import pytest
 
-from valkey_bootstrap.pytest_plugin.markers import (
-    is_overridden,
-    refuse_ignored_marker,
-    refuse_parameter,
-    requested_fields,
-)
+from valkey_bootstrap.pytest_plugin.markers import is_overridden, refuse_parameter, requested_fields
 from valkey_bootstrap.pytest_plugin.options import get_option, get_spec_options, get_timeout
 from valkey_bootstrap.pytest_plugin.pool import ClusterDetails, Data, find_deployment, get_pool
 from valkey_bootstrap.pytest_plugin.summary import CONFIG_LABEL_KEY, warn
@@ -181,9 +176,6 @@ def valkey_clean_cluster(request: pytest.FixtureRequest, valkey_cluster: Cluster
     If workers share the cluster, tests that use this fixture run one at a time.
     """
     refuse_parameter(request)
-    if "valkey_cluster" not in request.node.fixturenames:
-        # A marker cannot parametrize a fixture that `getfixturevalue` requests.
-        refuse_ignored_marker(request.node, uses_cluster=True)
     pool = get_pool(request.config)
     pool.requested.append(valkey_cluster)
     timeout = get_timeout(request.config)

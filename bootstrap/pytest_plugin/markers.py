@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -57,13 +57,27 @@ def refuse_ignored_marker(item: pytest.Item, *, uses_cluster: bool) -> None:
     parameter = item.callspec.params.get("valkey_cluster") if hasattr(item, "callspec") else None
     if pool and cluster is pool.fixture_values.get("valkey_cluster") and parameter == fields:
         return
-    if uses_cluster or any(marker.name == "valkey_cluster" for marker in item.own_markers):
-        pytest.fail(
-            "the `valkey_cluster` marker has no effect here; put it only on test functions that have the plugin's"
-            " `valkey_cluster`, `valkey_clean_cluster` or `valkey_cluster_client` as an argument, or on their class or"
-            " module",
-            pytrace=False,
+    if "valkey_cluster" in getattr(item, "fixturenames", ()):
+        cause = "it does not apply to `pytest.param`, a `unittest.TestCase` or an overridden `valkey_cluster`"
+    elif uses_cluster or any(marker.name == "valkey_cluster" for marker in item.own_markers):
+        cause = (
+            "mark only tests with the argument `valkey_cluster`, `valkey_clean_cluster` or `valkey_cluster_client`,"
+            " and call `valkey_cluster_factory` in others"
         )
+    else:
+        return
+    pytest.fail(f"the `valkey_cluster` marker has no effect here: {cause}", pytrace=False)
+
+
+def refuse_unread_parameter(item: pytest.Item) -> None:
+    """Fail a test whose `valkey_cluster` has an indirect parameter, and is a user's fixture that cannot read it."""
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    if "valkey_cluster" not in parameters:
+        return
+    is_direct = getattr(item, "funcargs", {}).get("valkey_cluster") is parameters["valkey_cluster"]
+    definitions = _find_definitions(item.session, "valkey_cluster")
+    if definitions and not is_direct and {"request", "valkey_cluster"}.isdisjoint(definitions[-1].argnames):
+        pytest.fail("the overridden `valkey_cluster` ignores this parameter; read `request.param` in it", pytrace=False)
 
 
 def refuse_parameter(request: pytest.FixtureRequest) -> None:
@@ -75,13 +89,18 @@ def refuse_parameter(request: pytest.FixtureRequest) -> None:
 
 
 def is_overridden(session: pytest.Session, fixture: str) -> bool:
-    """Return whether the current test sees another fixture of this name.
+    """Return whether the current test sees another fixture of this name."""
+    definitions = _find_definitions(session, fixture)
+    return any(not definition.func.__module__.startswith("valkey_bootstrap.") for definition in definitions)
+
+
+def _find_definitions(session: pytest.Session, fixture: str) -> Sequence[Any]:
+    """Return the definitions of a fixture that the current test sees. The last one overrides the others.
 
     pytest has no public API for this. Evaluating the fixture would fail if it is parametrized, or the file is invalid.
     """
     test = session.config.stash.get(TEST_KEY, session)
     location: Any = test if pytest.version_tuple >= (8, 1) else test.nodeid
     with suppress(AttributeError, TypeError):
-        definitions = session._fixturemanager.getfixturedefs(fixture, location)  # noqa: SLF001
-        return any(not definition.func.__module__.startswith("valkey_bootstrap.") for definition in definitions or ())
-    return False
+        return session._fixturemanager.getfixturedefs(fixture, location) or ()  # noqa: SLF001
+    return ()

@@ -136,10 +136,6 @@ def test_a_marker_or_parameter_without_an_effect_fails_the_test(suite: Suite) ->
         @pytest.mark.valkey_cluster("cluster")
         def test_other_fixture(valkey_standalone): ...
 
-        @pytest.mark.valkey_cluster("sentinel")
-        def test_late_request(request):
-            request.getfixturevalue("valkey_clean_cluster")
-
         @pytest.mark.parametrize("valkey_cluster", ["sentinal", 3], indirect=True)
         def test_unknown_parameter(valkey_cluster): ...
 
@@ -151,10 +147,24 @@ def test_a_marker_or_parameter_without_an_effect_fails_the_test(suite: Suite) ->
             def test_without_a_cluster(self): ...
 
             def test_other_fixture(self, valkey_standalone): ...
+
+            def test_late_request(self, request):
+                request.getfixturevalue("valkey_cluster")
+
+        class TestOverride:
+            @pytest.fixture
+            def valkey_cluster(self, valkey_standalone):
+                return valkey_standalone
+
+            @pytest.mark.parametrize("valkey_cluster", ["sentinel"], indirect=True)
+            def test_indirect(self, valkey_cluster): ...
+
+            @pytest.mark.parametrize("valkey_cluster", ["sentinel"])
+            def test_direct(self, valkey_cluster): ...
         """,
     )
     output = suite("--valkey-runtime", "process", "--valkey-mode", "standalone", code=1)
-    assert "1 passed, 6 errors" in output
+    assert "1 failed, 2 passed, 6 errors" in output
     assert "the `valkey_cluster` marker has no effect here" in output
     assert "or options such as {'nodes': 3}, not 'sentinal'" in output
     assert "`valkey_clean_cluster` takes no indirect parameter" in output
