@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import filecmp
 import os
 from collections.abc import Sequence
 from pathlib import Path
 
 from valkey_bootstrap.errors import Conflict
-from valkey_bootstrap.operations.lookup.repositories import find_repository
+from valkey_bootstrap.operations.lookup.repositories import is_repository, is_same_in_worktrees
 from valkey_bootstrap.operations.state.cluster_state import loading_command
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.owners import is_kept
@@ -49,40 +50,37 @@ def require_same_seed_data(record: Record, sources: Sequence[str]) -> None:
     )
 
 
-def _is_same_source(old: str, new: str, created_in: str) -> bool:
-    """Compare the names of two sources, but not their contents, which change with the project."""
+def _is_same_source(old_name: str, new_name: str, created_in: str) -> bool:
+    """Return whether two names mean the same source, whose contents may have changed with the project."""
     from valkey_bootstrap.operations.lifecycle.seed_data import is_pipe
 
     # Case 1: the names are equal, or both are pipes, whose names say nothing.
-    if old == new or (is_pipe(old) and is_pipe(new)):
+    if old_name == new_name or (is_pipe(old_name) and is_pipe(new_name)):
         return True
 
     # Case 2: one is a server, or the files have different names.
-    old_root, new_root = Path(old), Path(new)
-    if not (old_root.is_absolute() and new_root.is_absolute()) or old_root.name != new_root.name:
+    old, new = Path(old_name), Path(new_name)
+    if not (old.is_absolute() and new.is_absolute()) or old.name != new.name:
         return False
 
     # Without their common end, the paths would be the roots of two checkouts.
+    old_root, new_root = old, new
     while old_root.name and old_root.name == new_root.name:
         old_root, new_root = old_root.parent, new_root.parent
-    is_gone = not os.path.lexists(old_root)
-    was_inside = not created_in or Path(created_in).is_relative_to(old_root)
 
-    # Case 3: these are directories of one repository, unless the old one was a worktree that has been removed.
-    repository = find_repository(new_root)
-    if repository is not None and repository == find_repository(old_root):
-        return is_gone and was_inside
+    # Case 3: the old source is gone, so the checkout may have moved.
+    if not os.path.lexists(old):
+        return not created_in or Path(created_in).is_relative_to(old_root) or is_repository(new_root)
 
-    # Case 4: the cluster was created in a checkout that has moved, or this command runs in a second one.
-    if was_inside:
-        return is_gone or Path(working_directory()).is_relative_to(new_root)
-
-    # Case 5: it was created elsewhere, so only a repository shows that this is a moved checkout.
-    return is_gone and new_root == repository
+    # Case 4: the new source is in a second worktree, or is a copy.
+    return is_same_in_worktrees(old, new) or _has_same_contents(old, new)
 
 
-def working_directory() -> str:
+def _has_same_contents(old: Path, new: Path) -> bool:
     try:
-        return str(Path.cwd())
+        if not old.is_dir():
+            return filecmp.cmp(old, new, shallow=False)
+        names = {path.name for path in (*old.iterdir(), *new.iterdir())}
+        return all(_has_same_contents(old / name, new / name) for name in names)
     except OSError:
-        return ""  # it was deleted
+        return False

@@ -50,9 +50,22 @@ def test_edited_or_omitted_seed_data_is_no_difference(command):
     assert command.ok("call", "GET", "source").split()[-1] == "a.txt"
 
 
-@pytest.mark.parametrize("relocate", [shutil.move, shutil.copytree], ids=["moved", "second worktree"])
+@pytest.mark.parametrize("relocate", [shutil.move, shutil.copytree], ids=["moved", "copied"])
 def test_another_checkout_is_no_difference(command, checkout, tmp_path, relocate):
     command.ok(*CREATE, "--from", "dev/seed.txt")
     with chdir(relocate(checkout, tmp_path / "shop-fix")):
         command.ok(*CREATE, "--from", "dev/seed.txt")
         assert "(spec-differs)" in command.fails(4, *CREATE, "--from", "tests/seed.txt")
+
+
+@pytest.mark.parametrize("source", ["a.txt", "dev"])
+def test_other_contents_differ_in_another_repository_but_not_in_a_worktree(command, checkout, tmp_path, source):
+    command.ok(*CREATE, "--from", source)
+    with chdir(shutil.copytree(checkout, tmp_path / "other")):
+        command.ok(*CREATE, "--from", source)
+        for name in ("a.txt", "dev/seed.txt"):
+            Path(name).write_text("SET source other")
+        assert "(spec-differs)" in command.fails(4, *CREATE, "--from", source)
+        Path(".git").rmdir()
+        Path(".git").write_text(f"gitdir: {checkout}/.git/worktrees/other\n")
+        command.ok(*CREATE, "--from", source)
