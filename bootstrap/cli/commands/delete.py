@@ -20,7 +20,7 @@ from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.events import Observer
 from valkey_bootstrap.operations.lookup.cluster_query import (
     ClusterQuery,
-    choose_cluster,
+    check_unnamed_deletion,
     find_similar_name,
     no_cluster_error,
 )
@@ -55,14 +55,17 @@ def delete(all_: bool, orphans: bool, dry_run: bool, **flags: Any) -> None:
     Deleting a cluster that does not exist is not an error, unless the name looks like a typo.
     """
     ctx = CliContext(flags)
+    config = flags["config"]
+    has_name = flags["words"] or flags["cluster"] is not None or (config and "name" in config.fields)
     clusters, default = pop_clusters(flags)
     clusters = tuple(map(url_to_address, clusters))
     default = url_to_address(default)
     if sum((bool(clusters), all_, orphans)) > 1:
         raise UsageError("a cluster name, --all and --orphans cannot be combined", hint="pass only one of them")
     queries = [ClusterQuery((cluster,), argv=raw_args(), node_command="remove-node") for cluster in clusters]
-    if not (clusters or all_ or orphans):
-        unnamed = ClusterQuery(default=default, argv=raw_args(), deletes=True, is_foreign=is_outside_project)
+    if not (all_ or orphans or (clusters and has_name)):
+        # Here `clusters` can only be the default name, which a --config file without a name stands for.
+        unnamed = ClusterQuery(clusters, default=default, argv=raw_args(), deletes=True, is_foreign=is_outside_project)
         queries = [with_scope(unnamed, ctx.output)]
     # Several names are all looked up in the regular runtime and state root, even under `run`.
     runtime, state_root = pop_location(flags, queries[0] if len(queries) == 1 else ClusterQuery())
@@ -203,12 +206,13 @@ class _ClusterDeleter:
 
     async def _resolve_name(self, query: ClusterQuery) -> str:
         """Resolve a query to a cluster name. An explicitly named cluster need not exist."""
-        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, known_cluster
+        from valkey_bootstrap.operations.lookup.find import find_cluster_or_seeds, known_in_project
 
-        if query.run:
-            inventory = await list_clusters(self._runtime, state_root=self._state_root, name=query.run.name)
-            choose_cluster(query, [known_cluster(listed.record) for listed in inventory.clusters])
-            return query.run.name
+        if query.run or (query.clusters and query.deletes):
+            name = query.run.name if query.run else query.name
+            inventory = await list_clusters(self._runtime, state_root=self._state_root, name=name)
+            check_unnamed_deletion(query, [await known_in_project(query, each.record) for each in inventory.clusters])
+            return name
         if query.name:
             ClusterSpec(name=query.name).check()
             return query.name

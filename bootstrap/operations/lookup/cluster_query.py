@@ -186,8 +186,6 @@ def _choose_unnamed(
 ) -> str | tuple[str, ...] | RunCluster:
     # Case 1: `run` started the command.
     if query.run:
-        if query.deletes:
-            _require_created_by_run(query.run, known)
         return query.run
 
     # Case 2: there is a default.
@@ -199,11 +197,9 @@ def _choose_unnamed(
     found = _find_candidates(query, in_scope)
     candidates = _list_names(found)
     if len(candidates) == 1 and complete:
-        only = found[0]
-        if query.deletes and only.foreign_directory:
-            reason = f"it was created outside this project, in `{only.foreign_directory}`"
-            raise _unnamed_deletion_error(only.name, reason)
-        return only.name
+        if query.deletes:
+            check_unnamed_deletion(query, found)
+        return candidates[0]
     if not candidates:
         raise no_cluster_error(query, known)
     names = {cluster.name for cluster in known}
@@ -216,10 +212,15 @@ def _choose_unnamed(
     raise _ambiguous_cluster_error(query, candidates, len(orphans))
 
 
-def _require_created_by_run(run: RunCluster, known: Sequence[KnownCluster]) -> None:
-    is_replaced = any(cluster.name == run.name and cluster.created_at != run.created_at for cluster in known)
-    if is_replaced or not run.temporary:
+def check_unnamed_deletion(query: ClusterQuery, selected: Sequence[KnownCluster]) -> None:
+    """Raise `UsageError` unless `delete` may remove the selected cluster, if it exists, without its name."""
+    run = query.run
+    if run and not (run.temporary and all(cluster.created_at == run.created_at for cluster in selected)):
         raise _unnamed_deletion_error(run.name, "`run` did not create it")
+    for cluster in selected:
+        if cluster.foreign_directory and not run:
+            reason = f"it was created outside this project, in `{cluster.foreign_directory}`"
+            raise _unnamed_deletion_error(cluster.name, reason)
 
 
 def _unnamed_deletion_error(name: str, reason: str) -> UsageError:

@@ -65,7 +65,7 @@ async def find_in_inventory(
     query: ClusterQuery, inventory: Inventory, *, stopped: bool = True
 ) -> ListedCluster | tuple[str, ...]:
     """Implement `find_cluster_or_seeds` with a list of all clusters."""
-    known = [await _known_in_project(query, listed.record) for listed in inventory.clusters]
+    known = [await known_in_project(query, listed.record) for listed in inventory.clusters]
     try:
         chosen = choose_cluster(query, known, complete=not inventory.errors)
     except UsageError as error:
@@ -92,7 +92,7 @@ async def _find_run_cluster(query: ClusterQuery, run: RunCluster) -> ListedClust
     return await find_cluster_or_seeds(named, run.runtime, state_root=run.state_root)
 
 
-async def _known_in_project(query: ClusterQuery, record: Record) -> KnownCluster:
+async def known_in_project(query: ClusterQuery, record: Record) -> KnownCluster:
     cluster = known_cluster(record)
     project = query.project
     if project is None:

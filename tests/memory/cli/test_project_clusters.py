@@ -95,7 +95,18 @@ def test_without_a_table_delete_refuses_only_another_repository(command, table, 
     assert f"outside this project, in `{tmp_path / 'blog'}`" in command.fails(2, "delete")
     with chdir(tmp_path / "blog/app"):
         assert to_delete(command) == ["blog"]
+    (tmp_path / "blog").rename(tmp_path / "moved")
+    assert "outside this project" in command.fails(2, "delete")
     assert command.json("delete", "blog")["deleted"] == ["blog"]
+
+
+def test_a_config_file_without_a_name_does_not_delete_the_cluster_of_another_project(command, table, tmp_path):
+    table.write_text(HEADER + "nodes = 1")
+    with chdir(tmp_path / "blog"):
+        command.ok("create", "--config", table)
+    assert "`valkey-bootstrap delete valkey`" in command.fails(2, "delete", "--config", table)
+    with chdir(tmp_path / "blog"):
+        assert command.json("delete", "--config", table)["deleted"] == ["valkey"]
 
 
 @pytest.mark.parametrize("field", ["knots = 3", "from = 1", 'state-root = "x"', 'runtime = "x"', "insecure = true"])
@@ -105,7 +116,17 @@ def test_the_name_applies_despite_invalid_fields(command, table, field):
     assert to_delete(command) == ["shop"]
 
 
-@pytest.mark.parametrize("text", ["name = 1", 'name = "a:1"', "broken", pytest.param("a = " + "[" * 5000, id="deep")])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "name = 1",
+        'name = "a:1"',
+        'nmae = "shop"',
+        'Name = "shop"',
+        "broken",
+        pytest.param("a = " + "[" * 5000, id="deep"),
+    ],
+)
 def test_an_unreadable_name_is_an_error(command, table, text):
     table.write_text(HEADER + text)
     assert str(table) in command.fails(2, "stop")
