@@ -138,5 +138,10 @@ def test_no_source_is_contacted_or_needed_again(processes, tmp_path):
         source.setblocking(False)
         with pytest.raises(BlockingIOError):
             source.accept()
-    processes.ok("--nodes", 1)
-    assert assumptions(processes, "--from", tmp_path / "missing.rdb") == ""
+    seed = tmp_path / "seed.txt"
+    seed.write_text("SET a 1\n")
+    processes.ok("--nodes", 1, "--from", seed)
+    seed.unlink()
+    assert assumptions(processes, "--from", seed) == ""
+    other = ("--nodes", 1, "--from", tmp_path / "other.txt")
+    assert outcome(processes, *other, "--dry-run", "--survey") == (4, "spec-differs")

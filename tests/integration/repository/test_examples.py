@@ -166,16 +166,17 @@ def test_the_django_project(reader: DocReader) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"= 3 passed in ", done.stdout)
 
-    (directory / "valkey.toml").write_text('name = "django-dev"\nnodes = 1\nruntime = "process"\nbase-port = "auto"\n')
+    (directory / "valkey.toml").write_text(
+        'name = "django-dev"\nnodes = 1\nruntime = "process"\nbase-port = "auto"\nfrom = "seed.txt"\n'
+    )
     script = f"""
         valkey-bootstrap create --config valkey.toml -q >&2 && valkey-bootstrap cli -c django-dev SET mine 1 >&2
-        {command_in_readme(directory).replace(" --reuse", "")} >&2
+        {command_in_readme(directory).replace(" --reuse", "")} -k seed_data >&2
         echo $? $(valkey-bootstrap cli -c django-dev GET mine)
         valkey-bootstrap delete django-dev
     """
     done = reader.run("bash", "-c", script, cwd=directory, more=plugins)
-    assert done.stdout == "2 1\n", done.stderr
-    assert 'refusing to empty "django-dev"' in done.stderr
+    assert done.stdout == "0 1\n", done.stderr
 
 
 @pytest.mark.thorough
