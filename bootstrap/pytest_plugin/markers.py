@@ -54,7 +54,7 @@ def refuse_ignored_marker(item: pytest.Item, *, uses_cluster: bool) -> None:
         return
     pool = item.config.stash.get(POOL_KEY, None)
     cluster = getattr(item, "funcargs", {}).get("valkey_cluster")
-    parameter = item.callspec.params.get("valkey_cluster") if hasattr(item, "callspec") else None
+    parameter = _get_parameters(item).get("valkey_cluster")
     if pool and cluster is pool.fixture_values.get("valkey_cluster") and parameter == fields:
         return
     if "valkey_cluster" in getattr(item, "fixturenames", ()):
@@ -71,13 +71,17 @@ def refuse_ignored_marker(item: pytest.Item, *, uses_cluster: bool) -> None:
 
 def refuse_unread_parameter(item: pytest.Item) -> None:
     """Fail a test whose `valkey_cluster` has an indirect parameter, and is a user's fixture that cannot read it."""
-    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    parameters = _get_parameters(item)
     if "valkey_cluster" not in parameters:
         return
     is_direct = getattr(item, "funcargs", {}).get("valkey_cluster") is parameters["valkey_cluster"]
     definitions = _find_definitions(item.session, "valkey_cluster")
     if definitions and not is_direct and {"request", "valkey_cluster"}.isdisjoint(definitions[-1].argnames):
         pytest.fail("the overridden `valkey_cluster` ignores this parameter; read `request.param` in it", pytrace=False)
+
+
+def _get_parameters(item: pytest.Item) -> Mapping[str, object]:
+    return item.callspec.params if hasattr(item, "callspec") else {}
 
 
 def refuse_parameter(request: pytest.FixtureRequest) -> None:
