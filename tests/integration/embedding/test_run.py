@@ -26,8 +26,9 @@ from tests.support.waiting import read_stderr_until, wait_for_exit
 pytestmark = pytest.mark.servers
 
 THREE = ("--nodes", 3, "--replicas", 0)
-KEPT = ("--name", "kept")
 """The smallest cluster for which no warning is printed."""
+
+KEPT = ("--name", "kept")
 
 CLIENT = """
 import json, os, pathlib, redis
