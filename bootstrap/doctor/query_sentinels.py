@@ -14,6 +14,7 @@ from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, Se
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.rules.client_list import ClientInfo, parse_client_list
 from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.sentinel_commands import (
     HELLO_CHANNEL,
@@ -35,9 +36,6 @@ DISCOVERY_SECONDS = 12.0
 
 _POLL_SECONDS = 0.25
 
-_ClientInfo = Mapping[str, str]
-"""The fields of a line of CLIENT LIST."""
-
 
 async def with_sentinel_access(clients: Clients, evidence: ReplicationEvidence) -> ReplicationEvidence:
     """Add the ids of the Sentinels and their permissions on each server."""
@@ -56,15 +54,13 @@ async def with_sentinel_access(clients: Clients, evidence: ReplicationEvidence) 
     return replace(evidence, sentinel_ids=ids, sentinel_access=access, skipped_checks=skipped)
 
 
-async def _read_active_clients(clients: Clients, server: str) -> list[_ClientInfo]:
+async def _read_active_clients(clients: Clients, server: str) -> list[ClientInfo]:
     [reply] = await clients.run(server, ("CLIENT", "LIST", "TYPE", "normal"))
-    if not isinstance(reply, str):
-        return []
-    entries = [dict(re.findall(r"([\w-]+)=(\S*)", line)) for line in reply.splitlines()]
+    entries = parse_client_list(reply)
     return [entry for entry in entries if entry.get("idle", "").isdecimal() and int(entry["idle"]) <= _MAX_IDLE_SECONDS]
 
 
-def _sentinel_users(evidence: ReplicationEvidence, connected: Mapping[str, Sequence[_ClientInfo]]) -> set[str]:
+def _sentinel_users(evidence: ReplicationEvidence, connected: Mapping[str, Sequence[ClientInfo]]) -> set[str]:
     """Return the users that the Sentinels authenticated as. A Sentinel does not expose its `auth-user`."""
     if evidence.cluster and not evidence.monitor_user:
         return {evidence.user}
@@ -83,7 +79,7 @@ async def _read_access(
     clients: Clients,
     evidence: ReplicationEvidence,
     server: str,
-    connected: Sequence[_ClientInfo],
+    connected: Sequence[ClientInfo],
     users: Collection[str],
 ) -> SentinelAccess:
     names = (_CONNECTION_NAME.fullmatch(client.get("name", "")) for client in connected)

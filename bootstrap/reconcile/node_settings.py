@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
-from valkey_bootstrap.reconcile.rules.views import parse_info
+from valkey_bootstrap.reconcile.rules.views import as_map, parse_info
 
 NODE_TIMEOUT = "cluster-node-timeout"
 
@@ -24,6 +24,9 @@ DEFAULTS: Mapping[str, str] = {
     "repl-diskless-load": "disabled",
 }
 
+_ROLE_SETTINGS = frozenset({"replicaof", "slaveof"})
+"""The settings that change with a node's role."""
+
 
 async def read_settings(name: str, clients: Clients, keys: Iterable[str]) -> dict[str, str] | None:
     """Return a node's values for these settings, omitting unknown ones. Return None if it rejects CONFIG.
@@ -38,6 +41,12 @@ async def read_settings(name: str, clients: Clients, keys: Iterable[str]) -> dic
         return None
     # The reply for an unknown setting is an empty list.
     return {reply[0]: reply[1] for reply in replies if reply}
+
+
+async def read_all_settings(name: str, clients: Clients) -> dict[str, str]:
+    """Return all settings of a server except its role, or none if it rejects CONFIG."""
+    [reply] = await clients.read(name, ("CONFIG", "GET", "*"))
+    return {key: str(value) for key, value in as_map(reply).items() if key not in _ROLE_SETTINGS}
 
 
 async def fetch_run_ids(clients: Clients) -> dict[str, str]:

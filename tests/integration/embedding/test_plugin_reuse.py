@@ -156,10 +156,11 @@ def test_other_options_another_binary_or_other_users_in_the_seed_data_replace_it
 
 @pytest.mark.only("process")
 @pytest.mark.parametrize(
-    ("command", "expected"), [("BLPOP jobs 0", "new"), ("SUBSCRIBE jobs", "new"), ("PING", "reused")]
+    ("command", "expected"),
+    [("RPOP jobs", "new"), ("BLPOP jobs 0", "new"), ("SUBSCRIBE jobs", "new"), ("MONITOR", "reused")],
 )
-@pytest.mark.sampled("BLPOP")
-def test_a_client_that_still_waits_for_work_gets_none_from_the_next_session(project, rig, command, expected):
+@pytest.mark.sampled("RPOP")
+def test_a_worker_that_is_still_connected_gets_no_job_from_the_next_session(project, rig, command, expected):
     project.configure(nodes=1, replicas=0)
     project.session()
     cluster = blocking.attach(*project.kept(), **rig.where)
@@ -169,7 +170,7 @@ def test_a_client_that_still_waits_for_work_gets_none_from_the_next_session(proj
         until(lambda: f"cmd={command.split()[0].lower()}" in str(cluster.call("CLIENT", "LIST")))
         output = project.run(REUSE)
     assert re.findall(r"(?m)^CLUSTER \S+ (\w+)", output) == [expected]
-    assert ("because a client was still blocked or subscribed" in output) == (expected == "new")
+    assert ("because a client was still connected" in output) == (expected == "new")
 
 
 @pytest.mark.only("process")

@@ -73,6 +73,19 @@ def test_the_data_stays_after_a_failure_and_the_next_command_gets_todays_seed_da
     assert kept_names(project) == [name]
 
 
+@pytest.mark.sampled("process-sentinel", "docker-cluster")
+@every_mode
+def test_a_worker_that_outlives_its_run_cannot_reach_the_next_one(project):
+    project.ok(*RUN, "true")
+    old = blocking.attach(*kept_names(project), **project.where)
+    with old.client() as worker:
+        worker.rpop("jobs")
+        assert "because a client was still connected (last command: " in project.stderr(*RUN, "true")
+    new = blocking.attach(*kept_names(project), **project.where)
+    assert {node.address for node in old.nodes}.isdisjoint(node.address for node in new.nodes)
+    assert "note: reused " in project.stderr(*RUN, "true")
+
+
 @pytest.mark.only("process")
 def test_invalid_seed_data_costs_no_cluster(project):
     project.ok(*RUN, "true")

@@ -19,7 +19,7 @@ from valkey_bootstrap.operations.reuse.differences import (
 
 SPEC = ClusterSpec(settings={"timeout": "1"})
 OPTIONS = CreateOptions(60, login=Login("secret"))
-PARTS = {"server": "9.1", "nodes": ["a"], "users": ["default"], "waiting": [0], "setting hz": 1, "setting save": ""}
+PARTS = {"server": "9.1", "nodes": ["a"], "users": ["default"], PLAN: 0, "setting hz": 1, "setting save": ""}
 STORED = SimpleNamespace(files={PARTS_FILE: encode_parts(PARTS | option_parts(SPEC, OPTIONS))})
 
 
@@ -29,7 +29,6 @@ STORED = SimpleNamespace(files={PARTS_FILE: encode_parts(PARTS | option_parts(SP
         ({"setting hz": 2}, "the setting hz was changed"),
         ({"setting hz": 2, "setting save": "1 1"}, "its settings were changed (hz, save)"),
         ({"setting hz": 2, "users": []}, "the setting hz was changed, and its users were changed"),
-        ({"waiting": [1]}, "a client was still blocked or subscribed"),
         ({"setting notification-script": "x"}, "the setting notification-script was changed"),
         ({"server": "9.2", "setting new": 1}, "the server binary or image has changed"),
         ({"nodes": ["a", "b"], "setting hz": 2}, "nodes were added or removed"),
@@ -37,6 +36,13 @@ STORED = SimpleNamespace(files={PARTS_FILE: encode_parts(PARTS | option_parts(SP
 )
 def test_a_changed_cluster(changes, expected):
     assert describe_changed_cluster(STORED, PARTS | changes) == expected
+
+
+def test_a_missing_setting_counts_but_a_part_that_is_not_read_does_not():
+    parts = {name: value for name, value in PARTS.items() if name != "setting hz"}
+    assert describe_changed_cluster(STORED, parts) == "the setting hz was changed"
+    stored = SimpleNamespace(files={PARTS_FILE: encode_parts(PARTS | {"waiting": [0]})})
+    assert describe_changed_cluster(stored, PARTS) == ""
 
 
 def test_changed_options_are_named_without_their_values():
