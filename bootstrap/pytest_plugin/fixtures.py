@@ -242,9 +242,8 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
 
     It is never reset automatically. Call its `reset` method to restore the seed data.
     """
-    from valkey_bootstrap import UsageError, blocking
+    from valkey_bootstrap import UsageError, api, blocking
     from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
-    from valkey_bootstrap.pytest_plugin.handles import RunHandle
 
     refuse_parameter(request)
     run_ref = current_run_cluster()
@@ -257,7 +256,7 @@ def valkey_run_cluster(request: pytest.FixtureRequest) -> Cluster:
     pool = get_pool(request.config)
     deployment = find_deployment(run_ref.name, run_ref.runtime, run_ref.state_root)
     pool.details[run_ref.name] = ClusterDetails(deployment, run_ref.state_root, os.getpid())
-    pool.run_cluster = blocking.wrap_handle(RunHandle(deployment))
+    pool.run_cluster = blocking.wrap_handle(blocking.run(lambda: api.attach_handle(deployment)))
     return pool.run_cluster
 
 

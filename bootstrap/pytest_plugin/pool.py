@@ -172,7 +172,7 @@ class Pool:
 
     def _join_shared(self, spec: ClusterSpec, login: Login, data: Data, plan: Plan) -> Cluster:
         """Return a handle for the cluster that another worker created from this plan."""
-        from valkey_bootstrap import BootstrapError, blocking
+        from valkey_bootstrap import BootstrapError, api, blocking
         from valkey_bootstrap.events import Reporter
         from valkey_bootstrap.operations.lifecycle.reset import ResetOptions, reset
 
@@ -182,7 +182,7 @@ class Pool:
                 return cluster
         # A test has changed the nodes or slots, and its worker has not reset them, for example because it crashed.
         deployment = find_deployment(spec.name, _resolve_runtime(spec), spec.state_root)
-        options = ResetOptions(get_timeout(self.config))
+        options = ResetOptions(get_timeout(self.config), api.make_sources(data))
         blocking.run(lambda: reset(deployment, plan, Reporter(spec.name, None), options))
         return self._create(spec, login, data, shared=True)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.nodes.binary_compat import with_rdb_version
@@ -14,9 +15,11 @@ from valkey_bootstrap.planning.server_config import server_modules
 from valkey_bootstrap.planning.server_versions import is_untested
 from valkey_bootstrap.planning.site import ServerInfo
 from valkey_bootstrap.planning.spec import ClusterSpec
+from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.runtimes.base import Record, Runtime
 
 _PIPE = re.compile(r"-$|/proc/\d+/fd/|/dev/fd/")
+_OTHER_DATA_HINT = "pass the data with `from_`, or `from_=()` for no data"
 
 
 def is_pipe(full_name: str) -> bool:
@@ -32,7 +35,18 @@ def recorded_sources(record: Record) -> tuple[str, ...]:
         message = f'"{record.name}" was created from a pipe, which cannot be read again'
     else:
         return record.sources
-    raise UsageError(message, code="unknown-sources", hint="pass the data with `from_`, or `from_=()` for no data")
+    raise UsageError(message, code="unknown-sources", hint=_OTHER_DATA_HINT)
+
+
+async def open_recorded_sources(record: Record, access: Access) -> Sources:
+    """Return `recorded_sources` for a handle. Raises `UsageError` if a path cannot be read."""
+    sources = Sources(recorded_sources(record), access)
+    try:
+        await in_thread(sources.check_paths)
+    except UsageError as error:
+        error.cli_hint = f"the cluster was created from this seed data; {_OTHER_DATA_HINT}"
+        raise
+    return sources
 
 
 async def read_seed_data(

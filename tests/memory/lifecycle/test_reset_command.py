@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import anyio
 import pytest
 
-from valkey_bootstrap import blocking
+from valkey_bootstrap import BootstrapError, UsageError, blocking
 from valkey_bootstrap.operations.transfer.sources import Sources
 
 
@@ -48,6 +48,33 @@ def test_other_data_counts_only_once(command, seed, tmp_path):
     for flags, expected in ((("--from", tmp_path / "other.txt"), {"other"}), (("--empty",), set()), ((), {"seed"})):
         command.ok("reset", "shop", *flags)
         assert keys(command) == expected
+
+
+@pytest.mark.parametrize("get_handle", [blocking.attach, blocking.create])
+def test_a_handle_without_seed_data_of_its_own_loads_the_recorded_data(command, seed, tmp_path, get_handle):
+    (tmp_path / "other.txt").write_text("SET other 1\n")
+    command.ok("create", "shop", "--nodes", 3, "--from", seed)
+    cluster = get_handle("shop", runtime="process")
+    for source, expected in ((None, {"seed"}), ((), set()), (tmp_path / "other.txt", {"other"}), (None, {"seed"})):
+        command.fill()
+        cluster.reset(from_=source)
+        assert keys(command) == expected
+
+
+def test_a_handle_reads_the_recorded_data_again_until_it_has_loaded_it(command, seed):
+    command.ok("create", "shop", "--nodes", 3, "--from", seed)
+    cluster = blocking.attach("shop", runtime="process")
+    seed.unlink()
+    with pytest.raises(UsageError, match="cannot be read") as raised:
+        cluster.reset()
+    assert "`from_=()` for no data" in raised.value.hint
+    assert keys(command) == {"seed"}
+    seed.write_text("SETT seed 1\n")
+    with pytest.raises(BootstrapError, match="SETT"):
+        cluster.reset()
+    seed.write_text("SET newer 1\n")
+    cluster.reset()
+    assert keys(command) == {"newer"}
 
 
 def test_a_cluster_that_was_created_empty_needs_no_flag(command):
@@ -102,7 +129,7 @@ def test_only_a_repair_surveys_the_machine(command, seed, monkeypatch):
     command.ok("reset", "shop")
     assert (keys(command), survey.called) == ({"seed"}, False)
     blocking.attach("shop", runtime="process").reset()
-    assert (keys(command), survey.called) == (set(), False)
+    assert (keys(command), survey.called) == ({"seed"}, False)
     command.ok("stop", "--node", 1)
     blocking.attach("shop", runtime="process").reset()
     command.ok("status", "--exit-code")
