@@ -102,6 +102,7 @@ def _cluster_findings(evidence: Evidence) -> list[Finding]:
         *replica_sync.check_diverged_replicas(evidence),
         *replica_sync.check_last_copies(evidence, report),
         *error_replies.check_refused_writes(evidence),
+        *error_replies.check_refused_scripts(evidence),
         *membership.check_foreign_nodes(evidence),
         *slot_owners.check_slots(evidence, report, explained),
         *membership.check_config_epochs(evidence),

@@ -12,7 +12,8 @@ from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.commands import Command
-from valkey_bootstrap.reconcile.rules.views import parse_info
+from valkey_bootstrap.reconcile.rules.script_bug import SCRIPT_PROBE, may_have_script_bug, shows_script_bug
+from valkey_bootstrap.reconcile.rules.views import Views, parse_info
 
 SETTINGS = (
     "aclfile", "bind", "masteruser", "port", "tls-cluster", "tls-port", "tls-replication",
@@ -33,6 +34,13 @@ async def read_node_details(clients: Clients, names: Iterable[str], *, links: bo
     queries = _QUERIES if links else _QUERIES[:-1]
     results, _ = await run_per_node(names, lambda name: clients.run(name, *queries))
     return {name: parse_node_details(replies) for name, replies in results.items()}
+
+
+async def find_script_refusals(clients: Clients, views: Views) -> dict[str, str]:
+    """Return the nodes with the bug in `script_bug.py`, each with its error reply."""
+    probed = [name for name, view in views.items() if may_have_script_bug(view)]
+    replies, _ = await run_per_node(probed, lambda name: clients.run(name, SCRIPT_PROBE))
+    return {name: str(reply) for name, [reply] in sorted(replies.items()) if shows_script_bug(reply)}
 
 
 async def find_denied_replicas(

@@ -1,4 +1,4 @@
-"""Uses a server's error reply to explain why it refuses writes or all commands."""
+"""Uses a server's error reply to explain why it refuses writes, scripts or all commands."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from valkey_bootstrap.errors import log_hint
 from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.reconcile.rules.cluster_health import find_cluster_gaps
 from valkey_bootstrap.reconcile.rules.convergence import check_converged
+from valkey_bootstrap.reconcile.rules.script_bug import SCRIPT_BUG
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.reconcile.rules.writes import PROBE_KEY, PROBE_TIMED_OUT
 from valkey_bootstrap.text import MEGABYTE, listing
@@ -26,6 +27,12 @@ SNAPSHOT_ADVICE = f"{DISK_ADVICE}; or, if its log mentions `fork`, set `vm.overc
 def check_refused_writes(evidence: Evidence) -> Iterator[Finding]:
     for name, reply in evidence.refusals.items():
         yield explain_error_reply(evidence, name, reply)
+
+
+def check_refused_scripts(evidence: Evidence) -> Iterator[Finding]:
+    for name, reply in evidence.script_refusals.items():
+        finding = Finding(name, "scripts-refused", SCRIPT_BUG, "restart it", evidence=(reply,))
+        yield evidence.restart_if_managed(finding, "helps until that script runs again")
 
 
 def explain_error_reply(evidence: Evidence, name: str, reply: str) -> Finding:

@@ -10,6 +10,7 @@ from valkey_bootstrap.doctor.diagnose import diagnose
 from valkey_bootstrap.doctor.evidence import Evidence
 from valkey_bootstrap.doctor.gather import gather_evidence, gather_reports
 from valkey_bootstrap.doctor.local_servers import with_local_evidence
+from valkey_bootstrap.doctor.query_nodes import find_script_refusals
 from valkey_bootstrap.doctor.query_sentinels import wait_for_sentinel_discovery, with_sentinel_access
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.stray_keys import with_stray_keys
@@ -49,6 +50,7 @@ async def collect_evidence(deployment: Deployment, clients: Clients, reporter: R
         evidence = await _with_replication_evidence(deployment, clients, evidence, reporter, quick=quick)
     elif not quick:
         evidence = await with_stray_keys(clients, evidence)
+        evidence = replace(evidence, script_refusals=await find_script_refusals(clients, evidence.views))
     evidence = await observe_full_syncs(clients, evidence, reporter)
     return replace(evidence, users=await read_users(clients.only(responding_servers(evidence.views))))
 

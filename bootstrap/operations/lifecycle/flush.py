@@ -10,6 +10,7 @@ from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.commands import CLEAR_ANY_SERVER, CLEAR_PRIMARY, Command
+from valkey_bootstrap.reconcile.rules.script_bug import SCRIPT_PROBE, may_have_script_bug, shows_script_bug
 from valkey_bootstrap.reconcile.rules.views import NodeView, View, Views
 from valkey_bootstrap.text import plural
 
@@ -23,28 +24,34 @@ async def flush_if_healthy(cluster: Deployment, layout: Layout, clients: Clients
     if not health.healthy or health.layout != layout:
         return False
     try:
-        await flush_all(cluster.name, layout, clients, views)
+        needing_restart = await flush_all(cluster.name, layout, clients, views)
     except NodeFailed:
         return False  # A failover may have completed since the poll. The repair reveals any other problem.
-    return True
+    return not needing_restart
 
 
-async def flush_all(cluster: str, layout: Layout, clients: Clients, views: Views) -> None:
-    """Delete all keys, functions and scripts, including on the replicas."""
+async def flush_all(cluster: str, layout: Layout, clients: Clients, views: Views) -> list[str]:
+    """Delete all keys, functions and scripts, including on the replicas. Return the nodes that need a restart.
+
+    Those are the nodes with the bug in `script_bug.py`. Its probe goes first, so that the flush removes that script.
+    """
+    probed = [name for name in layout.nodes if may_have_script_bug(views[name])]
     replica_counts = {shard.primary: len(shard.replicas) for shard in layout.shards}
     commands: dict[str, list[Command]] = {}
     for name in layout.nodes:
+        commands[name] = [SCRIPT_PROBE] if name in probed else []
         if name in replica_counts:
-            commands[name] = _primary_flush_commands(views[name], replica_counts[name])
+            commands[name] += _primary_flush_commands(views[name], replica_counts[name])
         else:
-            commands[name] = list(CLEAR_ANY_SERVER)
-    replies = await clients.run_checked(commands)
+            commands[name] += CLEAR_ANY_SERVER
+    replies = await clients.run_checked(commands, optional=[SCRIPT_PROBE])
     lagging = _find_lagging_replicas(replica_counts, replies)
     if lagging:
         raise NodeFailed(
             f"replicas did not delete their keys within {REPLICA_WAIT_MILLISECONDS / 1000:g} s", code="replicas-late",
             nodes=lagging, hint=f"see what is wrong: `valkey-bootstrap doctor {cluster}`",
         )  # fmt: skip
+    return [name for name in probed if shows_script_bug(replies[name][0])]
 
 
 def _primary_flush_commands(view: View, replicas: int) -> list[Command]:
