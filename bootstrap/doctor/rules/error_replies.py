@@ -31,8 +31,9 @@ def check_refused_writes(evidence: Evidence) -> Iterator[Finding]:
 
 def check_refused_scripts(evidence: Evidence) -> Iterator[Finding]:
     for name, reply in evidence.script_refusals.items():
-        finding = Finding(name, "scripts-refused", SCRIPT_BUG, "restart it", evidence=(reply,))
-        yield evidence.restart_if_managed(finding, "helps until that script runs again")
+        effect = "helps until a script again uses keys without a common hash tag"
+        finding = Finding(name, "scripts-refused", SCRIPT_BUG, f"restart it, which {effect}", evidence=(reply,))
+        yield evidence.restart_if_managed(finding, effect)
 
 
 def explain_error_reply(evidence: Evidence, name: str, reply: str) -> Finding:

@@ -31,20 +31,26 @@ async def describe_remaining_clients(clients: Clients) -> str:
     deadline = anyio.current_time() + EXIT_SECONDS
     while True:
         replies, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("CLIENT", "LIST")))
-        description = describe_clients(client for [reply] in replies.values() for client in parse_client_list(reply))
+        description = _describe_clients(client for [reply] in replies.values() for client in parse_client_list(reply))
         if not description or anyio.current_time() >= deadline:
             return description
         await anyio.sleep(_POLL_SECONDS)
 
 
-def describe_clients(connections: Iterable[ClientInfo]) -> str:
+def _describe_clients(connections: Iterable[ClientInfo]) -> str:
     """Describe the clients of applications among these connections, or return "" if there are none."""
     remaining = [client for client in connections if _is_application(client)]
     if not remaining:
         return ""
     commands = sorted({client["cmd"].upper().replace("|", " ") for client in remaining} - {_NO_COMMAND})
-    last_command = f" (last command: {listing(commands, 3)})" if commands else ""
-    return f"a client was still connected{last_command}, such as a worker, a GUI or an open `cli`"
+    names = sorted({client["name"] for client in remaining if client["name"]})
+    clues = []
+    if commands:
+        clues.append(f"last command: {listing(commands, 3)}")
+    if names:
+        clues.append(f"name: {listing(names, 3)}")
+    details = f" ({'; '.join(clues)})" if clues else ""
+    return f"a client was still connected{details}, such as a worker, a GUI or an open `cli`"
 
 
 def _is_application(client: ClientInfo) -> bool:

@@ -12,7 +12,7 @@ from valkey_bootstrap.reconcile.rules.views import NodeView, View
 SCRIPT_PROBE: Command = ("EVAL_RO", "return redis.call('ping')", "0")
 """It has no keys and is read-only, so it also runs on a replica, and while writes are paused or refused."""
 
-SCRIPT_BUG = "refuses all scripts since one ran a command on keys in different slots, which is a bug in Valkey 9"
+SCRIPT_BUG = "refuses every command of a script since one used keys in different slots, which is a bug in Valkey 9"
 """What the bug does to a node."""
 
 _CROSS_SLOT_ERRORS = ("don't hash to the same slot", "non local key")  # the wordings of 9.0 and 9.1

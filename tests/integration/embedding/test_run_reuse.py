@@ -3,6 +3,7 @@
 import os
 import shlex
 import signal
+import socket
 import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands.rigs import every_mode
+from tests.support.network.free_ports import free_block
 from tests.support.suites import Suite
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
@@ -84,6 +86,15 @@ def test_a_worker_that_outlives_its_run_cannot_reach_the_next_one(project):
     new = blocking.attach(*kept_names(project), **project.where)
     assert {node.address for node in old.nodes}.isdisjoint(node.address for node in new.nodes)
     assert "note: reused " in project.stderr(*RUN, "true")
+
+
+@pytest.mark.only("process")
+def test_with_fixed_ports_the_worker_has_to_be_stopped(project):
+    port = free_block(2)
+    run = ("run", "--reuse", *SIZE, "--base-port", port, "true")
+    project.ok(*run)
+    with socket.create_connection(("127.0.0.1", port)):
+        assert "stop it, or it can reconnect to the fixed ports" in project.stderr(*run)
 
 
 @pytest.mark.only("process")

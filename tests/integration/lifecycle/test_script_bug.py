@@ -51,7 +51,7 @@ def test_the_command_says_why_it_restarts_a_node(processes):
     assert "restarting" not in processes.stderr("reset", processes.name)
     assert ask(port, "INFO", "memory")["number_of_cached_scripts"] == 0
     break_scripts(port)
-    assert f"restarting {processes.node(0)}: it refuses all scripts" in processes.stderr("reset", processes.name)
+    assert f"restarting {processes.node(0)}: it refuses every command" in processes.stderr("reset", processes.name)
     assert ask(port, *GOOD_SCRIPT) == "works"
 
 

@@ -45,10 +45,11 @@ async def test_only_the_clients_of_applications_count(line, counts):
     assert bool(await describe(line + OWN)) == counts
 
 
-async def test_the_last_commands_help_to_find_the_client():
-    description = await describe(client("rpop") + client("NULL") + client("cluster|slots") + client("rpop") + OWN)
-    assert description == (
-        "a client was still connected (last command: CLUSTER SLOTS, RPOP), such as a worker, a GUI or an open `cli`"
+async def test_the_last_commands_and_names_help_to_find_the_client():
+    lines = client("rpop") + client("NULL") + client("cluster|slots") + client("rpop", name="mailer") + OWN
+    assert await describe(lines) == (
+        "a client was still connected (last command: CLUSTER SLOTS, RPOP; name: mailer),"
+        " such as a worker, a GUI or an open `cli`"
     )
 
 
