@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
-from valkey_bootstrap.reconcile.connections.base import ServerError, Unreachable
+from valkey_bootstrap.reconcile.connections.base import Reply, ServerError, Unreachable
 from valkey_bootstrap.reconcile.rules.views import as_map, parse_info
 
 NODE_TIMEOUT = "cluster-node-timeout"
@@ -43,9 +43,8 @@ async def read_settings(name: str, clients: Clients, keys: Iterable[str]) -> dic
     return {reply[0]: reply[1] for reply in replies if reply}
 
 
-async def read_all_settings(name: str, clients: Clients) -> dict[str, str]:
-    """Return all settings of a server except its role, or none if it rejects CONFIG."""
-    [reply] = await clients.read(name, ("CONFIG", "GET", "*"))
+def settings_without_role(reply: Reply) -> dict[str, str]:
+    """Return the settings in a reply to `CONFIG GET`, except the server's role. An error has none."""
     return {key: str(value) for key, value in as_map(reply).items() if key not in _ROLE_SETTINGS}
 
 
