@@ -108,7 +108,11 @@ def pop_login(flags: dict[str, Any]) -> Login:
     acl_file = flags.pop("acl_file")
     generate = flags.pop("generate_password")
     acl = read_text(acl_file, code="bad-acl-file") if acl_file else None
-    return Login(read_password(password_file), generate, acl)
+    password = read_password(password_file)
+    if generate is None:
+        config: ConfigFile | None = flags["config"]
+        generate = password is None and config is not None and config.generates_password
+    return Login(password, generate, acl)
 
 
 def pop_certificates(flags: dict[str, Any]) -> Certificates | None:

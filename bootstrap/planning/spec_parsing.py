@@ -149,8 +149,8 @@ def _unknown_field_hint(name: str) -> str:
 
     if _is_secret_field(name):
         return (
-            "secrets cannot be set in this file: pass them with flags, as in `valkey-bootstrap --generate-password`, or"
-            " with the pytest fixture `valkey_cluster_login`"
+            "secrets cannot be set in this file: write `generate_password = true`, or pass them with flags or with the"
+            " pytest fixture `valkey_cluster_login`"
         )
     if name in SEED_DATA_GUESSES:
         return "seed data is `from` in a file, and `from_` in Python"

@@ -62,7 +62,12 @@ class ProjectConfig:
         for message in file.warnings:
             self.warn(message)
         self.on_use(file.label)
-        return file.as_arguments(self.options)
+        fields = file.as_arguments(self.options)
+        if file.generates_password:
+            from valkey_bootstrap import Login
+
+            fields["login"] = Login(generate=True)
+        return fields
 
     def defer(self, error: UsageError) -> InvalidFields:
         """Return a substitute for the result of `read`. Raises its error if not even the mode can be read."""

@@ -154,13 +154,17 @@ def valkey_cluster(
     with pool.requested_by("" if hasattr(request, "param") else "valkey_cluster"):
         if requested != {"mode": configured_mode}:
             cluster = valkey_cluster_factory(**{"login": valkey_cluster_login, **requested})
-        elif pool.run.worker and get_option(request.config, "shared"):
-            fields = dict(fields)
-            data = fields.pop("from_", ())
-            login = _to_login(valkey_cluster_login, fields.pop("password", None))
-            cluster = pool.get_shared(_build_spec(request.config, spec, fields), login, data)
         else:
-            cluster = valkey_cluster_factory(spec, login=valkey_cluster_login, **fields)
+            fields = dict(fields)
+            login = fields.pop("login", None)  # from `generate_password` in the file
+            if valkey_cluster_login is not None or "password" in fields:
+                login = valkey_cluster_login
+            if pool.run.worker and get_option(request.config, "shared"):
+                data = fields.pop("from_", ())
+                login = _to_login(login, fields.pop("password", None))
+                cluster = pool.get_shared(_build_spec(request.config, spec, fields), login, data)
+            else:
+                cluster = valkey_cluster_factory(spec, login=login, **fields)
     pool.fixture_values = {
         "valkey_cluster": cluster,
         "valkey_cluster_spec": valkey_cluster_spec,

@@ -170,6 +170,23 @@ def test_a_marker_or_parameter_without_an_effect_fails_the_test(suite: Suite) ->
     assert "`valkey_clean_cluster` takes no indirect parameter" in output
 
 
+@pytest.mark.parametrize("flags", [(), ("-p", "xdist", "-n", "1", "--valkey-shared")])
+def test_the_table_can_ask_for_a_password(suite: Suite, flags) -> None:
+    suite = replace(suite, environment={"XDG_STATE_HOME": str(suite.directory.parent / "home")})
+    suite.write("conftest.py", "")
+    table = '[tool.valkey-bootstrap]\nmode = "standalone"\nruntime = "process"\ngenerate_password = true\n'
+    suite.write("pyproject.toml", table)
+    test = "def test_it(valkey_cluster):\n    password = open(valkey_cluster.env['VALKEY_PASSWORD_FILE'])\n"
+    test += "    with password:\n        assert password.read().strip() {}\n"
+    suite.write("test_it.py", test.format(""))
+    assert "1 passed" in suite(*flags)
+
+    login = "import pytest\n@pytest.fixture(scope='session')\ndef valkey_cluster_login():\n    return 'own'\n"
+    suite.write("conftest.py", login)
+    suite.write("test_it.py", test.format("== 'own'"))
+    assert "1 passed" in suite(*flags)
+
+
 def test_every_fixture_runs_the_configured_server(suite: Suite) -> None:
     suite = replace(suite, environment={"XDG_STATE_HOME": str(suite.directory.parent / "home")})
     suite.write("conftest.py", "")

@@ -7,6 +7,7 @@ import pytest
 
 import valkey_bootstrap
 from valkey_bootstrap import blocking
+from valkey_bootstrap.config.config_file import ConfigFile
 
 TABLE = '[tool.valkey-bootstrap]\nname = "shop"\nprimaries = 2\nbase-port = 7100\n'
 
@@ -183,3 +184,40 @@ def test_a_long_dotted_key_is_refused(command, project, line):
 def test_an_underscore_in_the_header_is_named(command, project):
     project.write_text("[tool.valkey_bootstrap]")
     assert "replace the underscore with a hyphen" in command.fails(2, "--dry-run")
+
+
+def test_a_server_path_is_relative_to_a_configuration_file(project):
+    file = project.with_name("valkey.toml")
+    file.write_text('server = "bin/valkey-server"')
+    assert ConfigFile.read(file).fields["server"] == str(file.parent / "bin/valkey-server")
+
+
+def password_of(command):
+    command.ok("create")
+    return next(iter(command.servers)).settings.get("requirepass") or None
+
+
+def test_the_table_can_ask_for_a_generated_password(command, project):
+    project.write_text("[tool.valkey-bootstrap]\nnodes = 1\ngenerate-password = true\n")
+    generated = password_of(command)
+    assert generated
+    assert password_of(command) == generated
+    assert command.json("status")["health"] == "ok"
+    assert "have no effect here: generate-password" in command.stderr("export", "--format", "compose")
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "password"), [("PASSWORD", "own", "own"), ("GENERATE_PASSWORD", "0", None)]
+)
+def test_the_environment_overrides_a_generated_password(command, project, monkeypatch, variable, value, password):
+    project.write_text(TABLE + "generate_password = true")
+    monkeypatch.setenv(f"VALKEY_BOOTSTRAP_{variable}", value)
+    assert password_of(command) == password
+
+
+@pytest.mark.parametrize(
+    ("line", "message"), [('generate_password = "no"', "true or false"), ('password = "x"', "generate_password = true")]
+)
+def test_the_table_takes_no_password(command, project, line, message):
+    project.write_text(TABLE + line)
+    assert message in command.fails(2, "create")
