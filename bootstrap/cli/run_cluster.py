@@ -158,9 +158,14 @@ class ClusterProvider:
         return make_key(spec, self.options, sources)
 
     def _find_project(self) -> Path:
-        if self.config is not None and self.config.is_project and self.config.path.is_file():
-            return self.config.path.parent.resolve()
-        return find_project_directory(Path.cwd())
+        if self.config is None or not self.config.path.is_file():
+            return find_project_directory(Path.cwd()) or Path.cwd()
+        config_directory = self.config.path.parent.resolve()
+        if self.config.is_project:
+            return config_directory
+        # Without a repository, each package of a Go module would otherwise be a project, and keep its own clusters.
+        fallback = config_directory if config_directory in Path.cwd().parents else Path.cwd()
+        return find_project_directory(Path.cwd()) or fallback
 
     async def _create(self) -> ProvidedCluster:
         from valkey_bootstrap.operations.lifecycle.create import create

@@ -110,6 +110,14 @@ def test_a_subdirectory_shares_the_cluster_of_a_table_or_repository(run, monkeyp
     assert len(kept_names()) == clusters
 
 
+def test_the_directories_below_a_configuration_file_share_its_cluster(run, monkeypatch):
+    Path("valkey.toml").touch()
+    run("--reuse", "--config", "valkey.toml")
+    monkeypatch.chdir("src")
+    run("--reuse", "--config", "../valkey.toml")
+    assert len(kept_names()) == 1
+
+
 def test_other_seed_files_get_another_cluster(command, run, environments):
     """`reset` loads the files that a cluster was created from."""
     for file in ("a.txt", "b.txt"):
