@@ -1,10 +1,8 @@
 import assert from "node:assert/strict";
 import { after, before, beforeEach, test } from "node:test";
 
-import { cluster, release, reset } from "./valkey.js";
-
-// A static import would read the environment before valkey.js has set it.
-const { client, count, takeOne } = await import("./shop.js");
+import { cluster, release, reset } from "./valkey.cjs"; // sets the environment variables that shop.js reads
+import { client, count, takeOne } from "./shop.js";
 
 before(() => client.connect());
 beforeEach(reset);

@@ -1,4 +1,4 @@
-"""Every example works unchanged. test_other_languages.py runs those in Go and Node.js."""
+"""Every example works unchanged. ../languages/ has those in Go and Node.js."""
 
 from __future__ import annotations
 

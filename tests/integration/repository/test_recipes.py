@@ -1,4 +1,4 @@
-"""The recipes in docs/integrations/ work as printed. See also test_image.py and test_other_languages.py."""
+"""The recipes in docs/integrations/ work as printed. See also test_image.py and ../languages/."""
 
 import re
 

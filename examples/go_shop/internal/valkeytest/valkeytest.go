@@ -1,4 +1,4 @@
-// Package valkeytest gives each package's tests a Valkey cluster of their own.
+// Package valkeytest gives each package's tests a Valkey cluster of their own, and sets VALKEY_URL and the like.
 // The nearest valkey.toml describes it, and valkey-bootstrap must be on the PATH.
 package valkeytest
 
@@ -6,28 +6,32 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
+	"runtime/debug"
+	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 )
 
-const configFile = "valkey.toml"
+const (
+	configFile   = "valkey.toml"
+	roleVariable = "VALKEYTEST_ROLE" // tells a copy of the test binary why it was started
+)
 
-// Reset heals all faults, restores the seed data, and sets VALKEY_URL and the like for this test.
+// Reset heals all faults, and restores the seed data.
 func Reset(t testing.TB) {
 	t.Helper()
-	c := clusterFor(t)
-	for name, value := range c.env {
-		t.Setenv(name, value) // this rules out t.Parallel, since a package's tests share its cluster
-	}
+	t.Setenv(roleVariable, "tests") // this rules out t.Parallel, since a package's tests share its cluster
 	Run(t, "reset")
+	name := os.Getenv("VALKEY_CLUSTER_NAME")
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Logf("if this test ran alone, look at its data: valkey-bootstrap cli -c %s", c.env["VALKEY_CLUSTER_NAME"])
+			t.Logf("if this test ran alone, look at its data: valkey-bootstrap cli -c %s", name)
 		}
 	})
 }
@@ -42,60 +46,157 @@ func Fault(t testing.TB, args ...string) {
 // Run runs a command of valkey-bootstrap on this package's cluster, and returns its stdout.
 func Run(t testing.TB, args ...string) string {
 	t.Helper()
-	stdout, err := clusterFor(t).run(args...)
+	b, err := startBatchOnce()
+	if err != nil {
+		t.Fatal(err)
+	}
+	stdout, err := b.run(args...)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return stdout
 }
 
-type cluster struct {
-	mutex    sync.Mutex
-	requests *json.Encoder // closing this pipe releases the cluster, also if the test is killed
-	replies  *json.Decoder
-	env      map[string]string
+func init() {
+	var err error
+	switch role := os.Getenv(roleVariable); {
+	case role == "tests" && !slices.Contains(os.Args, "-test.fuzzworker"):
+		return
+	case role == "holder":
+		holdCluster()
+	case isDebugBuild():
+		err = copyEnvironmentOfHolder() // a debugger would not follow a restart
+	default:
+		err = restart()
+	}
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "valkeytest:", err)
+		os.Exit(1)
+	}
 }
 
-var startOnce = sync.OnceValues(start)
-
-func clusterFor(t testing.TB) *cluster {
-	t.Helper()
-	c, err := startOnce()
-	if err != nil {
-		t.Fatal(err)
-	}
-	return c
-}
-
-func start() (*cluster, error) {
-	directory, err := findConfigDirectory()
-	if err != nil {
-		return nil, err
-	}
-	run := exec.Command("valkey-bootstrap", "run", "--quiet", "--reuse", "--config", configFile,
-		"--", "valkey-bootstrap", "batch")
-	run.Dir = directory
+// underRun returns a command that starts this test binary again, with a cluster.
+func underRun(role string) (*exec.Cmd, error) {
+	config, configErr := findConfig()
+	self, selfErr := os.Executable()
+	args := []string{"run", "--quiet", "--reuse", "--config", config, "--", self}
+	run := exec.Command("valkey-bootstrap", append(args, os.Args[1:]...)...)
+	run.Env = append(os.Environ(), roleVariable+"="+role)
 	run.Stderr = os.Stderr
-	stdin, stdinErr := run.StdinPipe()
-	stdout, stdoutErr := run.StdoutPipe()
+	return run, errors.Join(configErr, selfErr)
+}
+
+// restart replaces this process with run, which starts the tests again. Setting the environment variables here would be
+// too late for the packages that Go has initialized already.
+func restart() error {
+	run, err := underRun("tests")
+	if err != nil {
+		return err
+	}
+	syscall.Exec(run.Path, run.Args, run.Environ()) // returns only on Windows, or with an error that Start repeats
+	run.Stdin, run.Stdout = os.Stdin, os.Stdout
+	if err := run.Start(); err != nil {
+		return err
+	}
+	run.Wait() // the exit code reports its error
+	os.Exit(run.ProcessState.ExitCode())
+	return nil
+}
+
+func isDebugBuild() bool {
+	info, ok := debug.ReadBuildInfo()
+	return ok && slices.ContainsFunc(info.Settings, func(setting debug.BuildSetting) bool {
+		return setting.Key == "-gcflags" && strings.Contains(setting.Value, "-N")
+	})
+}
+
+// holdCluster prints the environment of run, and exits once the process that is being debugged has ended.
+func holdCluster() {
+	json.NewEncoder(os.Stdout).Encode(os.Environ())
+	io.Copy(io.Discard, os.Stdin)
+	os.Exit(0)
+}
+
+var holder *process // the garbage collector would close its stdin
+
+func copyEnvironmentOfHolder() error {
+	run, err := underRun("holder")
+	if err != nil {
+		return err
+	}
+	if holder, err = start(run); err != nil {
+		return err
+	}
+	var environment []string
+	if err := holder.receive(&environment); err != nil {
+		return err
+	}
+	os.Clearenv()
+	for _, assignment := range environment {
+		name, value, _ := strings.Cut(assignment, "=")
+		os.Setenv(name, value)
+	}
+	return os.Setenv(roleVariable, "tests")
+}
+
+// A process exchanges lines of JSON with this one. It exits when its stdin closes, also if the test is killed.
+type process struct {
+	mutex    sync.Mutex
+	requests *json.Encoder
+	replies  *json.Decoder
+}
+
+func start(command *exec.Cmd) (*process, error) {
+	stdin, stdinErr := command.StdinPipe()
+	stdout, stdoutErr := command.StdoutPipe()
 	if err := errors.Join(stdinErr, stdoutErr); err != nil {
 		return nil, err
 	}
-	if err := run.Start(); err != nil {
-		return nil, err
+	return &process{requests: json.NewEncoder(stdin), replies: json.NewDecoder(stdout)}, command.Start()
+}
+
+func (p *process) receive(reply any) error {
+	if err := p.replies.Decode(reply); err != nil {
+		return fmt.Errorf("no reply from valkey-bootstrap (%w): see its output", err)
 	}
-	c := &cluster{requests: json.NewEncoder(stdin), replies: json.NewDecoder(stdout)}
-	assignments, err := c.run("status", "--output", "env")
+	return nil
+}
+
+func (p *process) run(args ...string) (string, error) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	var reply struct {
+		ExitCode       int `json:"exit_code"`
+		Stdout, Stderr string
+	}
+	p.requests.Encode(args) // the missing reply reports an error
+	if err := p.receive(&reply); err != nil {
+		return "", err
+	}
+	if reply.ExitCode != 0 {
+		return "", fmt.Errorf("valkey-bootstrap %q exited with %d:\n%s", args, reply.ExitCode, reply.Stderr)
+	}
+	return reply.Stdout, nil
+}
+
+var startBatchOnce = sync.OnceValues(func() (*process, error) {
+	config, err := findConfig()
 	if err != nil {
 		return nil, err
 	}
-	c.env = parseEnv(assignments)
-	return c, c.trackSeedData()
-}
+	command := exec.Command("valkey-bootstrap", "batch")
+	command.Dir = filepath.Dir(config)
+	command.Stderr = os.Stderr
+	batch, err := start(command)
+	if err != nil {
+		return nil, err
+	}
+	return batch, trackSeedData(batch)
+})
 
 // trackSeedData opens the seed files, so that go test discards a cached result once they change.
-func (c *cluster) trackSeedData() error {
-	stdout, err := c.run("reset", "--json")
+func trackSeedData(batch *process) error {
+	stdout, err := batch.run("reset", "--json")
 	if err != nil {
 		return err
 	}
@@ -111,54 +212,18 @@ func (c *cluster) trackSeedData() error {
 	return nil
 }
 
-func (c *cluster) run(args ...string) (string, error) {
-	c.mutex.Lock()
-	defer c.mutex.Unlock()
-	var reply struct {
-		ExitCode       int `json:"exit_code"`
-		Stdout, Stderr string
-	}
-	err := c.requests.Encode(args)
-	if err == nil {
-		err = c.replies.Decode(&reply)
-	}
-	if err != nil {
-		return "", fmt.Errorf("valkey-bootstrap has exited (%w): see its output", err)
-	}
-	if reply.ExitCode != 0 {
-		return "", fmt.Errorf("valkey-bootstrap %q exited with %d:\n%s", args, reply.ExitCode, reply.Stderr)
-	}
-	return reply.Stdout, nil
-}
-
-// parseEnv reads NAME=VALUE lines, which are quoted as for a shell.
-func parseEnv(assignments string) map[string]string {
-	// Each mode sets only some of these. An inherited one would name your development cluster.
-	env := map[string]string{"VALKEY_CLUSTER_NODES": "", "VALKEY_REPLICAS": "", "VALKEY_SENTINELS": ""}
-	for line := range strings.Lines(assignments) {
-		name, value, _ := strings.Cut(strings.TrimSpace(line), "=")
-		if strings.HasPrefix(value, "'") {
-			value = strings.ReplaceAll(value[1:len(value)-1], `'"'"'`, "'")
-		}
-		env[name] = value
-	}
-	return env
-}
-
-// findConfigDirectory also reads the file, so that go test discards a cached result once it changes.
-func findConfigDirectory() (string, error) {
+// findConfig also reads the file, so that go test discards a cached result once it changes.
+func findConfig() (string, error) {
 	directory, err := os.Getwd()
 	if err != nil {
 		return "", err
 	}
 	for {
-		config, err := os.ReadFile(filepath.Join(directory, configFile))
-		switch {
-		case regexp.MustCompile(`(?m)^\s*url[-_]env\b`).Match(config):
-			return "", errors.New("url_env does not reach these tests: remove it, and copy VALKEY_URL after Reset")
-		case !errors.Is(err, os.ErrNotExist):
-			return directory, err
-		case directory == filepath.Dir(directory):
+		config := filepath.Join(directory, configFile)
+		if _, err := os.ReadFile(config); !errors.Is(err, os.ErrNotExist) {
+			return config, err
+		}
+		if directory == filepath.Dir(directory) {
 			return "", fmt.Errorf("no %s in the package's directory or above it", configFile)
 		}
 		directory = filepath.Dir(directory)

@@ -1,0 +1,128 @@
+// Gives the test file that loads it a Valkey cluster of its own, and sets VALKEY_URL and the like at once.
+// The valkey.toml beside this file describes it, and valkey-bootstrap must be on the PATH.
+
+const { spawn } = require("node:child_process");
+const { Socket } = require("node:net");
+const { createInterface } = require("node:readline");
+const { Duplex } = require("node:stream");
+const { MessageChannel, Worker, parentPort, receiveMessageOnPort, workerData } = require("node:worker_threads");
+
+const START_TIMEOUT_MS = 600_000; // the first start may pull an image
+const DEFAULT_PORT = "6379";
+const COMMAND_OF_RUN = `
+  require("node:fs").writeSync(1, JSON.stringify({ env: process.env }) + "\\n");
+  process.exitCode = require("node:child_process").spawnSync("valkey-bootstrap", ["batch"], { stdio: "inherit" }).status ?? 1;`;
+
+// Jest loads this file again for each test file, and skips `afterAll` in one without a selected test.
+// Its test files share only the built-in modules.
+const state = (Worker[Symbol.for(__filename)] ??= { session: null, refusedPorts: new Set() });
+
+// Runs a command of valkey-bootstrap on this file's cluster, and returns its stdout.
+async function cluster(...args) {
+  if (!state.session) acquire();
+  const reply = await receive(send(state.session.worker, `${JSON.stringify(args.map(String))}\n`));
+  if (reply.ended) throw new Error(`valkey-bootstrap ${reply.ended}`);
+  if (reply.exit_code !== 0) {
+    throw new Error(`valkey-bootstrap ${args.join(" ")} exited with ${reply.exit_code}:\n${reply.stderr}`);
+  }
+  return reply.stdout;
+}
+
+// Heals all faults, and restores the seed data.
+async function reset() {
+  await cluster("reset");
+}
+
+// Leaves the cluster to the next test file. One with a fault would not be reused.
+async function release() {
+  if (!state.session) return;
+  const { worker } = state.session;
+  const healed = cluster("heal");
+  state.session = null;
+  await healed.finally(() => receive(send(worker, null)).then(() => worker.terminate()));
+}
+
+// Gives this process the environment variables that `run` has set or removed.
+function acquire() {
+  const { before, after } = (state.session ??= start());
+  const changed = Object.keys({ ...before, ...after }).filter((name) => before[name] !== after[name]);
+  const oldValues = changed.map((name) => process.env[name] || (name === "REDIS_URL" ? DEFAULT_PORT : ""));
+  for (const port of portsIn(oldValues)) state.refusedPorts.add(port);
+  for (const port of portsIn(changed.map((name) => after[name]))) state.refusedPorts.delete(port);
+  for (const name of changed) {
+    if (name in after) process.env[name] = after[name];
+    else delete process.env[name];
+  }
+  Socket.prototype.write = writeUnlessRefused;
+}
+
+function portsIn(values) {
+  const urlWithoutPort = /^\w+:\/\/(.*@)?[^:@]*$/;
+  const portsOf = (value = "") => (urlWithoutPort.test(value) ? DEFAULT_PORT : value.match(/(?<=^|:)\d{4,5}\b/g));
+  return values.flatMap((value) => portsOf(value) ?? []).map(Number);
+}
+
+// A module that was loaded before this one has read the old values, which name your development server.
+function writeUnlessRefused(...args) {
+  if (state.refusedPorts.has(this.remotePort)) {
+    throw new Error(`port ${this.remotePort} is not the test cluster: import ${__filename} before your application`);
+  }
+  return Duplex.prototype.write.apply(this, args);
+}
+
+// Blocks until the cluster is ready, so that the next import finds its address.
+function start() {
+  const before = { ...process.env, NODE_OPTIONS: "" };
+  const valkeyReplied = new Int32Array(new SharedArrayBuffer(4));
+  const worker = new Worker(__filename, { env: before, execArgv: [], workerData: { valkeyReplied } });
+  worker.unref();
+  const port = send(worker, "");
+  Atomics.wait(valkeyReplied, 0, 0, START_TIMEOUT_MS);
+  const reply = receiveMessageOnPort(port)?.message ?? { ended: "has not started in time" };
+  if (reply.ended) {
+    worker.terminate();
+    throw new Error(`valkey-bootstrap ${reply.ended}`);
+  }
+  return { worker, before, after: reply.env };
+}
+
+// Returns the port for the reply. An input of null closes stdin.
+function send(worker, input) {
+  const { port1, port2 } = new MessageChannel();
+  worker.postMessage({ input, port: port2 }, [port2]);
+  return port1;
+}
+
+function receive(port) {
+  return new Promise((resolve) => port.once("message", resolve));
+}
+
+// Runs in a worker thread, which neither `Atomics.wait` nor fake timers stop.
+function relay({ valkeyReplied }) {
+  // Closing stdin releases the cluster, also if the test is killed.
+  const run = spawn(
+    "valkey-bootstrap",
+    ["run", "--quiet", "--reuse", "--config", "valkey.toml", "--", process.execPath, "-e", COMMAND_OF_RUN],
+    { cwd: __dirname, stdio: ["pipe", "pipe", "inherit"] },
+  );
+  const ended = new Promise((resolve) => {
+    run.on("error", (error) => resolve(`cannot be started: ${error.message}`));
+    run.on("close", (code, signal) => resolve(`has exited with ${code ?? signal}: see its output`));
+  });
+  run.stdin.on("error", () => {}); // the missing reply reports it
+  const replies = createInterface({ input: run.stdout })[Symbol.asyncIterator]();
+  parentPort.on("message", async ({ input, port }) => {
+    if (input === null) run.stdin.end();
+    else run.stdin.write(input);
+    const line = await replies.next();
+    port.postMessage(line.done ? { ended: await ended } : JSON.parse(line.value));
+    port.close();
+    Atomics.store(valkeyReplied, 0, 1);
+    Atomics.notify(valkeyReplied, 0);
+  });
+}
+
+if (workerData?.valkeyReplied) relay(workerData);
+else acquire();
+
+module.exports = { cluster, release, reset };

@@ -1,0 +1,215 @@
+"""The Node.js page and example work as printed, and their tests stay away from the development cluster."""
+
+import json
+import shutil
+
+import pytest
+
+from tests.support.clients.libraries import CLIENTS
+from tests.support.doc_reader import EXAMPLES, documented_files, prepare_node
+from tests.support.language_projects import (
+    STANDALONE,
+    Project,
+    copy_example,
+    copy_page,
+    scripts_guide_line,
+    security_lines,
+)
+from valkey_bootstrap import blocking
+
+
+@pytest.fixture
+def page_project(reader, directory):
+    """The files of the page, with a standalone server and no test."""
+    copy_page("nodejs", directory)
+    (directory / "stock.test.js").unlink()
+    project = Project(reader, directory, "node main.cjs", prepare_node(reader))
+    project.write({"valkey.toml": STANDALONE + 'from = "seed.txt"', "package.json": "{}"})
+    return project
+
+
+def test_the_page_prints_the_helper_of_the_example():
+    assert documented_files("integrations/nodejs.md")["valkey.cjs"] == (EXAMPLES / "node_shop/valkey.cjs").read_text()
+
+
+@pytest.mark.slow
+def test_the_node_js_example(reader, directory):
+    command = copy_example("node_shop", directory)
+    needed = json.loads((directory / "package.json").read_text())["dependencies"]
+    assert needed.items() <= json.loads((CLIENTS / "package.json").read_text())["dependencies"].items()
+    # By default, Node.js leaves one core free.
+    project = Project(reader, directory, f"{command} -- --test-concurrency=2", prepare_node(reader))
+    assert "pass 3" in project.run_in_parallel(2)
+    project.assert_a_rerun_reuses(2)
+    project.assert_changed_seed_data_fails()
+
+
+@pytest.mark.parametrize("runtime_variables", [pytest.param("docker", marks=pytest.mark.docker)], indirect=True)
+def test_the_node_js_example_with_containers(reader, directory, runtime_variables):
+    """Containers announce other addresses than those at which they are published."""
+    command = copy_example("node_shop", directory)
+    assert "pass 3" in Project(reader, directory, command, prepare_node(reader) | runtime_variables).run()
+
+
+@pytest.mark.slow
+def test_the_node_js_page(reader, directory):
+    _, command = copy_page("nodejs", directory)
+    shutil.copy(directory / "stock.test.js", directory / "second.test.js")
+    project = Project(reader, directory, command, prepare_node(reader) | {"VITEST_MAX_WORKERS": "2"})
+    assert "4 passed" in project.run_in_parallel(2)
+    project.assert_a_rerun_reuses(2)
+    project.assert_changed_seed_data_fails()
+
+
+def test_the_lines_that_wrap_npm_test(reader, directory):
+    simplest, _ = copy_page("nodejs", directory)
+    script = 'echo "$VALKEY_URL and redis://${CACHE_HOST-$REDIS_HOST}:${CACHE_PORT-$REDIS_PORT}."'
+    (directory / "package.json").write_text(json.dumps({"scripts": {"test": script}}))
+    project = Project(reader, directory, simplest, prepare_node(reader))
+    for _ in range(2):
+        for output in (project.run(), project.run(scripts_guide_line("CACHE_HOST"))):
+            (line,) = [line for line in output.splitlines() if line.startswith("redis://127.0.0.1:")]
+            assert line == "{0} and {0}.".format(line.split()[0])
+
+
+def test_a_password_and_tls(reader, directory, runtime_variables):
+    _, command = copy_page("nodejs", directory)
+    project = Project(reader, directory, command, prepare_node(reader) | runtime_variables)
+    config, client = security_lines("nodejs")
+    project.edit("valkey.toml", "nodes = 6\n", f"nodes = 6\n{config}")
+    project.edit("stock.test.js", "import { Cluster }", 'import { readFileSync } from "node:fs";\nimport { Cluster }')
+    project.edit("stock.test.js", "redisOptions: {", f"redisOptions: {{ {client}")
+    for _ in range(2):
+        assert "2 passed" in project.run()
+
+
+# The application reads its .env file, as dotenv does, and connects while it is imported.
+APPLICATION = r"""
+for (const [, name, value] of require("node:fs").readFileSync(".env", "utf8").matchAll(/^(\w+)=(.*)$/gm)) {
+  process.env[name] ??= value;
+}
+const Redis = require("ioredis");
+const { REDIS_HOST, REDIS_PORT, REDIS_URL, VALKEY_URL } = process.env;
+const clients = [REDIS_URL, VALKEY_URL, `redis://${REDIS_HOST}:${REDIS_PORT}`].map((url) => new Redis(url));
+exports.flush = () => Promise.all(clients.map((client) => client.flushall()));
+exports.close = () => clients.forEach((client) => client.disconnect());
+"""
+
+FLUSHING_TEST = """
+describe("the shop", () => {
+  beforeEach(reset);
+  AFTER(() => { close(); return release(); });
+  it("has the seed data", async () => {
+    if ((await cluster("cli", "DBSIZE")) !== "1\\n") throw new Error("no seed data");
+    await flush();
+    if ((await cluster("cli", "DBSIZE")) !== "0\\n") throw new Error("flushed another server");
+  });
+});
+"""
+
+IMPORTS = ['import { cluster, release, reset } from "./valkey.cjs";', 'import { close, flush } from "./app.cjs";']
+REQUIRES = [line.replace("import", "const").replace("from ", "= require(").replace(";", ");") for line in IMPORTS]
+HOOKS = "import {{ AFTER, beforeEach, describe, it }} from {!r};"
+
+RUNNERS = {
+    "jest": ("npx jest --runInBand", "test.js", "", REQUIRES, "afterAll"),
+    "ts-jest": ("npx jest --preset ts-jest", "test.ts", HOOKS.format("@jest/globals"), IMPORTS, "afterAll"),
+    "mocha": ("npx mocha --timeout 60000 '*.test.js'", "test.js", "", REQUIRES, "after"),
+    "vitest": ("npx vitest run", "test.js", HOOKS.format("vitest"), IMPORTS, "afterAll"),
+    "node": ("node --test", "test.mjs", HOOKS.format("node:test"), IMPORTS, "after"),
+}
+"""A test runner -> its command, the suffix of a test file, its imports of hooks and modules, and its last hook."""
+
+
+def write_flushing_suite(project, runner, development, *, application_first=False):
+    project.command, suffix, hooks, imports, after = RUNNERS[runner]
+    test = "\n".join([hooks, *(reversed(imports) if application_first else imports), FLUSHING_TEST])
+    project.write({
+        ".env": "".join(f"{name}={value}\n" for name, value in development.items()),
+        "app.cjs": APPLICATION,
+        "app.d.cts": "export function flush(): Promise<void>; export function close(): void;",
+        **{f"{name}.{suffix}": test.replace("AFTER", after) for name in ("first", "second")},
+    })  # fmt: skip
+
+
+@pytest.mark.parametrize("runner", RUNNERS)
+def test_a_client_from_a_static_import_reaches_the_test_cluster(page_project, development, runner):
+    write_flushing_suite(page_project, runner, development)
+    if runner == "mocha":
+        (page_project.directory / "second.test.js").unlink()  # it would share the closed clients
+    page_project.run(**development)
+    page_project.run()
+
+
+@pytest.mark.parametrize("runner", ["jest", "vitest", "node"])
+def test_an_application_that_is_imported_first_fails(page_project, development, runner):
+    write_flushing_suite(page_project, runner, development, application_first=True)
+    assert "valkey.cjs before your application" in page_project.run(passes=False)
+
+
+@pytest.mark.parametrize(
+    ("url", "refused"),
+    [("", [6379]), ("redis://:1234@host", [6379]), ("redis://localhost/0", [6379]), ("redis://[::1]:7000/1", [7000])],
+)
+def test_which_ports_are_refused(page_project, url, refused):
+    script = """
+        require("./valkey.cjs").release();
+        const isRefused = (remotePort) => {
+          const socket = Object.defineProperty(new (require("node:net").Socket)(), "remotePort", { value: remotePort });
+          try { socket.on("error", () => {}).write(""); } catch { return true; }
+        };
+        console.log(JSON.stringify([1234, 6379, 7000, Number(process.env.VALKEY_PORT)].filter(isRefused)));
+    """
+    page_project.write({"main.cjs": script})
+    assert json.loads(page_project.run(REDIS_URL=url)) == refused
+
+
+def test_the_variables_are_those_of_run(page_project):
+    script = """
+        const { release } = require("./valkey.cjs");
+        for (const [name, value] of Object.entries(process.env)) console.log(`${name}=${value}`);
+        release();
+    """
+    page_project.write({"main.cjs": script})
+    page_project.assert_variables_are_those_of_run()
+
+
+def test_jest_files_that_are_skipped_hold_one_cluster(page_project):
+    test = """
+        const { release, reset } = require("./valkey.cjs");
+        jest.useFakeTimers();
+        afterAll(release);
+        test(NAME, reset, 60_000);
+    """
+    page_project.write({f"{name}.test.js": test.replace("NAME", repr(name)) for name in ("a", "b", "c", "wanted")})
+    assert "3 skipped, 1 passed" in page_project.run("npx jest --runInBand -t wanted")
+    assert len(blocking.clusters(runtime="process", state_root=page_project.reader.state)) == 1
+
+
+@pytest.mark.parametrize("place", ["HOOKS", 'describe("it", () => { HOOKS });'])
+def test_mocha_files_can_each_release_the_cluster(page_project, place):
+    hooks = 'beforeEach(reset); after(release); it("works", () => cluster("cli", "PING"));'
+    test = f'const {{ cluster, release, reset }} = require("../valkey.cjs");\n{place.replace("HOOKS", hooks)}'
+    page_project.write({"test/first.js": test, "test/second.js": test})
+    assert "2 passing" in page_project.run("npx mocha --timeout 60000")
+    assert len(page_project.clusters()) == 1
+
+
+def test_fake_timers_do_not_end_the_wait_for_a_reply(page_project):
+    script = """
+        require("node:test").mock.timers.enable();
+        process.nextTick = () => {}; // as Sinon does
+        const { cluster, release } = require("./valkey.cjs");
+        cluster("cli", "PING").then((reply) => require("node:fs").writeSync(1, reply)).then(release);
+    """
+    page_project.write({"main.cjs": script})
+    assert "PONG" in page_project.run()
+    assert len(page_project.clusters()) == 1
+
+
+def test_the_helper_reports_why_it_has_no_cluster(page_project):
+    output = page_project.run("node valkey.cjs", passes=False, VALKEY_BOOTSTRAP_NODES="many")
+    assert "many" in output
+    assert "valkey-bootstrap has exited with 2" in output
+    without_path = 'node=$(command -v node); PATH=/missing "$node" valkey.cjs'
+    assert "valkey-bootstrap cannot be started" in page_project.run(without_path, passes=False)

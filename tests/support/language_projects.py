@@ -1,0 +1,119 @@
+"""Projects in Go or Node.js, as a reader makes them from a page or an example."""
+
+import os
+import re
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.doc_reader import EXAMPLES, PROJECT, SHELL_BLOCK, DocReader, command_in_readme, documented_files
+from valkey_bootstrap import blocking
+
+STANDALONE = 'mode = "standalone"\n'
+
+
+@dataclass
+class Project:
+    """A user's project, in a directory whose name has a space. `command` runs its tests."""
+
+    reader: DocReader
+    directory: Path
+    command: str
+    variables: dict[str, str]
+
+    def run(self, command=None, *, passes=True, **variables):
+        done = self.reader.run(
+            "bash", "-c", command or self.command, cwd=self.directory, more=self.variables | variables
+        )
+        output = done.stdout + done.stderr
+        assert (done.returncode == 0) == passes, output
+        return output
+
+    def run_in_parallel(self, count, **variables):
+        """Run the tests. None begins before `count` packages or files have a cluster."""
+        started = self.reader.directory / "started"
+        shutil.rmtree(started, ignore_errors=True)
+        started.mkdir()
+        return self.run(STARTED=str(started), PARALLEL=str(count), **variables)
+
+    def clusters(self):
+        records = blocking.clusters(runtime="process", state_root=self.reader.state)
+        assert all(record.orphan for record in records), "a cluster was not released"
+        return {(record.name, record.created_at): record.owner["since"] for record in records}
+
+    def assert_a_rerun_reuses(self, count, **variables):
+        before = self.clusters()
+        self.run_in_parallel(count, **variables)
+        after = self.clusters()
+        assert len(before) == count
+        assert after.keys() == before.keys()
+        assert all(after[cluster] > before[cluster] for cluster in before), "a cluster was not used again"
+
+    def edit(self, file, old, new):
+        path = self.directory / file
+        assert old in path.read_text()
+        path.write_text(path.read_text().replace(old, new))
+        backdate(path)
+
+    def assert_changed_seed_data_fails(self):
+        self.edit("seed.txt", "stock:tea 10", "stock:tea 4242")
+        output = self.run(passes=False)
+        assert "424" in output
+        return output
+
+    def write(self, files):
+        for name, text in files.items():
+            (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.directory / name).write_text(text)
+
+    def assert_variables_are_those_of_run(self):
+        """The project's tests must print their environment, as `env` does."""
+        names = ("CLUSTER_NODES", "USERNAME", "PASSWORD_FILE", "CA_FILE", "KEY_FILE", "PRIMARY_NAME", "BOOTSTRAP_NAME")
+        inherited = {f"VALKEY_{name}": "dev" for name in names} | {"REDIS_URL": "dev", "VALKEY_DATABASE": "it's 'é'"}
+        for config in ("", 'url_env = "CACHE_URL"\ngenerate_password = true'):
+            self.write({"valkey.toml": STANDALONE + config})
+            expected = _variables(self.run("valkey-bootstrap run -q --reuse --config valkey.toml -- env", **inherited))
+            assert ("CACHE_URL" in expected) == (expected["REDIS_URL"] == "dev") == bool(config)
+            assert _variables(self.run(**inherited)) == expected
+
+
+def _variables(output):
+    variables = dict(re.findall(r"^((?:VALKEY|REDIS|CACHE)_\w+)=(.*)$", output, re.MULTILINE))
+    variables["VALKEY_BOOTSTRAP_RUN"] = "has a process id" if variables["VALKEY_BOOTSTRAP_RUN"] else ""
+    return variables
+
+
+def backdate(path):
+    """Go caches no result that depends on a file from the last two seconds."""
+    modified = path.stat().st_mtime - 60
+    os.utime(path, (modified, modified))
+
+
+def copy_example(name, directory):
+    """Return the command that tests it."""
+    shutil.copytree(EXAMPLES / name, directory, ignore=shutil.ignore_patterns("node_modules"))
+    for file in ("seed.txt", "valkey.toml"):
+        backdate(directory / file)
+    return command_in_readme(directory)
+
+
+def copy_page(name, directory):
+    """Return the last line of each block of commands. Those before it install packages."""
+    for file, text in documented_files(f"integrations/{name}.md").items():
+        (directory / file).parent.mkdir(parents=True, exist_ok=True)
+        (directory / file).write_text(text)
+        backdate(directory / file)
+    blocks = SHELL_BLOCK.findall((PROJECT / f"docs/integrations/{name}.md").read_text())
+    return [block.splitlines()[-1] for block in blocks]
+
+
+def scripts_guide_line(word):
+    blocks = SHELL_BLOCK.findall((PROJECT / "docs/guides/scripts.md").read_text())
+    (line,) = [line for block in blocks for line in block.splitlines() if word in line]
+    return line
+
+
+def security_lines(page):
+    """Return the configuration and the client's lines that a page shows for a password and TLS."""
+    section = (PROJECT / f"docs/integrations/{page}.md").read_text().split("## A password and TLS")[1]
+    return re.findall(r"^```\w+\n(.*?)^```", section.split("\n## ")[0], re.DOTALL | re.MULTILINE)
