@@ -205,6 +205,21 @@ def test_only_a_build_for_a_debugger_stays_in_its_process(page_project):
         assert (started == tested, result) == (stays, "PASS")
 
 
+def test_each_fuzz_worker_has_a_cluster(page_project):
+    page_project.write({
+        "shop_test.go": """package shop
+            import ("testing"; "example.com/shop/internal/valkeytest")
+            func FuzzIt(f *testing.F) {
+                f.Fuzz(func(t *testing.T, _ int) {
+                    valkeytest.Reset(t)
+                    if count := valkeytest.Run(t, "cli", "INCR", "count"); count != "1\\n" { t.Fatal(count) }
+                })
+            }
+        """
+    })  # fmt: skip
+    assert "execs: 100 " in page_project.run("go test -fuzz It -fuzztime 100x -parallel 2 .")
+
+
 def test_the_helper_reports_why_it_has_no_cluster(page_project):
     page_project.write({"shop_test.go": PRINTS_ENVIRONMENT})
     for flag in ("", DEBUG_BUILD):

@@ -26,9 +26,9 @@ const (
 // Reset heals all faults, and restores the seed data.
 func Reset(t testing.TB) {
 	t.Helper()
-	t.Setenv(roleVariable, "tests") // this rules out t.Parallel, since a package's tests share its cluster
-	Run(t, "reset")
 	name := os.Getenv("VALKEY_CLUSTER_NAME")
+	t.Setenv("VALKEY_CLUSTER_NAME", name) // this rules out t.Parallel, since a package's tests share its cluster
+	Run(t, "reset")
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Logf("if this test ran alone, look at its data: valkey-bootstrap cli -c %s", name)
@@ -58,16 +58,20 @@ func Run(t testing.TB, args ...string) string {
 }
 
 func init() {
+	role := "tests"
+	if slices.Contains(os.Args, "-test.fuzzworker") {
+		role = "fuzz worker" // workers run in parallel, so each needs a cluster
+	}
 	var err error
-	switch role := os.Getenv(roleVariable); {
-	case role == "tests" && !slices.Contains(os.Args, "-test.fuzzworker"):
+	switch {
+	case os.Getenv(roleVariable) == role:
 		return
-	case role == "holder":
+	case os.Getenv(roleVariable) == "holder":
 		holdCluster()
 	case isDebugBuild():
-		err = copyEnvironmentOfHolder() // a debugger would not follow a restart
+		err = copyEnvironmentOfHolder(role) // a debugger would not follow a restart
 	default:
-		err = restart()
+		err = restart(role)
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "valkeytest:", err)
@@ -88,8 +92,8 @@ func underRun(role string) (*exec.Cmd, error) {
 
 // restart replaces this process with run, which starts the tests again. Setting the environment variables here would be
 // too late for the packages that Go has initialized already.
-func restart() error {
-	run, err := underRun("tests")
+func restart(role string) error {
+	run, err := underRun(role)
 	if err != nil {
 		return err
 	}
@@ -119,7 +123,7 @@ func holdCluster() {
 
 var holder *process // the garbage collector would close its stdin
 
-func copyEnvironmentOfHolder() error {
+func copyEnvironmentOfHolder(role string) error {
 	run, err := underRun("holder")
 	if err != nil {
 		return err
@@ -136,7 +140,7 @@ func copyEnvironmentOfHolder() error {
 		name, value, _ := strings.Cut(assignment, "=")
 		os.Setenv(name, value)
 	}
-	return os.Setenv(roleVariable, "tests")
+	return os.Setenv(roleVariable, role)
 }
 
 // A process exchanges lines of JSON with this one. It exits when its stdin closes, also if the test is killed.
