@@ -1,21 +1,22 @@
 // Gives the test file that loads it a Valkey cluster of its own, and sets VALKEY_URL and the like at once.
 // The valkey.toml beside this file describes it, and valkey-bootstrap must be on the PATH.
 
-const { spawn } = require("node:child_process");
+const { spawn, spawnSync } = require("node:child_process");
 const { Socket } = require("node:net");
+const { basename } = require("node:path");
 const { createInterface } = require("node:readline");
 const { Duplex } = require("node:stream");
 const { MessageChannel, Worker, parentPort, receiveMessageOnPort, workerData } = require("node:worker_threads");
 
 const START_TIMEOUT_MS = 600_000; // the first start may pull an image
-const DEFAULT_PORT = "6379";
 const COMMAND_OF_RUN = `
   require("node:fs").writeSync(1, JSON.stringify({ env: process.env }) + "\\n");
-  process.exitCode = require("node:child_process").spawnSync("valkey-bootstrap", ["batch"], { stdio: "inherit" }).status ?? 1;`;
+  const batch = require("node:child_process").spawnSync("valkey-bootstrap", ["batch"], { stdio: "inherit" });
+  process.exitCode = batch.status ?? 1;`;
 
 // Jest loads this file again for each test file, and skips `afterAll` in one without a selected test.
 // Its test files share only the built-in modules.
-const state = (Worker[Symbol.for(__filename)] ??= { session: null, refusedPorts: new Set() });
+const state = (Worker[Symbol.for(__filename)] ??= { session: null, allowedPorts: new Set(), refused: false });
 
 // Runs a command of valkey-bootstrap on this file's cluster, and returns its stdout.
 async function cluster(...args) {
@@ -39,35 +40,52 @@ async function release() {
   const { worker } = state.session;
   const healed = cluster("heal");
   state.session = null;
+  if (!state.refused) delete Socket.prototype.write; // a refused client would retry its commands
   await healed.finally(() => receive(send(worker, null)).then(() => worker.terminate()));
+}
+
+// Lets the tests send commands to another server than their cluster, such as a proxy.
+function allowPort(port) {
+  state.allowedPorts.add(Number(port));
 }
 
 // Gives this process the environment variables that `run` has set or removed.
 function acquire() {
   const { before, after } = (state.session ??= start());
-  const changed = Object.keys({ ...before, ...after }).filter((name) => before[name] !== after[name]);
-  const oldValues = changed.map((name) => process.env[name] || (name === "REDIS_URL" ? DEFAULT_PORT : ""));
-  for (const port of portsIn(oldValues)) state.refusedPorts.add(port);
-  for (const port of portsIn(changed.map((name) => after[name]))) state.refusedPorts.delete(port);
-  for (const name of changed) {
-    if (name in after) process.env[name] = after[name];
-    else delete process.env[name];
+  for (const name of Object.keys({ ...before, ...after })) {
+    if (!(name in after)) delete process.env[name];
+    else if (after[name] !== before[name]) process.env[name] = after[name];
   }
-  Socket.prototype.write = writeUnlessRefused;
+  Socket.prototype.write = guardedWrite;
 }
 
-function portsIn(values) {
-  const urlWithoutPort = /^\w+:\/\/(.*@)?[^:@]*$/;
-  const portsOf = (value = "") => (urlWithoutPort.test(value) ? DEFAULT_PORT : value.match(/(?<=^|:)\d{4,5}\b/g));
-  return values.flatMap((value) => portsOf(value) ?? []).map(Number);
+// An application may still have your development server's address, for example if it was imported before this file.
+function guardedWrite(data, ...rest) {
+  const port = this.remotePort;
+  const isCommand = port && !this.server && /^\*\d+\r\n\$/.test(data?.slice?.(0, 16));
+  if (isCommand && !state.allowedPorts.has(port) && !isClusterPort(port)) {
+    state.refused = true;
+    throw new Error(
+      `port ${port} is not the test cluster: import ${basename(__filename)} before your application, and name its` +
+        ` variable in url_env. If the tests need that server, call allowPort(${port})`,
+    );
+  }
+  return Duplex.prototype.write.call(this, data, ...rest);
 }
 
-// A module that was loaded before this one has read the old values, which name your development server.
-function writeUnlessRefused(...args) {
-  if (state.refusedPorts.has(this.remotePort)) {
-    throw new Error(`port ${this.remotePort} is not the test cluster: import ${__filename} before your application`);
+function isClusterPort(port) {
+  if (!state.session) return false;
+  const { ports, after: env } = state.session;
+  if (!ports.has(port)) {
+    // A test may have added nodes.
+    const { stdout } = spawnSync("valkey-bootstrap", ["status", "--output", "env"], { env, encoding: "utf8" });
+    for (const each of portsIn(stdout ?? "")) ports.add(each);
   }
-  return Duplex.prototype.write.apply(this, args);
+  return ports.has(port);
+}
+
+function portsIn(addresses) {
+  return Array.from(addresses.matchAll(/:(\d+)/g), (match) => Number(match[1]));
 }
 
 // Blocks until the cluster is ready, so that the next import finds its address.
@@ -83,7 +101,8 @@ function start() {
     worker.terminate();
     throw new Error(`valkey-bootstrap ${reply.ended}`);
   }
-  return { worker, before, after: reply.env };
+  const addresses = ["URL", "CLUSTER_NODES", "REPLICAS", "SENTINELS"].map((name) => reply.env[`VALKEY_${name}`]);
+  return { worker, before, after: reply.env, ports: new Set(portsIn(addresses.join())) };
 }
 
 // Returns the port for the reply. An input of null closes stdin.
@@ -125,4 +144,4 @@ function relay({ valkeyReplied }) {
 if (workerData?.valkeyReplied) relay(workerData);
 else acquire();
 
-module.exports = { cluster, release, reset };
+module.exports = { allowPort, cluster, release, reset };

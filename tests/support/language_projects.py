@@ -66,14 +66,15 @@ class Project:
             (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
             (self.directory / name).write_text(text)
 
-    def assert_variables_are_those_of_run(self):
-        """The project's tests must print their environment, as `env` does."""
-        names = ("CLUSTER_NODES", "USERNAME", "PASSWORD_FILE", "CA_FILE", "KEY_FILE", "PRIMARY_NAME", "BOOTSTRAP_NAME")
-        inherited = {f"VALKEY_{name}": "dev" for name in names} | {"REDIS_URL": "dev", "VALKEY_DATABASE": "it's 'é'"}
+    def assert_variables_are_those_of_run(self, address="dev"):
+        """The project's tests must print their environment, as `env` does. They inherit another cluster's address."""
+        names = ("USERNAME", "PASSWORD_FILE", "CA_FILE", "KEY_FILE", "PRIMARY_NAME", "BOOTSTRAP_NAME")
+        inherited = {f"VALKEY_{name}": "dev" for name in names} | {"VALKEY_DATABASE": "it's 'é'"}
+        inherited |= {"REDIS_URL": address, "VALKEY_CLUSTER_NODES": address}
         for config in ("", 'url_env = "CACHE_URL"\ngenerate_password = true'):
             self.write({"valkey.toml": STANDALONE + config})
             expected = _variables(self.run("valkey-bootstrap run -q --reuse --config valkey.toml -- env", **inherited))
-            assert ("CACHE_URL" in expected) == (expected["REDIS_URL"] == "dev") == bool(config)
+            assert ("CACHE_URL" in expected) == (expected["REDIS_URL"] == address) == bool(config)
             assert _variables(self.run(**inherited)) == expected
 
 

@@ -154,16 +154,17 @@ func TestIt(t *testing.T) { fmt.Println(strings.Join(environment, "\\n")) }
 """
 
 
-@pytest.mark.parametrize("flag", ["", DEBUG_BUILD])
-def test_the_variables_are_those_of_run(page_project, flag):
+@pytest.mark.parametrize(("flag", "address"), [("", "dev"), (DEBUG_BUILD, "")])
+def test_the_variables_are_those_of_run(page_project, flag, address):
     page_project.write({"shop_test.go": PRINTS_ENVIRONMENT})
     page_project.command += f" {flag}"
-    page_project.assert_variables_are_those_of_run()
+    page_project.assert_variables_are_those_of_run(address)
 
 
 EARLY_CLIENTS = {
     # Go initializes this package before the helper.
     "config/config.go": 'package config\nimport "os"\nvar URL = os.Getenv("REDIS_URL")\n',
+    "config/banner.go": 'package config\nimport "os"\nfunc init() { os.Stdout.WriteString("loaded\\n") }\n',
     "cache/cache.go": """package cache
         import ("context"; "os"; "github.com/redis/go-redis/v9")
         func Flush(url string) {
@@ -191,6 +192,8 @@ EARLY_CLIENTS = {
 def test_clients_from_before_the_first_reset_reach_the_test_cluster(page_project, development):
     page_project.write(EARLY_CLIENTS)
     assert "--- PASS: TestIt" in page_project.run(**development)
+    refusal = page_project.run(f"go test {DEBUG_BUILD} .", passes=False, **development)
+    assert all(f'"{name}"' in refusal for name in ("REDIS_URL", "REDIS_PORT", "VALKEY_URL"))
 
 
 def test_only_a_build_for_a_debugger_stays_in_its_process(page_project):

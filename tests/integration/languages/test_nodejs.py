@@ -147,21 +147,36 @@ def test_an_application_that_is_imported_first_fails(page_project, development, 
     assert "valkey.cjs before your application" in page_project.run(passes=False)
 
 
-@pytest.mark.parametrize(
-    ("url", "refused"),
-    [("", [6379]), ("redis://:1234@host", [6379]), ("redis://localhost/0", [6379]), ("redis://[::1]:7000/1", [7000])],
-)
-def test_which_ports_are_refused(page_project, url, refused):
+def test_another_server_needs_permission(page_project, development):
     script = """
-        require("./valkey.cjs").release();
-        const isRefused = (remotePort) => {
-          const socket = Object.defineProperty(new (require("node:net").Socket)(), "remotePort", { value: remotePort });
-          try { socket.on("error", () => {}).write(""); } catch { return true; }
-        };
-        console.log(JSON.stringify([1234, 6379, 7000, Number(process.env.VALKEY_PORT)].filter(isRefused)));
+        const { allowPort, release } = require("./valkey.cjs");
+        const socket = require("node:net").connect(process.env.CACHE_PORT, "127.0.0.1", () => {
+          const flush = Buffer.from("*1\\r\\n$8\\r\\nFLUSHALL\\r\\n");
+          try { socket.write(flush); } catch (error) { console.log(error.message); }
+          allowPort(process.env.CACHE_PORT);
+          socket.write("*1\\r\\n$4\\r\\nPING\\r\\n");
+        });
+        socket.on("data", (reply) => { console.log(`${reply}`); socket.destroy(); release(); });
     """
     page_project.write({"main.cjs": script})
-    assert json.loads(page_project.run(REDIS_URL=url)) == refused
+    output = page_project.run(CACHE_PORT=development["VALKEY_PORT"])
+    assert f"call allowPort({development['VALKEY_PORT']})" in output
+    assert "+PONG" in output
+
+
+def test_a_node_that_a_test_has_added_is_part_of_the_cluster(page_project):
+    script = """
+        const { cluster, release } = require("./valkey.cjs");
+        cluster("scale", "--nodes", 2, "--replicas", 1).then(async () => {
+          const { nodes } = JSON.parse(await cluster("status", "--json"));
+          const client = new (require("ioredis"))(nodes[1].addresses.host);
+          console.log((await client.role())[0]);
+          client.disconnect();
+          await release();
+        });
+    """
+    page_project.write({"main.cjs": script, "valkey.toml": "nodes = 1"})
+    assert "slave" in page_project.run().splitlines()
 
 
 def test_the_variables_are_those_of_run(page_project):

@@ -3,6 +3,7 @@
 package valkeytest
 
 import (
+	"bufio"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -116,6 +118,7 @@ func isDebugBuild() bool {
 
 // holdCluster prints the environment of run, and exits once the process that is being debugged has ended.
 func holdCluster() {
+	fmt.Print("\x00") // ends what other packages have printed
 	json.NewEncoder(os.Stdout).Encode(os.Environ())
 	io.Copy(io.Discard, os.Stdin)
 	os.Exit(0)
@@ -132,8 +135,12 @@ func copyEnvironmentOfHolder(role string) error {
 		return err
 	}
 	var environment []string
+	holder.stdout.ReadString(0)
 	if err := holder.receive(&environment); err != nil {
 		return err
+	}
+	if names := replacedAddresses(environment); len(names) > 0 {
+		return fmt.Errorf("to debug, make %q empty: packages may already use that server", names)
 	}
 	os.Clearenv()
 	for _, assignment := range environment {
@@ -143,11 +150,23 @@ func copyEnvironmentOfHolder(role string) error {
 	return os.Setenv(roleVariable, role)
 }
 
+// replacedAddresses returns the variables that name another server in this process than in environment.
+func replacedAddresses(environment []string) (names []string) {
+	isAddress := regexp.MustCompile(`^\w+_(PORT|NODES|REPLICAS|SENTINELS)=|=rediss?://`)
+	for _, assignment := range environment {
+		name, value, _ := strings.Cut(assignment, "=")
+		if old := os.Getenv(name); old != "" && old != value && isAddress.MatchString(assignment) {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
 // A process exchanges lines of JSON with this one. It exits when its stdin closes, also if the test is killed.
 type process struct {
-	mutex    sync.Mutex
-	requests *json.Encoder
-	replies  *json.Decoder
+	mutex  sync.Mutex
+	stdin  io.Writer
+	stdout *bufio.Reader
 }
 
 func start(command *exec.Cmd) (*process, error) {
@@ -156,14 +175,15 @@ func start(command *exec.Cmd) (*process, error) {
 	if err := errors.Join(stdinErr, stdoutErr); err != nil {
 		return nil, err
 	}
-	return &process{requests: json.NewEncoder(stdin), replies: json.NewDecoder(stdout)}, command.Start()
+	return &process{stdin: stdin, stdout: bufio.NewReader(stdout)}, command.Start()
 }
 
 func (p *process) receive(reply any) error {
-	if err := p.replies.Decode(reply); err != nil {
-		return fmt.Errorf("no reply from valkey-bootstrap (%w): see its output", err)
+	line, err := p.stdout.ReadBytes('\n')
+	if err != nil {
+		return errors.New("valkey-bootstrap has exited: see its output")
 	}
-	return nil
+	return json.Unmarshal(line, reply)
 }
 
 func (p *process) run(args ...string) (string, error) {
@@ -173,7 +193,7 @@ func (p *process) run(args ...string) (string, error) {
 		ExitCode       int `json:"exit_code"`
 		Stdout, Stderr string
 	}
-	p.requests.Encode(args) // the missing reply reports an error
+	json.NewEncoder(p.stdin).Encode(args) // the missing reply reports an error
 	if err := p.receive(&reply); err != nil {
 		return "", err
 	}
