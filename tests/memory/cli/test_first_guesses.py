@@ -85,9 +85,12 @@ def test_password_and_primaries_in_python(command):
 
 def test_a_password_in_the_wrong_place_leads_to_the_right_one(command, tmp_path):
     (tmp_path / "cluster.toml").write_text('password = "needle"')
-    for flags in (("--password", "needle"), ("--config", tmp_path / "cluster.toml")):
+    for flags, advice in (
+        (("--password", "needle"), "--generate-password"),
+        (("--config", tmp_path / "cluster.toml"), "generate_password = true"),
+    ):
         stderr = command.fails(2, *flags)
-        assert ("--generate-password" in stderr, "needle" in stderr) == (True, False)
+        assert (advice in stderr, "needle" in stderr) == (True, False)
 
 
 def test_a_url_names_a_node_but_no_other_database(command):
