@@ -19,17 +19,20 @@ FINDINGS = GOLDEN / "findings.md"
 _SECTION = "### {cause}: {title}\n\n```\n{printed}\n```\n"
 
 _PORT = 6379
+_BUS_OFFSET = 10000
 
 
 def normalize_output(printed: str, names: Mapping[str, str], ports: list[int]) -> str:
     """Replace everything that differs from run to run: ports, addresses, ids, process ids, times, patch versions."""
     text = printed.replace("python -m valkey_bootstrap", "valkey-bootstrap")
     text = re.sub(r" --state-root \S+", "", text)
-    for index, port in enumerate(ports):
-        text = re.sub(rf"\b{port}\b", str(_PORT + index), text)
-        text = re.sub(rf"\b{port + 10000}\b", str(_PORT + index + 10000), text)
-    for name, placeholder in names.items():
-        text = text.replace(name, placeholder)
+    # Each text is replaced in one pass, since a placeholder such as 16383 may also be a real port.
+    placeholders = {str(port + _BUS_OFFSET): str(_PORT + index + _BUS_OFFSET) for index, port in enumerate(ports)}
+    placeholders |= {str(port): str(_PORT + index) for index, port in enumerate(ports)}
+    text = re.sub(r"\b\d+\b", lambda number: placeholders.get(number[0], number[0]), text)
+    if names:
+        longest_first = sorted(names, key=len, reverse=True)
+        text = re.sub("|".join(map(re.escape, longest_first)), lambda name: names[name[0]], text)
     # The addresses of containers depend on the other containers of the network.
     container_ips = list(dict.fromkeys(re.findall(r"\b172\.28\.0\.\d+\b", text)))
     text = re.sub(r"\b172\.28\.0\.\d+\b", lambda match: f"172.28.0.{container_ips.index(match[0]) + 2}", text)
