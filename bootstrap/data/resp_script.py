@@ -29,8 +29,8 @@ class RespScript(Script):
             self.release_pages(pos)
             header = _ARRAY_HEADER.match(content, pos)
             if header is None:
-                text, pos = self._read_line(pos)
-                line = self._parse_inline(number, text)
+                text, pos = self._read_lines(pos)
+                line = self._parse_inline(number, text.strip())
             else:
                 line, pos = self._read_command(header.end(), int(header[1]), number)
             if line.args:

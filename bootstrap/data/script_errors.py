@@ -6,6 +6,7 @@ import re
 from typing import NamedTuple
 
 from valkey_bootstrap.data.mapped_file import AOF_HINT
+from valkey_bootstrap.planning.quoting import mask_quoted
 
 _COMMAND = re.compile(rb"[A-Za-z][\w.-]*")
 _TRANSACTION_COMMAND = re.compile(rb"MULTI|EXEC|DISCARD|WATCH", re.IGNORECASE)
@@ -16,14 +17,6 @@ _QUOTED = re.compile(rb'"(?:[^"\\]++|\\.)*+"|' + rb"'[^']*+'")
 _RARE_LINE_END = re.compile("\v|\f|\x85|\N{LINE SEPARATOR}|\N{PARAGRAPH SEPARATOR}".encode())
 
 _UTF8_HINT = r"save it as UTF-8; in a value, write other bytes as \xHH inside double quotes"
-
-_SUSPICIOUS_PATTERNS = {
-    # A pattern outside quotes -> why it is probably not meant as data.
-    rb"(?i)(?<!\sGET)\s#(\s|$)|\s\s#|\s#[a-z]+\s+[a-z]": "`#` and what follows: a comment needs its own line",
-    rb";(\s|$)": "a `;`: commands end with a newline, not a semicolon",
-    "\\s(\u201c|\u201e|\u2018)".encode(): "curly quotes: only \" and ' quote an argument",
-    "\N{NO-BREAK SPACE}".encode(): "a non-breaking space: it does not separate arguments",
-}
 
 
 class ScriptProblem(NamedTuple):
@@ -40,17 +33,11 @@ def check_text(number: int, text: bytes) -> ScriptProblem | None:
     except UnicodeDecodeError:
         return ScriptProblem(f"is not UTF-8 text on line {number}", _UTF8_HINT)
     # Removing the quoted parts can be slow, so only a line that has such a character pays for it.
-    has_rare_end = _RARE_LINE_END.search(text) and _RARE_LINE_END.search(_QUOTED.sub(b"x", text))
+    has_rare_end = _RARE_LINE_END.search(text) and _RARE_LINE_END.search(mask_quoted(text))
     if b"\r" in text or has_rare_end:
         hint = r"save it with LF or CRLF line endings; in a value, write a line break as \n or \r inside double quotes"
         return ScriptProblem(f"has a line ending other than LF or CRLF on line {number}", hint)
     return None
-
-
-def lint_line(text: bytes) -> list[str]:
-    """Return warnings about the parts of a line that are treated as data, probably unintentionally."""
-    unquoted = _QUOTED.sub(b"x", text)
-    return [warning for pattern, warning in _SUSPICIOUS_PATTERNS.items() if re.search(pattern, unquoted)]
 
 
 def explain_misplaced_quote(number: int, text: bytes) -> ScriptProblem:
@@ -63,8 +50,6 @@ def explain_misplaced_quote(number: int, text: bytes) -> ScriptProblem:
     hint = """wrap a value that contains quotes in the other kind of quote: '{"a": 1}'"""
     if is_open:
         hint += r"; a command cannot span lines, so write a newline as \n inside double quotes"
-    elif text.endswith((b'";', b"';")):
-        hint = "remove the trailing `;`: commands do not end with a semicolon"
     return ScriptProblem(f"has a misplaced quote on line {number}", hint)
 
 
@@ -101,6 +86,4 @@ def _invalid_command_hint(command: bytes) -> str:
         return "if it is a command file, save it as UTF-8"
     if command.startswith((b"//", b"--", b"/*")):
         return "start comments with `#`"
-    if command.endswith(b";"):
-        return "remove the `;`: commands do not end with a semicolon"
     return "pass a snapshot (dump.rdb), a directory written by `save`, HOST:PORT, or a file with one command per line"

@@ -69,6 +69,10 @@ _LONG_RUN_BYTES = 10_000
 _SINGLE_STRING = (STRING,)
 _AOF_BASE_FIELDS = (b"aof-base", b"aof-preamble")
 """The aux fields that are 1 if the snapshot is the base of an AOF."""
+_FIRST_VERSION_WITH_SLOT_INFO = {b"valkey-ver": (8, 0), b"redis-ver": (7, 4)}
+"""The aux field with a server's version -> the version from which it lists its slots in cluster mode."""
+_PADDING = re.compile(rb"(?:[\da-f]{40})?[\s\0]*+")
+"""What may follow a snapshot without being data. `valkey-cli --rdb -` leaves an EOF marker of 40 characters."""
 
 _FIRST_SPECIAL_SCORE = 253
 """A score length of this value or more means NaN or an infinity, and no string follows."""
@@ -120,7 +124,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
     Attributes:
         functions: the source code of its function libraries.
         is_aof_base: whether a server wrote it as the base of an AOF.
-        trailing_bytes: the number of bytes in the file after the snapshot. Servers ignore them.
+        trailing_bytes: the size of other data in the file after the snapshot, such as a second one. Servers ignore it.
         other_databases: the number of keys per database that were skipped because of `only_database`.
     """
 
@@ -139,12 +143,19 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         self.is_aof_base = False
         self.trailing_bytes = 0
         self.other_databases: Counter[int] = Counter()
+        self._would_list_slots = False
+        self._lists_slots = False
         self._is_valkey = header.startswith(b"VALKEY")
         self._types = value_formats(is_valkey=self._is_valkey)
         self._checksum_bytes = CHECKSUM_BYTES if self.rdb_version >= FIRST_VERSION_WITH_CHECKSUM else 0
         self._importing: set[int] = set()
         self._checked_end = 0
         self._long_runs: dict[int, int] = {}
+
+    @property
+    def may_be_shard(self) -> bool:
+        """Whether a server in cluster mode may have written it. This is only known once all keys have been read."""
+        return self._lists_slots or not self._would_list_slots
 
     def _unsupported_error(self, reason: str, hint: str) -> UnsupportedData:
         return UnsupportedData(f"`{self.name}` {reason}", code="bad-source", hint=hint)
@@ -260,6 +271,8 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
 
     def _read_other_record(self, kind: int, pos: int) -> int:
         """Return the position after a non-key record. An unknown layout is reported rather than guessed."""
+        if kind == Opcode.SLOT_INFO:
+            self._lists_slots = True
         if kind in SKIPPED_RECORDS:
             return self._skip(pos, SKIPPED_RECORDS[kind])
         if kind == Opcode.FUNCTION:
@@ -286,6 +299,10 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         value, pos = self._read_string(pos)
         if name in _AOF_BASE_FIELDS and value == b"1":
             self.is_aof_base = True
+        elif name == b"slot-info":
+            self._lists_slots = True
+        elif name in _FIRST_VERSION_WITH_SLOT_INFO and (version := re.match(rb"(\d{1,3})\.(\d{1,3})", value)):
+            self._would_list_slots = tuple(map(int, version.groups())) >= _FIRST_VERSION_WITH_SLOT_INFO[name]
         return pos
 
     def _read_slot_import(self, pos: int) -> int:
@@ -302,7 +319,7 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
         if not self._ends_at(pos):
             raise self._corruption_error(pos)
         end = pos + 1 + self._checksum_bytes
-        self.trailing_bytes = len(self.content) - end
+        self.trailing_bytes = 0 if _PADDING.fullmatch(self.content, end) else len(self.content) - end
         if re.match(rb"\*\d+\r\n\$|#TS:\d", self.content[end : end + HEADER_BYTES * 2]):
             raise self.source_error("is an AOF: an RDB preamble followed by commands", AOF_HINT)
 

@@ -10,10 +10,18 @@ _DOUBLE_QUOTED = rb'''"(?P<double>(?:[^"\\]++|\\.)*+)"'''
 _SINGLE_QUOTED = rb"'(?P<single>(?:\\'|(?>[^']*[^'\\])|\\)*)'"
 _ARGUMENT = re.compile(rb"""(?P<bare>[^\s"']*+)(?:%b|%b)?(?:\s+|$)""" % (_DOUBLE_QUOTED, _SINGLE_QUOTED))
 """One argument: an unquoted part, optionally followed by a double-quoted or single-quoted part."""
+_LEADING_WORDS = re.compile(rb"""(?:[^\s"']++\s++)++""")
+_QUOTED_PART = re.compile(rb"""%b|%b|["'].*""" % (_DOUBLE_QUOTED, _SINGLE_QUOTED))
 _CHUNK = re.compile(rb"(?:[^\\]++|\\x[0-9a-fA-F]{2}|\\.){1,1000}+")
 """A chunk of a quoted string that never ends inside an escape. Unescaping it all in one pass takes too much memory."""
 _ESCAPE = re.compile(rb"\\(?:x(?P<hex>[0-9a-fA-F]{2})|(?P<character>.))")
 _ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+
+
+class EscapeError(ValueError):
+    r"""A string in double quotes has an unknown escape. A server would read `\u00eb` as `u00eb`."""
+
+    hint = r"write the character itself, or its bytes as \xHH; if it is data, double the backslash"
 
 
 def quote_arg(value: str) -> str:
@@ -23,10 +31,11 @@ def quote_arg(value: str) -> str:
 
 
 def split_args(line: bytes) -> list[bytes]:
-    """Split a line into unquoted arguments. Raises `ValueError` for a misplaced quote."""
+    """Split a line into unquoted arguments. Raises `EscapeError`, or `ValueError` for a misplaced quote."""
     text = line.strip()
-    args = []
-    offset = 0
+    # For speed: the words before the first quote need no regular expression.
+    offset = leading.end() if (leading := _LEADING_WORDS.match(text)) else 0
+    args = text[:offset].split()
     while offset < len(text):
         match = _ARGUMENT.match(text, offset)
         if not match:
@@ -34,6 +43,11 @@ def split_args(line: bytes) -> list[bytes]:
         args.append(_unquote(match))
         offset = match.end()
     return args
+
+
+def mask_quoted(line: bytes) -> bytes:
+    """Replace each quoted part of a line with `x`. A quote that is never closed extends to the end."""
+    return _QUOTED_PART.sub(b"x", line)
 
 
 def _unquote(match: re.Match[bytes]) -> bytes:
@@ -50,4 +64,6 @@ def _unescape(escape: re.Match[bytes]) -> bytes:
     if escape["hex"]:
         return bytes([int(escape["hex"], 16)])
     character = escape["character"]
+    if character.isalnum() and character not in _ESCAPED:
+        raise EscapeError(rf"the unsupported escape `\{character.decode()}`")
     return _ESCAPED.get(character, character)

@@ -64,7 +64,10 @@ def _pop_directory(flags: dict[str, Any]) -> str:
 @click.argument("sources", nargs=-1, required=True, type=click.Path(readable=False), metavar="[CLUSTER] SOURCE...")
 @options.cluster_option
 @click.option("--replace", is_flag=True, help="Overwrite existing keys and function libraries.")
-@click.option("--keep-going", is_flag=True, help="Run all commands, then list any failures and exit with code 5.")
+@click.option(
+    "--keep-going", is_flag=True,
+    help="Accept incomplete snapshots. Run all commands, then list any failures and exit with code 5.",
+)  # fmt: skip
 @options.eviction_option()
 @click.option("--dry-run", is_flag=True, help="Only check the sources and print what would be loaded.")
 @options.source_auth_options

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import gzip
+import hashlib
 import json
+import zlib
 from collections.abc import Sequence
+from contextlib import suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,35 +22,42 @@ SUFFIXES = (".rdb", *COMMAND_SUFFIXES)
 _GZIP_SUFFIX = ".gz"
 _MAX_FILES_SHOWN = 20
 
+_NOT_DATA = (
+    ".*", "readme", "readme.txt", "readme.rst", "license", "*.md",  # hidden files and notes
+    "md5sums", "sha*sums", "*.md5", "*.sha256",  # checksums
+    "nodes*.conf", "valkey*.conf", "redis*.conf", "valkey*.log", "redis*.log", "*.pid",  # next to a server's dump.rdb
+    "*~", "thumbs.db", "desktop.ini", "*:zone.identifier", "lost+found",  # from editors and operating systems
+)  # fmt: skip
+"""The lowercase names of files that are passed over."""
+
 
 class DirectoryListing(NamedTuple):
-    """The files to load, sorted by name, and the skipped ones. `is_backup` is whether `save` wrote the directory."""
+    """The files to load, sorted by name. `is_backup` is whether `save` wrote the directory."""
 
-    path: Path
     files: Sequence[Path]
-    skipped: Sequence[Path]
     is_backup: bool
-
-    @property
-    def warning(self) -> str:
-        if not self.skipped:
-            return ""
-        names = listing([file.name for file in self.skipped], _MAX_FILES_SHOWN)
-        return f"not loaded from `{self.path}`: {names}; to load such a file, pass it as a source"
 
 
 def read_directory(directory: Path) -> DirectoryListing:
-    """List a directory. Raises `UsageError` if it cannot be loaded, and `OSError` if it cannot be read."""
+    """List a directory. Raises `UsageError` unless all its data can be loaded, and `OSError` if it cannot be read."""
     entries = sorted(entry for entry in directory.iterdir() if not entry.name.startswith("."))
     _refuse_unsupported(directory, entries)
     is_backup = directory / MANIFEST_FILE in entries
     if is_backup:
-        entries = sorted({*entries, *_manifest_files(directory)} - {directory / MANIFEST_FILE})
-    files = [entry for entry in entries if _is_loadable(entry) and not _is_compressed_duplicate(entry, entries)]
+        _require_saved_files(directory, entries)
+        entries.remove(directory / MANIFEST_FILE)
+    files = [entry for entry in entries if _may_have_data(entry) and not _is_compressed_copy(entry)]
+    others = [f"{file.name}/" if file.is_dir() else file.name for file in files if not _is_loadable(file)]
+    if others:
+        reason = f"has entries that would not be loaded: {listing(others, _MAX_FILES_SHOWN)}"
+        hint = (
+            f"only files ending in {', '.join(SUFFIXES)} are loaded from a directory: "
+            "rename or move the others, or pass each file and subdirectory as a source"
+        )
+        raise source_error(str(directory), reason, hint)
     if not files:
-        hint = "to load a file with another extension, pass it as a source" if entries else ""
-        raise source_error(str(directory), f"has no files ending in {', '.join(SUFFIXES)}", hint)
-    return DirectoryListing(directory, files, [entry for entry in entries if entry not in files], is_backup)
+        raise source_error(str(directory), f"has no data in files ending in {', '.join(SUFFIXES)}")
+    return DirectoryListing(files, is_backup)
 
 
 def _refuse_unsupported(directory: Path, entries: Sequence[Path]) -> None:
@@ -58,26 +70,38 @@ def _refuse_unsupported(directory: Path, entries: Sequence[Path]) -> None:
 
 
 def _is_loadable(file: Path) -> bool:
-    return (
-        file.name.lower().removesuffix(_GZIP_SUFFIX).endswith(SUFFIXES)
-        and not file.is_dir()
-        and not _is_empty_text(file)
-    )
+    return file.name.lower().removesuffix(_GZIP_SUFFIX).endswith(SUFFIXES) and not file.is_dir()
 
 
-def _is_empty_text(file: Path) -> bool:
-    return file.is_file() and file.suffix.lower() != ".rdb" and not file.stat().st_size
+def _may_have_data(entry: Path) -> bool:
+    name = entry.name.lower()
+    if any(fnmatchcase(name, pattern) for pattern in _NOT_DATA):
+        return False
+    if entry.is_dir():
+        return any(map(_may_have_data, entry.iterdir()))
+    # An empty snapshot has lost its data, which opening it reports.
+    return not entry.is_file() or entry.stat().st_size > 0 or name.endswith(".rdb")
 
 
-def _is_compressed_duplicate(file: Path, entries: Sequence[Path]) -> bool:
-    """Return whether the directory also has this file uncompressed. Its data must not be loaded twice."""
-    return file.suffix.lower() == _GZIP_SUFFIX and file.with_suffix("") in entries
+def _is_compressed_copy(file: Path) -> bool:
+    """Return whether this file is also there uncompressed. Raises `UsageError` if the two differ."""
+    original = file.with_suffix("")
+    if file.suffix.lower() != _GZIP_SUFFIX or not (_is_loadable(file) and original.is_file()):
+        return False
+    with suppress(gzip.BadGzipFile, EOFError, zlib.error), gzip.open(file) as unpacked, original.open("rb") as plain:
+        if hashlib.file_digest(unpacked, "sha256").digest() == hashlib.file_digest(plain, "sha256").digest():
+            return True
+    raise source_error(str(file), f"differs from `{original.name}` next to it", "remove or rename one of them")
 
 
-def _manifest_files(directory: Path) -> list[Path]:
-    """Return the files that `save` wrote to a directory, even missing ones, except those compressed since."""
+def _require_saved_files(directory: Path, entries: Sequence[Path]) -> None:
+    """Raise `UsageError` if a file that `save` wrote is missing. It may have been compressed since."""
+    names = {entry.name for entry in entries}
     try:
         manifest = json.loads((directory / MANIFEST_FILE).read_text("utf-8-sig"))
-        return [directory / name for name in manifest["files"] if not (directory / f"{name}{_GZIP_SUFFIX}").exists()]
+        missing = [name for name in manifest["files"] if not names.intersection([name, name + _GZIP_SUFFIX])]
     except (ValueError, LookupError, TypeError):
         raise source_error(str(directory), f"has a damaged {MANIFEST_FILE}") from None
+    if missing:
+        hint = "to load incomplete data, pass the remaining files to `valkey-bootstrap load --keep-going`"
+        raise source_error(str(directory), f"is a backup that lacks {listing(missing)}", hint)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from valkey_bootstrap.errors import NodeFailed
+from valkey_bootstrap.errors import NodeFailed, UsageError
+from valkey_bootstrap.operations.transfer.source_order import ORDER_HINT
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile, SnapshotGroup
 from valkey_bootstrap.text import plural
 
@@ -37,12 +38,10 @@ class ResumeHint(NamedTuple):
         """The hint for snapshots, whose keys can safely be sent again."""
         return f"load {_format_names([self.part])} again{self.suffix}"
 
-    def skipped_keys_warning(self, count: int) -> str:
-        """Return the warning for keys in this part's snapshots that already existed."""
-        text = f"skipped {plural(count, 'key')} from {_format_names([self.part])} that already existed"
-        if self.has_run_commands:
-            text += "; sources are loaded in order, so pass snapshots before command files"
-        return text
+    def skipped_keys_error(self, count: int) -> UsageError:
+        """Return the error for keys in this part's snapshots that an earlier source has written."""
+        message = f"{plural(count, 'key')} from {_format_names([self.part])} cannot be loaded after the earlier sources"
+        return UsageError(f"{message}, which wrote the same names", code="bad-source", hint=ORDER_HINT)
 
     def for_error(self, error: NodeFailed, remedy: str) -> str:
         """Return the hint for an error in this part. `remedy` describes how to fix the cause."""

@@ -40,6 +40,7 @@ class KeyScanner:
     async def run(self) -> None:
         # The file may hold a partial snapshot if it was another primary that refused.
         await in_thread(self._reset_file)
+        await self._copy_functions()
         (keyspace,) = await self._query(("INFO", "keyspace"))
         for database in (int(name.removeprefix("db")) for name in parse_info(keyspace.decode())):
             if self.database in (None, database):
@@ -48,7 +49,6 @@ class KeyScanner:
                 self.phase.reporter.warn(
                     f"not loaded from {self.node}: database {database}, because the URL selects a different one"
                 )
-        await self._copy_functions()
         await in_thread(self._finish)
 
     def _reset_file(self) -> None:
@@ -95,8 +95,11 @@ class KeyScanner:
         if not isinstance(libraries, ServerError):
             codes = [library[library.index(b"library_code") + 1] for library in libraries]
             await self._write([writer.function_record(code) for code in codes])
-        elif libraries.text.startswith("NOPERM"):
-            self.phase.reporter.warn(f"the function libraries on {self.node} were not loaded: {libraries}")
+            return
+        (memory,) = await self._query(("INFO", "memory"))
+        if parse_info(memory.decode()).get("number_of_libraries", "0") != "0":
+            message = f"{self.node} has function libraries, but rejected FUNCTION LIST: {libraries}"
+            raise NodeFailed(message, code="refused", hint="grant the user +function|list, or load an RDB file")
 
     async def _write(self, records: Sequence[bytes]) -> None:
         await in_thread(write_chunk, self.node, self.file, b"".join(records))

@@ -1,4 +1,4 @@
-"""Reads all source files once, summarizes their contents, and warns about anything suspicious."""
+"""Reads all source files once, summarizes their contents, and refuses those that lack a part of the data."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations, groupby
+from typing import NamedTuple
 
 from valkey_bootstrap.data.file_types import MAX_COPY_BYTES
 from valkey_bootstrap.data.mapped_file import AOF_HINT
 from valkey_bootstrap.data.script import Script, ScriptSummary
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.data.snapshot_summary import SnapshotSummary, scan_snapshot
+from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.operations.transfer.script_groups import Batch
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange, format_ranges, gaps, merge, slots_text
 from valkey_bootstrap.text import listing, plural
@@ -25,8 +27,8 @@ MAX_CACHED_COMMANDS = 100_000
 MAX_CACHED_BYTES = MAX_COPY_BYTES
 """The limits for caching command files, in total. A larger file is not copied, so its edits take effect."""
 
-_EOF_MARK_BYTES = 40
-"""The length of the EOF marker that `valkey-cli --rdb -` leaves after a snapshot."""
+_AOF_PART = re.compile(r"\.\d+\.(base|incr)\.(aof|rdb)(\.gz)?$")
+_PARTIAL_HINT = "to load incomplete data, use `valkey-bootstrap load --keep-going`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,11 @@ class SourceData:
         return [part for part in self.parts if isinstance(part, CommandFile)]
 
     @property
+    def may_have_functions(self) -> bool:
+        in_snapshots = any(snapshot.functions for snapshot in self.snapshots)
+        return in_snapshots or any(b"FUNCTION" in file.summary.commands for file in self.scripts)
+
+    @property
     def can_cache_commands(self) -> bool:
         commands = sum(file.summary.total for file in self.scripts)
         size = sum(len(file.script.content) for file in self.scripts)
@@ -75,19 +82,25 @@ class SourceData:
 def summarize_sources(
     files: Sequence[Snapshot | Script], complete: Collection[Snapshot], *, keep_going: bool = False
 ) -> SourceData:
-    """Read the files. Raises `UsageError` for one that cannot be loaded. `complete` snapshots lack no shard."""
+    """Read the files. Raises `UsageError` for one that cannot be loaded.
+
+    Args:
+        complete: the snapshots that are known to lack no shard.
+        keep_going: accept files that have only a part of the data, and lines that cannot be parsed.
+    """
     parts: list[SnapshotGroup | CommandFile] = []
-    warnings: list[str] = []
     for _, consecutive in groupby(files, key=lambda file: isinstance(file, Snapshot)):
         group = list(consecutive)
         snapshots = [file for file in group if isinstance(file, Snapshot)]
         if snapshots:
-            part = _summarize_snapshots(snapshots)
-            parts.append(part)
-            warnings += _snapshot_warnings(part, complete)
-        for script in (file for file in group if isinstance(file, Script)):
-            parts.append(CommandFile(script, script.scan(keep_going=keep_going)))
-            warnings += script.warnings()
+            parts.append(_summarize_snapshots(snapshots))
+        parts += [CommandFile(file, file.scan(keep_going=keep_going)) for file in group if isinstance(file, Script)]
+    data = SourceData(parts)
+    warnings = [warning for file in data.snapshots.items() for warning in _database_warnings(*file)]
+    for missing in (*_find_partial_files(files), *_find_missing_shards(data.snapshots, complete)):
+        if not keep_going:
+            raise UsageError(missing.message, code="bad-source", hint=f"{missing.remedy}; {_PARTIAL_HINT}")
+        warnings.append(missing.message)
     return SourceData(parts, warnings)
 
 
@@ -103,23 +116,33 @@ def _summarize_snapshots(snapshots: Sequence[Snapshot]) -> SnapshotGroup:
     return SnapshotGroup(files)
 
 
-def _snapshot_warnings(snapshots: SnapshotGroup, complete: Collection[Snapshot]) -> Iterator[str]:
-    for snapshot, summary in snapshots.files.items():
-        yield from _skipped_data_warnings(snapshot, summary)
-    if all(snapshot in complete for snapshot in snapshots.files):
-        return
-    missing = missing_shards({slot for summary in snapshots.files.values() for slot in summary.slots})
+class _MissingData(NamedTuple):
+    message: str
+    remedy: str
+
+
+def _find_partial_files(files: Sequence[Snapshot | Script]) -> Iterator[_MissingData]:
+    for file in files:
+        if _AOF_PART.search(file.name) or (isinstance(file, Snapshot) and file.is_aof_base):
+            yield _MissingData(f"`{file.name}` is only one file of an AOF: its other files have more writes", AOF_HINT)
+        if isinstance(file, Snapshot) and file.trailing_bytes:
+            message = f"`{file.name}` has {plural(file.trailing_bytes, 'byte')} of other data after its snapshot"
+            yield _MissingData(message, "pass each snapshot as a file of its own")
+
+
+def _find_missing_shards(
+    snapshots: Mapping[Snapshot, SnapshotSummary], complete: Collection[Snapshot]
+) -> Iterator[_MissingData]:
+    shards = [snapshot for snapshot in snapshots if snapshot.may_be_shard and snapshot not in complete]
+    missing = missing_shards({slot for shard in shards for slot in snapshots[shard].slots})
     if missing:
-        names = listing([f"`{snapshot.name}`" for snapshot in snapshots.files], 3)
-        yield f"no keys from {names} are in slots {format_ranges(missing)}: a shard's file is probably missing"
+        names = listing([f"`{shard.name}`" for shard in shards], 3)
+        message = f"the snapshot of a shard is missing: no key from {names} is in slots {format_ranges(missing)}"
+        yield _MissingData(message, "pass one file per shard, or the HOST:PORT of a node")
 
 
-def _skipped_data_warnings(snapshot: Snapshot, summary: SnapshotSummary) -> Iterator[str]:
+def _database_warnings(snapshot: Snapshot, summary: SnapshotSummary) -> Iterator[str]:
     name = f"`{snapshot.name}`"
-    if snapshot.is_aof_base or re.search(r"\.\d+\.base\.rdb", snapshot.name):
-        yield f"{name} is an AOF base file and lacks later writes; to get them, {AOF_HINT}"
-    if snapshot.trailing_bytes not in (0, _EOF_MARK_BYTES):
-        yield f"{name} has {plural(snapshot.trailing_bytes, 'byte')} after its snapshot, which are not loaded"
     if snapshot.only_database and summary.keys:
         yield f"keys from database {snapshot.only_database} of {name} are loaded into database 0"
     if snapshot.other_databases:

@@ -59,7 +59,7 @@ class Sources:
             with reporter.phase("check", f"Checking {files}", f"Checked {files}"):
                 summarize = partial(summarize_sources, keep_going=keep_going)
                 self._data = await in_thread(summarize, opened.files, opened.complete)
-            for warning in (*opened.warnings, *self._data.warnings):
+            for warning in self._data.warnings:
                 reporter.warn(warning)
         return self._data
 
@@ -81,7 +81,6 @@ class Sources:
                 part.files = list(part.complete)
             opened.files += part.files
             opened.complete += part.complete
-            opened.warnings += part.warnings
         return opened
 
 
@@ -96,7 +95,6 @@ class _OpenedSources:
 
     files: list[Snapshot | Script] = field(default_factory=list)
     complete: list[Snapshot] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
 
     def add_source(self, source: str) -> None:
@@ -118,8 +116,6 @@ class _OpenedSources:
         self.files.sort(key=lambda file: isinstance(file, Script))
         if directory.is_backup:
             self.complete = [file for file in self.files if isinstance(file, Snapshot)]
-        if directory.warning:
-            self.warnings.append(directory.warning)
 
     def _add_file(self, path: Path) -> None:
         try:

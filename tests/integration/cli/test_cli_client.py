@@ -61,10 +61,12 @@ def replies(rig, script, *args):
     [
         (b"RPUSH text a\rRPUSH text b\r", b"LF or CRLF"),
         ("PING\nRPUSH text Zoë\n".encode("cp1252"), b"line 2; the lines before it have run"),
+        (b"# a; b\nRPUSH text a # b\n", b"a comment after the command on line 2"),
+        (rb'RPUSH text "Zo\u00eb"', rb"unsupported escape `\u`"),
     ],
-    ids=["CR", "cp1252"],
+    ids=["CR", "cp1252", "comment", "escape"],
 )
-def test_piped_lines_must_be_utf8_with_lf_or_crlf(shop, script, hint):
+def test_piped_lines_are_refused_like_those_of_a_command_file(shop, script, hint):
     done = pipe(shop, script)
     assert (done.returncode, hint in done.stderr) == (2, True)
     assert pipe(shop, "EXISTS text\r\nECHO Zoë\r\n".encode("utf-8-sig")).stdout.decode().split() == ["0", "Zoë"]

@@ -121,8 +121,10 @@ def test_keys_and_libraries_are_overwritten_only_on_request(cluster, port, sourc
 
 def test_a_library_that_the_server_refuses_is_an_error(cluster, source):
     source.write_bytes(snapshot(library=library("(")))
-    with pytest.raises(NodeFailed, match="rejected a function library"):
+    with pytest.raises(NodeFailed, match="library that the servers reject"):
         cluster.load(source)
+    with pytest.raises(NodeFailed, match="rejected a function library"):
+        cluster.load(source, keep_going=True)
 
 
 def test_a_key_that_the_server_refuses_is_an_error(cluster, source):

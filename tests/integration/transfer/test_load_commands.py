@@ -4,15 +4,18 @@ import json
 import re
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
 from tests.support.commands.rigs import open_rig
+from tests.support.prerequisites import VERSIONS
 from tests.support.raw_client import ask
 from tests.support.snapshots import Entry, snapshot
 from tests.support.value_types import LIBRARY
 from tests.support.waiting import until
-from valkey_bootstrap import Credentials, NodeFailed, blocking
+from valkey_bootstrap import Credentials, NodeFailed, UsageError, blocking
+from valkey_bootstrap.planning.quoting import quote_arg
 
 pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("load-commands")]
 
@@ -102,19 +105,77 @@ def test_sources_run_in_the_order_typed(cluster, ports, script, tmp_path):
     assert key_count(ports) == 0
 
 
-def test_create_and_reset_report_the_keys_of_a_snapshot_that_they_skip(processes, script, tmp_path):
+def test_a_snapshot_with_a_key_of_an_earlier_source_is_refused_before_any_change(processes, script, tmp_path):
     dump = tmp_path / "dump.rdb"
     dump.write_bytes(snapshot(Entry("a"), Entry("b")))
-    commands = script("APPEND a !")
-    warning = (
-        f"warning: skipped 1 key from `{dump}` that already existed; sources are loaded in order, so pass snapshots"
-    )
-    assert warning in processes.stderr("--mode", "standalone", "--from", commands, "--from", dump, "--quiet")
-    assert warning in processes.stderr("reset", processes.name)
-    assert processes.ask("valkey0", "MGET", "a", "b") == ["!", "saved"]
-    assert "warning" not in processes.stderr("reset", processes.name, "--from", dump, "--from", commands)
+    commands = script("SET c 1", "APPEND a !")
+    sources = ("--from", commands, "--from", dump)
+    cause = f"`{dump}` has the key `a`, which would be skipped: line 2 of `{commands}` uses it first"
+    assert cause in processes.error(2, "bad-source", "--mode", "standalone", *sources)
+    processes.assert_nothing_left()
+
+    processes.ok("--mode", "standalone")
+    processes.ask("valkey0", "SET", "old", "1")
+    assert cause in processes.error(2, "bad-source", "reset", processes.name, *sources)
+    assert cause in processes.error(2, "bad-source", "load", commands, dump)
+    assert processes.ask("valkey0", "KEYS", "*") == ["old"]
+
+    processes.ok("load", commands, dump, "--replace")
+    assert processes.ask("valkey0", "GET", "a") == "saved"
+    processes.ok("reset", processes.name, "--from", dump, "--from", commands)
     assert processes.ask("valkey0", "GET", "a") == "saved!"
-    assert "warning" not in processes.stderr("load", dump)
+    assert "the same names" in processes.error(
+        2,
+        "bad-source",
+        "reset",
+        processes.name,
+        "--from",
+        script("EVAL \"redis.call('SET', 'a', 1)\" 0"),
+        "--from",
+        dump,
+    )
+
+
+@pytest.mark.parametrize(
+    "lines", [("SET c 1",), ("DEL a",), ("SET a 1", "UNLINK a"), ("SET a 1", "FLUSHDB"), ("SELECT 1", "SET a 1")]
+)
+def test_commands_may_precede_a_snapshot_if_they_leave_its_keys_free(cluster, script, tmp_path, lines):
+    (tmp_path / "dump.rdb").write_bytes(snapshot(Entry("a"), Entry("b")))
+    assert cluster.load(script(*lines), tmp_path / "dump.rdb").keys == 2
+
+
+def test_two_snapshots_with_commands_between_them_cannot_share_a_key(cluster, ports, script, tmp_path):
+    for name in ("1.rdb", "2.rdb"):
+        (tmp_path / name).write_bytes(snapshot(Entry("a", name)))
+    with pytest.raises(UsageError, match="has the key `a`"):
+        cluster.load(tmp_path / "1.rdb", script("PING"), tmp_path / "2.rdb")
+    assert key_count(ports) == 0
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("mode", ["cluster", "standalone"])
+def test_a_library_that_the_servers_reject_is_refused_before_any_change(tmp_path, script, version, mode):
+    library = "#!lua name=shop\nredis.register_function('price', function() return %s end)\nreturn 1 -- done"
+    dump = tmp_path / "dump.rdb"
+    dump.write_bytes(snapshot(Entry("new"), library=library % "2 +"))
+    with open_rig("process", tmp_path / "state", version) as rig:
+        cluster = blocking.create(**rig.spec(nodes=2, replicas=1, mode=mode))
+        cluster.load(script("SET old 1", f"FUNCTION LOAD {quote_arg(library % 1)}"))
+        cluster.failover(1)
+        replacement = script(f"FUNCTION LOAD REPLACE {quote_arg(library % 2)}", r'FUNCTION LOAD "#!lua name=b\nb()"')
+        for source, origin in ((dump, "dump.rdb`"), (replacement, "line 2 of")):
+            for refused in (partial(cluster.load, source), partial(cluster.reset, from_=source)):
+                with pytest.raises(NodeFailed, match=f"{origin} .*library that the servers reject"):
+                    refused()
+        assert rig.ask("valkey1", "KEYS", "*") == ["old"]
+        assert rig.ask("valkey1", "FCALL", "price", 0) == 1
+
+
+def test_a_refused_reset_keeps_the_keys(cluster, ports, script):
+    cluster.load(script("SET a 1"))
+    with pytest.raises(UsageError, match="a comment after the command on line 1"):
+        cluster.reset(from_=script("SADD tags x y # two tags"))
+    assert key_count(ports) == 1
 
 
 def test_keep_going_runs_all_lines_and_names_the_failed_ones(rig, cluster, ports, script):

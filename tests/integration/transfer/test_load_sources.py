@@ -15,6 +15,8 @@ from tests.support.value_types import EXPIRY_MS, LIBRARY, address, assert_conten
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
 from valkey_bootstrap.operations.security.certificates import make_ca, make_certificate
+from valkey_bootstrap.operations.transfer.source_summary import missing_shards
+from valkey_bootstrap.planning.slots import key_slots
 
 pytestmark = pytest.mark.servers
 
@@ -33,6 +35,41 @@ def test_a_server_without_psync_is_read_key_by_key(standalone, processes):
     assert_contents(processes, wanted, expiring_fields=True)
     source.execute_command("ACL", "SETUSER", "default", "-dump", "-pttl")
     assert ": +dump +pttl;" in processes.error(5, "refused", "load", address(source))
+
+
+def test_functions_that_cannot_be_read_are_an_error_only_if_there_are_any(standalone, processes):
+    source = standalone("valkey-9.1", *MANAGED)
+    source.set("a", 1)
+    source.execute_command("ACL", "SETUSER", "default", "-function|list")
+    processes.ok("--nodes", 1, "--from", address(source))
+    source.function_load(LIBRARY)
+    assert "+function|list" in processes.error(5, "refused", "reset", processes.name)
+    assert processes.ask("valkey0", "GET", "a") == "1"
+
+
+def test_the_snapshots_of_some_shards_need_keep_going(processes, tmp_path):
+    processes.ok("--nodes", 3)
+    processes.fill()
+    processes.ok("save", tmp_path / "saved")
+    first, second, third = sorted((tmp_path / "saved").glob("*.rdb"))
+    reset = ("reset", processes.name, "--from", first, "--from", third)
+    assert "the snapshot of a shard is missing" in processes.error(2, "bad-source", *reset)
+    assert processes.kept()
+    processes.ok("reset", processes.name, "--empty")
+    processes.ok("load", first, third, "--keep-going")
+    processes.ok("load", second, "--keep-going")
+    assert processes.kept()
+
+
+@pytest.mark.parametrize("version", ["valkey-9.1", pytest.param("redis-8.8", marks=pytest.mark.thorough)])
+def test_regular_keys_of_a_standalone_server_are_no_missing_shard(standalone, processes, tmp_path, version):
+    source = standalone(version)
+    keys = [f"user:{number * 1000}:profile".encode() for number in range(200)]
+    assert missing_shards(set(key_slots(keys)))
+    source.mset(dict.fromkeys(keys, 1))
+    source.save()
+    assert "warning" not in processes.stderr("--mode", "standalone", "--from", tmp_path / "dump.rdb")
+    assert processes.ask("valkey0", "DBSIZE") == len(keys)
 
 
 @pytest.mark.thorough

@@ -34,9 +34,12 @@ BAD_SOURCES = {
     "line 1 is not a command": {"a.txt": b"1,Ada\n"},
     "did not finish": {"a.rdb": WHOLE, "b.part": WHOLE},
     "contains an AOF": {"dump.rdb": WHOLE, "appendonly.aof.manifest": b""},
-    "has no files ending in": {"notes.md": b"SET a 1\n"},
+    "would not be loaded: b.resp": {"a.txt": b"SET a 1\n", "b.resp": b"SET b 1\n"},
+    "differs from `a.txt`": {"a.txt": b"SET a 1\n", "a.txt.gz": gzip.compress(b"SET b 1\n")},
+    "a comment after the command on line 2": {"a.txt": b"SET a 1\nSADD b c # d\n"},
+    "has no data in files ending in": {"notes.md": b"SET a 1\n"},
     "damaged saved.json": {"a.rdb": WHOLE, "saved.json": b"{"},
-    "b.rdb` cannot be read": {"a.rdb": WHOLE, "saved.json": json.dumps({"files": {"a.rdb": 1, "b.rdb": 1}}).encode()},
+    "that lacks b.rdb": {"a.rdb": WHOLE, "saved.json": json.dumps({"files": {"a.rdb": 1, "b.rdb": 1}}).encode()},
 }
 
 
@@ -71,15 +74,19 @@ def test_every_primary_must_be_able_to_take_a_snapshot(command, tmp_path):
     assert "cluster-databases=2" in command.fails(2, "load", source)
 
 
-def test_a_directory_is_loaded_in_the_order_of_its_names_without_other_files(command, tmp_path):
+def test_a_directory_is_loaded_in_the_order_of_its_names_without_notes_and_copies(command, tmp_path):
     command.ok("--nodes", 1)
     files = {"2.VALKEY.gz": gzip.compress(b"SET key0 0"), "1.redis": b"SET key0 first", ".3.txt": b"SET a 1"}
-    files |= {"4.md": b"SET b 1", "1.redis.gz": gzip.compress(b"SET b 1")}
+    files |= {"1.redis.gz": gzip.compress(files["1.redis"]), "empty.txt": b"", "empty.csv": b""}
+    files |= dict.fromkeys(("4.md", "README.txt", "nodes.conf", "SHA256SUMS", "1.redis~"), b"Some text.")
     directory = folder_with(tmp_path / "source", files)
-    done = command("load", directory, "-o", "json")
-    assert json.loads(done.stdout)["commands"] == 2
-    assert f"not loaded from `{directory}`: 1.redis.gz, 4.md;" in done.stderr
+    folder_with(directory / "later", {".gitkeep": b"-", "README": b"Nothing yet."})
+    done = command("load", directory, "-o", "json", "--quiet")
+    assert (json.loads(done.stdout)["commands"], done.stderr) == (2, "")
     assert command.kept(1)
+
+    (directory / "later" / "5.txt").write_text("SET b 1")
+    assert "would not be loaded: later/" in command.fails(2, "load", directory)
 
 
 def test_all_sources_that_cannot_be_read_are_named(command, tmp_path):

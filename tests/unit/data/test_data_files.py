@@ -1,4 +1,4 @@
-"""Data files are read in the forms that users save them in, and suspicious content is reported."""
+"""Data files are read in the forms that users save them in, and incomplete data is refused."""
 
 import gzip
 import tracemalloc
@@ -20,7 +20,7 @@ from valkey_bootstrap.operations.transfer.batches import BatchReader
 from valkey_bootstrap.operations.transfer.source_summary import missing_shards, summarize_sources
 from valkey_bootstrap.operations.transfer.source_urls import canonical_source, parse_remote_source
 from valkey_bootstrap.planning.quoting import split_args
-from valkey_bootstrap.planning.slots import SLOTS, key_slots
+from valkey_bootstrap.planning.slots import SLOTS, key_slot, key_slots
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
 TEXT = 'SET a "1 ü"\n\n# comment\nSADD b c\n'
@@ -102,45 +102,64 @@ def test_resp_commands_have_line_numbers(opened):
 
 
 @pytest.mark.parametrize(
-    ("line", "doubt"),
+    "content",
     [
-        ("SADD tags x # two", "`#`"),
-        ("SADD tags x   #two", "`#`"),
-        ("RPUSH a b #comment here", "`#`"),
-        ("INCR visits;", "`;`"),
-        ("RPUSH a b; RPUSH a c", "`;`"),
-        ("SET a “b c”", "curly quotes"),
-        ("SET a\N{NO-BREAK SPACE}b c", "non-breaking"),
-        ("SET color #fff", None),
-        ("SORT a GET #", None),
-        ("""SADD a "b # c" '#' "d;" """, None),
+        b"REDIS0004" + WHOLE[9:-8],
+        WHOLE + b"f" * 40,
+        WHOLE + b"\r\n\0",
+        packed(WHOLE),
+        WHOLE[:-9] + b"\x02\x05empty\x00" + WHOLE[-9:],
     ],
 )
-def test_what_becomes_data_by_mistake(opened, line, doubt):
-    warnings = summarize_sources([opened(f"PING\n{line}\n".encode())], ()).warnings
-    assert [doubt in warning and "line 2:" in warning for warning in warnings] == ([True] if doubt else [])
-
-
-@pytest.mark.parametrize(
-    ("content", "warning"),
-    [
-        (b"REDIS0004" + WHOLE[9:-8], None),
-        (WHOLE + b"f" * 40, None),
-        (packed(WHOLE), None),
-        (WHOLE[:-9] + b"\x02\x05empty\x00" + WHOLE[-9:], None),
-        (WHOLE + b"more", "4 bytes after"),
-        (WHOLE[:9] + b"\xfa\x08aof-base\xc0\x01" + WHOLE[9:], "AOF base file"),
-    ],
-)
-def test_snapshots_that_a_server_starts_on(opened, content, warning):
+def test_snapshots_that_a_server_starts_on(opened, content):
     file = opened(content)
-    data = summarize_sources([file], ())
+    assert not summarize_sources([file], ()).warnings
     assert [key.name for key in file.read_keys()] == [b"a", b"b"]
-    assert [warning in each for each in data.warnings] == ([True] if warning else [])
 
 
 def _text(content):
     return bytes([len(content)]) + content if len(content) < 64 else (0x4000 + len(content)).to_bytes(2) + content
+
+
+KEYS = [f"key{number}" for number in range(600)]
+SHARDS = [snapshot(*(Entry(key) for key in KEYS if key_slot(key.encode()) * 3 // SLOTS == shard)) for shard in range(3)]
+
+
+def with_fields(content, *fields):
+    """Insert aux fields, as names and values, after a snapshot's header."""
+    pairs = zip(fields[::2], fields[1::2], strict=True)
+    return content[:9] + b"".join(b"\xfa" + _text(name) + _text(value) for name, value in pairs) + content[9:]
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "cause"),
+    [
+        ("a.rdb", WHOLE + WHOLE, f"{len(WHOLE)} bytes of other data"),
+        ("a.rdb", WHOLE[:9] + b"\xfa\x08aof-base\xc0\x01" + WHOLE[9:], "one file of an AOF"),
+        ("appendonly.aof.2.base.rdb.gz", packed(WHOLE), "one file of an AOF"),
+        ("appendonly.aof.2.incr.aof", PROTOCOL.encode(), "one file of an AOF"),
+        ("a.rdb", SHARDS[0], "a shard is missing"),
+        ("a.rdb", with_fields(SHARDS[0], b"redis-ver", b"7.2.4"), "a shard is missing"),
+        ("a.rdb", with_fields(SHARDS[0], b"valkey-ver", b"9.1.0", b"slot-info", b"1,1,0"), "a shard is missing"),
+        ("a.rdb", with_fields(SHARDS[0][:9] + b"\xf4\1\1\0" + SHARDS[0][9:], b"redis-ver", b"8.0.1"), "a shard is"),
+    ],
+    ids=lambda value: "" if isinstance(value, bytes) else value,
+)
+def test_a_part_of_the_data_needs_keep_going(opened, name, content, cause):
+    with pytest.raises(UsageError, match=cause) as caught:
+        summarize_sources([opened(content, name)], ())
+    assert "load --keep-going" in caught.value.hint
+    assert summarize_sources([opened(content, name)], (), keep_going=True).warnings == [caught.value.message]
+
+
+@pytest.mark.parametrize("version", [(b"valkey-ver", b"8.0.0"), (b"redis-ver", b"7.4.1")])
+def test_a_standalone_server_lacks_no_shard_whatever_slots_its_keys_are_in(opened, version):
+    assert not summarize_sources([opened(with_fields(SHARDS[0], *version))], ()).warnings
+
+
+def test_commands_may_stand_between_the_snapshots_of_shards(opened):
+    files = [opened(content) for content in (SHARDS[0], b"PING", *SHARDS[1:])]
+    assert not summarize_sources(files, ()).warnings
 
 
 TRICKY = st.binary(max_size=70) | st.sampled_from([b"\x02", b"x" * 255, b"x" * 256, b"\x07\x00\x00\x00\x00\x00\xff"])
