@@ -30,7 +30,7 @@ from valkey_bootstrap.cli.cluster_arguments import (
 from valkey_bootstrap.cli.flag_values import is_from_command_line, is_from_environment, pop_credentials, raw_args
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.printing import print_json, print_lines, print_verbatim
-from valkey_bootstrap.cli.progress import log_events, make_progress, show_warning
+from valkey_bootstrap.cli.progress import log_events, make_progress
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.exports.environment import hosts_line
@@ -38,7 +38,6 @@ from valkey_bootstrap.operations.lookup.cluster_query import ClusterQuery, is_ad
 from valkey_bootstrap.operations.lookup.enclosing_run import current_run_cluster
 from valkey_bootstrap.reconcile.connections.urls import is_url, url_to_address, with_url_credentials
 from valkey_bootstrap.reconcile.rules.failure_causes import REJECTED_CERTIFICATE_HINT
-from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
@@ -83,10 +82,6 @@ class CliContext:
         self.signal_handler = signals.SignalHandler(self.progress)
         if self.output.verbose > 1:
             click.get_current_context().with_resource(log_events(sys.stderr))
-        config = flags.get("config")
-        if config is not None and config.overridden:
-            ignored = listing([f"`{path}`" for path in config.overridden])
-            show_warning(self.output, f"only the last --config is used, not {ignored}: run the command once per file")
 
     def run(self, work: Callable[[], Awaitable[T]], *, abort_hint: str = "") -> T:
         """Run `work`, and restore the terminal afterwards. A second Ctrl-C prints `abort_hint`."""

@@ -14,8 +14,9 @@ import click
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.progress import show_warning
 from valkey_bootstrap.config.config_file import ConfigFile
-from valkey_bootstrap.config.input_files import read_first_line, read_text
-from valkey_bootstrap.errors import Problem, SpecError, UsageError
+from valkey_bootstrap.config.input_files import read_text
+from valkey_bootstrap.config.password_file import PasswordLine, read_password_file
+from valkey_bootstrap.errors import BootstrapError, Problem, SpecError, UsageError
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.planning.spec_fields import PASSWORD_VARIABLE
 from valkey_bootstrap.planning.spec_parsing import INPUT_FIELDS, parse_spec
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.security.protection import Login
     from valkey_bootstrap.operations.security.tls_files import Certificates
     from valkey_bootstrap.reconcile.connections.credentials import Credentials
+
+_PASSWORD_FILE_ERROR = "valkey_bootstrap.password_file_error"  # noqa: S105 -- a key in `click.Context.meta`
 
 
 def read_spec(
@@ -93,26 +96,43 @@ def _parse_settings(field: str, assignments: Sequence[str]) -> tuple[dict[str, s
     return settings, problems
 
 
-def read_password(file: Path | None) -> str | None:
-    """Return the password from the first line of a file or, without a file, from the environment."""
+def _read_password(file: Path | None) -> PasswordLine | None:
+    """Read a password file. If its line is ambiguous, `explain_login_failure` names that as the cause."""
     if file is None:
-        return os.environ.get(PASSWORD_VARIABLE) or None
-    return read_first_line(file)
+        return None
+    line = read_password_file(file)
+    if line.error is not None:
+        click.get_current_context().meta[_PASSWORD_FILE_ERROR] = line.error
+    return line
+
+
+def explain_login_failure(error: BootstrapError, context: click.Context) -> None:
+    """Raise the error of an ambiguous password file, if `error` says that the password is wrong."""
+    if error.code in ("login-failed", "login-differs") and _PASSWORD_FILE_ERROR in context.meta:
+        raise context.meta[_PASSWORD_FILE_ERROR] from error
+
+
+def _password_or_variable(line: PasswordLine | None) -> str | None:
+    return line.password if line else os.environ.get(PASSWORD_VARIABLE) or None
 
 
 def pop_login(flags: dict[str, Any]) -> Login:
     """Pop the authentication settings of a new cluster from `flags`."""
+    from valkey_bootstrap.operations.security.acl_file import leaves_default_open
     from valkey_bootstrap.operations.security.protection import Login
 
-    password_file = flags.pop("password_file")
+    config: ConfigFile | None = flags["config"]
     acl_file = flags.pop("acl_file")
     generate = flags.pop("generate_password")
     acl = read_text(acl_file, code="bad-acl-file") if acl_file else None
-    password = read_password(password_file)
+    line = _read_password(flags.pop("password_file"))
+    password = _password_or_variable(line)
     if generate is None:
-        config: ConfigFile | None = flags["config"]
         generate = password is None and config is not None and config.generates_password
-    return Login(password, generate, acl)
+    is_protected = password is not None or generate or (acl is not None and not leaves_default_open(acl))
+    if config is not None and not is_protected:
+        config.refuse_ignored_password("pass --password-file or --generate-password")
+    return Login(password, generate, acl, file_error=line.error if line else None)
 
 
 def pop_certificates(flags: dict[str, Any]) -> Certificates | None:
@@ -120,7 +140,7 @@ def pop_certificates(flags: dict[str, Any]) -> Certificates | None:
     from valkey_bootstrap.operations.security.tls_files import Certificates
 
     files = {name: flags.pop(name) for name in ("tls_ca", "tls_cert", "tls_key")}
-    passphrase = _read_secret(flags.pop("tls_key_password_file"))
+    passphrase = _read_passphrase(flags.pop("tls_key_password_file"))
     if not any(files.values()) and passphrase is None:
         return None
     missing = [name for name, file in files.items() if file is None]
@@ -137,7 +157,7 @@ def pop_credentials(flags: dict[str, Any]) -> Credentials:
     from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
     password_file = flags.pop("password_file", None)
-    password = read_password(password_file)
+    password = _password_or_variable(_read_password(password_file))
     ca = flags.pop("tls_ca", None)
     passphrase_file = flags.pop("tls_key_password_file", None)
     return Credentials(
@@ -149,7 +169,7 @@ def pop_credentials(flags: dict[str, Any]) -> Credentials:
         ca_file=_absolute_path(ca),
         certificate=_absolute_path(flags.pop("tls_cert", None)),
         key=_absolute_path(flags.pop("tls_key", None)),
-        key_password=_read_secret(passphrase_file),
+        key_password=_read_passphrase(passphrase_file),
         key_password_file=_absolute_path(passphrase_file),
     )
 
@@ -161,8 +181,9 @@ def pop_source_credentials(flags: dict[str, Any]) -> Credentials:
     password_file = flags.pop("from_password_file")
     ca = flags.pop("from_tls_ca")
     certificate = flags.pop("from_tls_cert")
+    line = _read_password(password_file)
     return Credentials(
-        _read_secret(password_file),
+        line.password if line else None,
         flags.pop("from_user"),
         _absolute_path(password_file),
         tls=bool(ca or certificate),
@@ -210,8 +231,8 @@ def _read_ca_file(file: Path | None) -> str:
     return read_text(file, code="bad-certificates") if file else ""
 
 
-def _read_secret(file: Path | None) -> str | None:
-    return read_first_line(file) if file else None
+def _read_passphrase(file: Path | None) -> str | None:
+    return read_password_file(file).password if file else None
 
 
 def _absolute_path(file: Path | None) -> str:

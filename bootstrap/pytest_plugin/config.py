@@ -50,6 +50,7 @@ class ProjectConfig:
     options: Mapping[str, str]
     warn: Callable[[str], None]
     on_use: Callable[[str], None]
+    _used_file: ConfigFile | None = None
 
     def read(self) -> dict[str, Any] | None:
         """Return the fields of `valkey_cluster`."""
@@ -62,12 +63,18 @@ class ProjectConfig:
         for message in file.warnings:
             self.warn(message)
         self.on_use(file.label)
+        self._used_file = file
         fields = file.as_arguments(self.options)
         if file.generates_password:
             from valkey_bootstrap import Login
 
             fields["login"] = Login(generate=True)
         return fields
+
+    def refuse_ignored_password(self) -> None:
+        """Raise `UsageError` if `read` has used a server's configuration file that requires a password."""
+        if self._used_file is not None:
+            self._used_file.refuse_ignored_password("return a password from the fixture `valkey_cluster_login`")
 
     def defer(self, error: UsageError) -> InvalidFields:
         """Return a substitute for the result of `read`. Raises its error if not even the mode can be read."""

@@ -43,6 +43,7 @@ INTERNAL_MEMBERS = {
     # Class -> the members that only other modules of the package need.
     "ClusterSpec": "discovery",
     "Credentials": "flags cli_variable password_in_shell cli_flags has_cert_reqs_none",
+    "Login": "file_error",
     "Site": "hosts server engine names",
     "Plan": (
         "underway layout working_directory server creations network announcement port_blocks cli_texts cli_warnings"

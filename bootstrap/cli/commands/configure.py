@@ -14,7 +14,8 @@ from valkey_bootstrap.cli import options, style
 from valkey_bootstrap.cli.context import ClusterCliContext
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.style import Prose
-from valkey_bootstrap.config.input_files import read_first_line, read_text
+from valkey_bootstrap.config.input_files import read_text
+from valkey_bootstrap.config.password_file import PasswordLine, read_password_file
 from valkey_bootstrap.errors import UsageError
 from valkey_bootstrap.planning.spec_fields import Pull
 from valkey_bootstrap.redaction import escape_control_chars
@@ -114,8 +115,8 @@ class _SetRequest:
     def is_password_change(self) -> bool:
         return bool(self.new_password or self.generate or self.retire_old)
 
-    def read_password(self) -> str | None:
-        return read_first_line(self.new_password) if self.new_password else None
+    def read_password(self) -> PasswordLine | None:
+        return read_password_file(self.new_password) if self.new_password else None
 
     def read_acl(self) -> str | None:
         return read_text(self.acl_file, code="bad-acl-file") if self.acl_file else None
@@ -152,7 +153,8 @@ async def _dry_run(
     elif request.retire_old:
         await passwords.retire_old_password(deployment, reporter, preview=preview)
     elif request.is_password_change:
-        await passwords.change_password(deployment, request.read_password(), reporter, preview=preview)
+        password = _accept_password(request.read_password(), deployment.credentials.password)
+        await passwords.change_password(deployment, password, reporter, preview=preview)
     elif request.settings or request.unset:
         await configure.configure(
             deployment, request.settings, request.unset, reporter, timeout=timeout, preview=preview
@@ -183,14 +185,23 @@ def _set_users(ctx: ClusterCliContext, request: _SetRequest, timeout: float) -> 
     ctx.show(settings.as_dict(), _users_table(settings))
 
 
-def _set_password(ctx: ClusterCliContext, password: str | None, *, retire: bool) -> None:
+def _accept_password(line: PasswordLine | None, current: str | None) -> str | None:
+    """Return the new password, or None to generate one. Only the `current` password may be an ambiguous line."""
+    if line is None:
+        return None
+    if line.error is not None and line.password != current:
+        raise line.error
+    return line.password
+
+
+def _set_password(ctx: ClusterCliContext, line: PasswordLine | None, *, retire: bool) -> None:
     async def work(cluster: Cluster) -> tuple[Status, bool]:
-        had_password = "password" in cluster.connection_kwargs()
+        current = cluster.connection_kwargs().get("password")
         if retire:
             await cluster.retire_old_password(observer=ctx.progress)
         else:
-            await cluster.change_password(password, observer=ctx.progress)
-        return await cluster.status(), had_password and not retire
+            await cluster.change_password(_accept_password(line, current), observer=ctx.progress)
+        return await cluster.status(), current is not None and not retire
 
     status, old_password_valid = ctx.run_on_cluster(work)
     messages = []

@@ -210,6 +210,10 @@ def _build_spec(flags: dict[str, Any], ctx: CliContext, *fields: str) -> Cluster
     if config is not None:
         values["config"] = config.restrict_to({"name", *fields})
     spec, explicit_fields = read_spec(values, ctx.output)
+    # Only Kubernetes manifests have `insecure`, and a password without it.
+    has_password = not spec.insecure if "insecure" in fields else spec.sentinel_auth
+    if config is not None and not has_password:
+        config.refuse_ignored_password("set the password in the exported file instead")
     if names:
         ctx.run(partial(_check_existing, spec, flags, ctx, has_mode="mode" in explicit_fields))
     return spec

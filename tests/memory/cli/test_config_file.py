@@ -114,11 +114,10 @@ def test_a_bad_value_is_named_as_the_user_wrote_it(command, file):
     assert "--nodes: " in message
 
 
-def test_only_the_last_file_counts(command, file):
+def test_a_second_file_is_refused(command, file):
     for subcommand in ("create", "status", "delete"):
-        done = command(subcommand, "--config", "first.toml", "--config", file)
-        assert done.returncode == 0
-        assert done.stderr.count("only the last --config is used, not `first.toml`") == 1
+        assert "takes only one file" in command.fails(2, subcommand, "--config", "first.toml", "--config", file)
+        command.ok(subcommand, "--config", file, "--config", file)
 
 
 @pytest.mark.parametrize("setting", ["syslog-ident", "loadmodule /json.so"])

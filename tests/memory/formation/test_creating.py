@@ -242,11 +242,24 @@ def test_the_configuration_file_of_a_server(command: InMemoryCli, tmp_path: Path
     assert [server.known_settings()["maxclients"] for server in command.servers] == ["500"] * 3
 
 
-def test_a_mistyped_variable_is_mentioned(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("VALKEY_BOOTSTRAP_NODE", "3")
-    assert "warning: environment variable VALKEY_BOOTSTRAP_NODE has no effect" in command("list").stderr
-    event = json.loads(command("list", "--progress", "json").stderr)
-    assert event["event"] == "warning.raised"
+@pytest.mark.parametrize("flags", [("create",), ("run", "true"), ("export", "--format", "compose")], ids=" ".join)
+def test_requirepass_in_that_file_needs_a_password(command, tmp_path, flags):
+    file = tmp_path / "valkey.conf"
+    file.write_text("maxclients 500\nrequirepass needle\n")
+    stderr = command.fails(2, flags[0], "--config", file, *flags[1:])
+    assert "line 2: requirepass has no effect, so the servers would have no password" in stderr
+    assert "needle" not in stderr
+    assert not list(command.servers)
+    assert "REDISCLI_AUTH" in command.ok("export", "--format", "kubernetes", "--config", file)
+    assert command.json("create", "--nodes", 1, "--config", file, "--generate-password")["login"]
+
+
+def test_a_mistyped_variable_is_an_error(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("VALKEY_BOOTSTRAP_PASWORD", "needle")
+    stderr = command.fails(2, "--nodes", 1)
+    assert "did you mean VALKEY_BOOTSTRAP_PASSWORD?" in stderr
+    assert "needle" not in stderr
+    assert not list(command.servers)
 
 
 def test_a_server_waits_for_a_port_that_only_a_closed_connection_holds(

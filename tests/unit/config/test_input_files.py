@@ -9,7 +9,8 @@ import pytest
 
 from valkey_bootstrap import UsageError
 from valkey_bootstrap.config.config_file import ConfigFile
-from valkey_bootstrap.config.input_files import MAX_MEGABYTES, read_config, read_first_line, read_text
+from valkey_bootstrap.config.input_files import MAX_MEGABYTES, read_config, read_text
+from valkey_bootstrap.config.password_file import read_password_file
 from valkey_bootstrap.planning.field_values import split_module_args
 
 CONFIGURATION = """\
@@ -30,7 +31,8 @@ def test_the_configuration_file_of_a_server(tmp_path: Path) -> None:
     other.parent.mkdir()
     file.write_text(CONFIGURATION)
     other.write_text("maxmemory 1gb\ndir /srv\n")
-    fields, warnings = read_config(file)
+    fields, warnings, password_setting = read_config(file)
+    assert password_setting == f"`{file}`, line 9: requirepass"
     assert fields == {"settings": {"maxmemory": "1gb", "save": "900 1 300 10", "notify-keyspace-events": ""}}
     assert warnings == (
         f"`{file}`, line 7: port has no effect: valkey-bootstrap sets it; use --base-port",
@@ -59,9 +61,33 @@ def test_a_file_that_includes_itself_is_refused(tmp_path: Path) -> None:
 def test_values_are_read_as_a_server_reads_them(tmp_path, written, value):
     file = tmp_path / "valkey.conf"
     file.write_text(f"syslog-ident {written}\nloadmodule /json.so {written} ''\n")
-    fields, _ = read_config(file)
+    fields = read_config(file).fields
     assert fields["settings"] == {"syslog-ident": value}
     assert split_module_args(fields["modules"][0]) == ("/json.so", value, "")
+
+
+def test_what_only_looks_like_a_comment(tmp_path):
+    file = tmp_path / "valkey.conf"
+    file.write_text('syslog-ident #1\nproc-title-template "{title} # a"\nuser app on #5e88 ~*\nport 6379 # ignored\n')
+    assert read_config(file).fields == {"settings": {"syslog-ident": "#1", "proc-title-template": "{title} # a"}}
+
+
+@pytest.mark.parametrize(
+    ("text", "setting"),
+    [
+        ("RequirePass a", "line 1: requirepass"),
+        ("aclfile users.acl", "line 1: aclfile"),
+        ("user default on >a ~* +@all", "line 1: user default"),
+        ("user default off", "line 1: user default"),
+        ("user default on nopass ~* &* +@all\nuser app on >a", ""),
+        ('requirepass a\nrequirepass ""', ""),
+        ("masterauth a", ""),
+    ],
+)
+def test_the_settings_that_require_a_password(tmp_path, text, setting):
+    file = tmp_path / "valkey.conf"
+    file.write_text(text)
+    assert read_config(file).password_setting == (f"`{file}`, {setting}" if setting else "")
 
 
 def test_settings_on_several_lines(tmp_path: Path) -> None:
@@ -76,7 +102,7 @@ def test_settings_on_several_lines(tmp_path: Path) -> None:
 def test_toml(tmp_path: Path, text: str) -> None:
     file = tmp_path / "file"
     file.write_text(text)
-    assert read_config(file) == (tomllib.loads(text), ())
+    assert read_config(file) == (tomllib.loads(text), (), "")
 
 
 def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:
@@ -90,6 +116,13 @@ def test_fields_may_be_written_like_flags(tmp_path: Path) -> None:
     [
         ("nodes: 3", "is not valid TOML"),
         ("maxmemory 1gb\nsave '900 1", "line 2: a quotation mark is missing"),
+        ("hz 20\nsave 900 1 # rarely", "line 2: a comment follows the value"),
+        ("notify-keyspace-events Ex #expiry", "line 1: a comment follows the value"),
+        ("dbfilename a.rdb // Ann's", "line 1: a comment follows the value"),
+        ("save # never", "line 1: a comment follows the value"),
+        ("loadmodule /json.so\t# JSON", "line 1: a comment follows the value"),
+        ("include other.conf # local", "line 1: a comment follows the value"),
+        (r'syslog-ident "Zo\u00eb"', r"line 1: a value has the unsupported escape `\u`"),
         ("include missing.conf", "missing.conf` cannot be read: No such file"),
     ],
 )
@@ -105,13 +138,13 @@ def test_configurations_that_cannot_be_read(tmp_path: Path, text: str, words: st
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 def test_a_byte_order_mark_and_line_ends_make_no_difference(tmp_path, encoding, line_end):
     file = tmp_path / "file"
-    file.write_text("käse \nnote\n", encoding, newline=line_end)
-    assert read_first_line(file) == "käse "
+    file.write_text("käse\nnote\n", encoding, newline=line_end)
+    assert read_password_file(file) == ("käse", None)
     file.write_text("# käse\nhz 20\ntimeout 5\n", encoding, newline=line_end)
-    assert read_config(file) == ({"settings": {"hz": "20", "timeout": "5"}}, ())
+    assert read_config(file).fields == {"settings": {"hz": "20", "timeout": "5"}}
 
 
-@pytest.mark.parametrize("read", [read_first_line, read_config])
+@pytest.mark.parametrize("read", [read_password_file, read_config])
 @pytest.mark.parametrize(
     "content", ["hz 20".encode("utf-16"), "hz 20".encode("utf-16-le"), "hz 20\n# käse".encode("cp1252")]
 )
