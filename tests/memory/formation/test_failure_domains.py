@@ -5,8 +5,10 @@ import shlex
 
 import pytest
 
+from valkey_bootstrap.operations.lookup.server_addresses import parse_targets
 from valkey_bootstrap.planning import placement
 from valkey_bootstrap.planning.addressing import Address
+from valkey_bootstrap.planning.failure_domains import FailureDomain
 
 
 def servers(*domains):
@@ -194,11 +196,24 @@ def test_an_empty_node_from_a_file_with_crlf_does_not_mean_the_only_primary(comm
 
 
 @pytest.mark.parametrize(
-    "label", ["rack 1/us east", "root@box3", "rack:1/zone:2", "fd00::7001", "a,b/zürich", "127.0.0.1:7001"]
+    "label", ["rack 1/us east", "root@box3", "rack:1/zone:2", "fd00::7001", "a,b/zürich", "2", "127.0.0.1:7001"]
 )
 def test_unusual_labels(command, label):
     (node,) = command.json("form", *servers(label), "--dry-run")["nodes"]
     assert (node["host"], node["zone"] or "") == label.partition("/")[::2]
+
+
+@pytest.mark.parametrize("suffix", ["@1{}", "@8{}", "@1{},cache.example", "@1{},", "@1{}\r"])
+def test_a_bus_port_is_no_machine(command, suffix):
+    plain = [f"10.0.0.{host}:{port}" for host in (1, 2, 3) for port in (701, 702)]
+    copied = [address + suffix.format(address[-3:]) for address in plain]
+    assert command.json("form", *copied, "--dry-run") == command.json("form", *plain, "--dry-run")
+
+
+@pytest.mark.parametrize(("suffix", "domain"), [("/a", ("10.0.0.1", "a")), ("@m1/a\r", ("m1", "a"))])
+def test_a_label_may_follow_a_bus_port(suffix, domain):
+    (server,) = parse_targets([f"10.0.0.1:7001@17001{suffix}"])
+    assert server.failure_domain == FailureDomain(*domain)
 
 
 def test_spaces_around_a_label_do_not_make_another_machine(command):
