@@ -15,7 +15,7 @@ from typing import Any
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.events import PhaseReporter, Reporter
 from valkey_bootstrap.operations.context import D, OperationContext, begin_operation
-from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users
+from valkey_bootstrap.operations.drivers.cluster.new_nodes import copy_users, read_cluster_users
 from valkey_bootstrap.operations.drivers.undo_faults import undo_blocking_faults
 from valkey_bootstrap.operations.nodes.availability_warnings import warn_of_new_outages, warn_of_refused_writes
 from valkey_bootstrap.operations.observe.polling import poll_until
@@ -212,6 +212,8 @@ async def _check_goal(
     # A change that has already begun must be finished regardless.
     if inputs.resumed is None:
         refuse_older_replicas(inputs, decision.layout, await with_rdb_versions(nodes, clients))
+        if inputs.newcomers:
+            await read_cluster_users(clients, nodes)  # fail before a server starts if they cannot be copied
         await check_connection_capacity(inputs.cluster, decision, responding)
         if not options.allow_eviction:
             await check_memory_capacity(ctx, inputs.cluster, decision, responding)

@@ -155,6 +155,16 @@ def test_changes_of_several_nodes_come_back_together(processes, acl):
     assert [count_accepting_nodes(processes, user) for user in ("one", "two", "app")] == [2, 2, 0]
 
 
+def test_no_node_is_added_without_the_users(processes):
+    processes.ok("--nodes", 1)
+    processes.ok("call", "ACL", "SETUSER", "default", "-acl")
+    stderr = processes.error(5, "refused", "scale", "--nodes", 2)
+    assert "users cannot be copied to new nodes" in stderr
+    assert "grant +acl" in stderr
+    assert len(processes.ports()) == 1
+    assert processes.json("status")["unfinished"] is None
+
+
 @pytest.mark.sampled("sentinel")
 @every_mode
 def test_a_default_user_that_has_lost_its_password_is_named(processes):

@@ -87,3 +87,13 @@ def test_wait_tolerates_a_server_that_is_not_in_cluster_mode_yet(command: InMemo
     stderr = command.fails(5, "wait", HERE, "--timeout", 1)
     assert stderr.count(f"warning: waiting alone will probably not help: {HERE} is not in cluster mode") == 1
     assert "(no-cluster-mode)" in stderr
+
+
+def test_a_server_that_refuses_the_users_does_not_join(command: InMemoryCli) -> None:
+    start(command, *MACHINES)
+    first, second, new = MACHINES
+    command.ok("form", first, second)
+    command.servers[new].refuse(("ACL", "LIST"), "NOPERM this user may not run it", times=1)
+    assert f"users cannot be copied to {new}" in command.fails(5, "add-node", new, "-c", first)
+    assert len(command.json("status", first)["nodes"]) == 2
+    assert len(command.json("add-node", new, "-c", first)["nodes"]) == 3

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 
 from valkey_bootstrap.concurrency import run_per_node
@@ -11,39 +12,52 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
 from valkey_bootstrap.reconcile.rules.users import Users, acl_sync_commands, representative_node
-from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, responding_servers
 from valkey_bootstrap.reconcile.users import read_node_users, sync_users
 from valkey_bootstrap.text import listing
 
 
 async def copy_users(clients: Clients, reporter: Reporter, *, managed: bool) -> None:
-    """Copy the users that most members have to the new nodes. Passwords are copied as hashes.
+    """Copy the users that most members have to the new nodes. Raises `NodeFailed` if a server refuses.
 
-    An external server keeps its other users, since other applications may need them. A server that refuses the change
-    only causes a warning.
+    Passwords are copied as hashes. An external server keeps its other users, since other applications may need them.
     """
     nodes = responding_servers(await clients.poll_with_retries())
     new_nodes = [name for name, view in nodes.items() if view.blank]
-    owners = [name for name, view in nodes.items() if view.slots]
-    if not new_nodes or not owners:
+    wanted = await read_cluster_users(clients, nodes) if new_nodes else None
+    if wanted is None:
         return
-    # Primaries come first so that they break ties: theirs are the users that clients use.
-    members = dict.fromkeys([*owners, *(name for name in nodes if name not in new_nodes)])
-    users, errors = await run_per_node(members, partial(read_node_users, clients=clients))
-    if not users:
-        reporter.warn(f"users were not copied to the new nodes: {errors[owners[0]].message}")
-        return
-    wanted = users[representative_node({name: users[name] for name in members if name in users})]
     for name in new_nodes:
-        try:
+        with _explaining_refusal(name):
             if managed:
                 await sync_users(clients.only([name]), wanted)
             else:
                 await _add_users(name, clients, wanted, reporter)
-        except NodeFailed as error:
-            if error.code != "refused":
-                raise
-            reporter.warn(f"users were not copied to {name}: {error.message}")
+
+
+async def read_cluster_users(clients: Clients, nodes: Mapping[str, NodeView]) -> Users | None:
+    """Return the users that most members have, or None if no node has slots. Raises `NodeFailed` if all refuse."""
+    owners = [name for name, view in nodes.items() if view.slots]
+    if not owners:
+        return None
+    # Primaries come first so that they break ties: theirs are the users that clients use.
+    members = dict.fromkeys([*owners, *(name for name, view in nodes.items() if not view.blank)])
+    users, errors = await run_per_node(members, partial(read_node_users, clients=clients))
+    if not users:
+        with _explaining_refusal("new nodes"):
+            raise errors[owners[0]]
+    return users[representative_node({name: users[name] for name in members if name in users})]
+
+
+@contextmanager
+def _explaining_refusal(target: str) -> Iterator[None]:
+    try:
+        yield
+    except NodeFailed as error:
+        if error.code != "refused":
+            raise
+        message = f"the cluster's users cannot be copied to {target}: {error.message}"
+        raise NodeFailed(message, code="refused", hint=error.cli_hint, nodes=error.nodes) from error
 
 
 async def _add_users(name: str, clients: Clients, wanted: Users, reporter: Reporter) -> None:
