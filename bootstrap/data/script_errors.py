@@ -6,14 +6,13 @@ import re
 from typing import NamedTuple
 
 from valkey_bootstrap.data.mapped_file import AOF_HINT
-from valkey_bootstrap.planning.quoting import mask_quoted
+from valkey_bootstrap.planning.quoting import has_open_quote, mask_quoted
 
 _COMMAND = re.compile(rb"[A-Za-z][\w.-]*")
 _TRANSACTION_COMMAND = re.compile(rb"MULTI|EXEC|DISCARD|WATCH", re.IGNORECASE)
 _CONNECTION_COMMAND = re.compile(rb"[PS]?SUBSCRIBE|MONITOR|AUTH|HELLO|RESET|QUIT", re.IGNORECASE)
 _PROMPT = re.compile(rb"[\w.:\[\]()/-]{0,100}>|\$|(redis|valkey)(-cli(\.exe)?)?", re.IGNORECASE)
 _LUA_COMMAND = re.compile(rb"(EVAL(_RO)?|SCRIPT\s+LOAD|FUNCTION\s+LOAD)\s", re.IGNORECASE)
-_QUOTED = re.compile(rb'"(?:[^"\\]++|\\.)*+"|' + rb"'[^']*+'")
 _RARE_LINE_END = re.compile("\v|\f|\x85|\N{LINE SEPARATOR}|\N{PARAGRAPH SEPARATOR}".encode())
 
 _UTF8_HINT = r"save it as UTF-8; in a value, write other bytes as \xHH inside double quotes"
@@ -42,8 +41,7 @@ def check_text(number: int, text: bytes) -> ScriptProblem | None:
 
 def explain_misplaced_quote(number: int, text: bytes) -> ScriptProblem:
     """Explain why a line cannot be split into arguments."""
-    unquoted = _QUOTED.sub(b"x", text)
-    is_open = b'"' in unquoted or b"'" in unquoted
+    is_open = has_open_quote(text)
     if is_open and _LUA_COMMAND.match(text):
         hint = r"write it on one line, in double quotes, with \n for line breaks"
         return ScriptProblem(f"has a multi-line Lua script starting on line {number}", hint)

@@ -48,6 +48,7 @@ from valkey_bootstrap.data.rdb_format import (
 from valkey_bootstrap.data.rdb_reader import FOURTEEN_BITS, RdbReader
 from valkey_bootstrap.data.small_keys import FAST_PATH_MIN_BYTES, SmallKeys
 from valkey_bootstrap.errors import UsageError
+from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.planning.slots import SLOTS, key_slot
 
 _crc64: Callable[..., int] = anycrc.Model("CRC64-REDIS").calc
@@ -69,7 +70,7 @@ _LONG_RUN_BYTES = 10_000
 _SINGLE_STRING = (STRING,)
 _AOF_BASE_FIELDS = (b"aof-base", b"aof-preamble")
 """The aux fields that are 1 if the snapshot is the base of an AOF."""
-_FIRST_VERSION_WITH_SLOT_INFO = {b"valkey-ver": (8, 0), b"redis-ver": (7, 4)}
+_FIRST_VERSION_WITH_SLOT_INFO = {b"valkey-ver": (8, 0, 0), b"redis-ver": (7, 4, 0)}
 """The aux field with a server's version -> the version from which it lists its slots in cluster mode."""
 _PADDING = re.compile(rb"(?:[\da-f]{40})?[\s\0]*+")
 """What may follow a snapshot without being data. `valkey-cli --rdb -` leaves an EOF marker of 40 characters."""
@@ -301,8 +302,9 @@ class Snapshot(MappedFile, RdbReader[mmap.mmap]):
             self.is_aof_base = True
         elif name == b"slot-info":
             self._lists_slots = True
-        elif name in _FIRST_VERSION_WITH_SLOT_INFO and (version := re.match(rb"(\d{1,3})\.(\d{1,3})", value)):
-            self._would_list_slots = tuple(map(int, version.groups())) >= _FIRST_VERSION_WITH_SLOT_INFO[name]
+        elif name in _FIRST_VERSION_WITH_SLOT_INFO:
+            version = parse_version(value.decode(errors="replace"))
+            self._would_list_slots = version >= _FIRST_VERSION_WITH_SLOT_INFO[name]
         return pos
 
     def _read_slot_import(self, pos: int) -> int:

@@ -50,6 +50,11 @@ def mask_quoted(line: bytes) -> bytes:
     return _QUOTED_PART.sub(b"x", line)
 
 
+def has_open_quote(line: bytes) -> bool:
+    """Return whether a line has a quote that is never closed."""
+    return any(part.lastgroup is None for part in _QUOTED_PART.finditer(line))
+
+
 def _unquote(match: re.Match[bytes]) -> bytes:
     bare, double_quoted, single_quoted = match.groups()
     if double_quoted:

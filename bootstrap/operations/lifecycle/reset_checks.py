@@ -32,7 +32,7 @@ async def check_sources(ctx: ManagedContext, sources: Sources) -> list[PreviewSt
     if not are_all_running(cluster.record):
         server = (await plan_existing(cluster)).server  # the binary may have been replaced since they stopped
     data = await read_seed_data(sources, cluster.spec, server, cluster.runtime, ctx.reporter, ctx.timeout)
-    if data.scripts or data.may_have_functions:
+    if data.needs_server_check:
 
         async def check(views: Views) -> bool:
             options = LoadOptions(ctx.timeout)
@@ -50,7 +50,7 @@ async def check_on_running_servers(
 ) -> None:
     """Do what `check_sources` does, for a reset that skips `begin_operation`."""
     data = await read_seed_data(sources, cluster.spec, cluster.record.program, cluster.runtime, reporter, timeout)
-    if data.scripts or data.may_have_functions:
+    if data.needs_server_check:
         await unpause_writes(clients, views)
         await check_commands(cluster, clients, views, data, reporter, LoadOptions(timeout))
 

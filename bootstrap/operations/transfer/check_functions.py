@@ -18,9 +18,9 @@ _CODE_ERROR = re.compile("Error (compiling function|registering functions)")
 
 async def check_functions(data: SourceData, primaries: Primaries) -> None:
     """Raise `NodeFailed` for a Lua library that the servers would reject."""
-    if not data.may_have_functions:
-        return
     libraries = await in_thread(dict, _find_libraries(data))
+    if not libraries:
+        return
     trials = [("FUNCTION", "LOAD", "REPLACE", _failing_at_end(code)) for code in libraries]
     for origin, reply in zip(libraries.values(), await primaries.send_to_one(trials), strict=True):
         if _CODE_ERROR.search(str(reply)) and TRIAL_MARKER not in str(reply):

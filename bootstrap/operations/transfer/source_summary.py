@@ -68,9 +68,13 @@ class SourceData:
         return [part for part in self.parts if isinstance(part, CommandFile)]
 
     @property
-    def may_have_functions(self) -> bool:
-        in_snapshots = any(snapshot.functions for snapshot in self.snapshots)
-        return in_snapshots or any(b"FUNCTION" in file.summary.commands for file in self.scripts)
+    def has_saved_functions(self) -> bool:
+        return any(snapshot.functions for snapshot in self.snapshots)
+
+    @property
+    def needs_server_check(self) -> bool:
+        """Whether it has commands or function libraries, which only a server can validate."""
+        return bool(self.scripts) or self.has_saved_functions
 
     @property
     def can_cache_commands(self) -> bool:
