@@ -27,7 +27,7 @@ MAX_CACHED_COMMANDS = 100_000
 MAX_CACHED_BYTES = MAX_COPY_BYTES
 """The limits for caching command files, in total. A larger file is not copied, so its edits take effect."""
 
-_AOF_PART = re.compile(r"\.\d+\.(base|incr)\.(aof|rdb)(\.gz)?$")
+_AOF_PART = re.compile(r"\.\d+\.(base|incr)\.(aof|rdb)[^/]*$")
 _PARTIAL_HINT = "to load incomplete data, use `valkey-bootstrap load --keep-going`"
 
 

@@ -138,6 +138,7 @@ def with_fields(content, *fields):
         ("a.rdb", WHOLE[:9] + b"\xfa\x08aof-base\xc0\x01" + WHOLE[9:], "one file of an AOF"),
         ("appendonly.aof.2.base.rdb.gz", packed(WHOLE), "one file of an AOF"),
         ("appendonly.aof.2.incr.aof", PROTOCOL.encode(), "one file of an AOF"),
+        ("appendonly.aof.2.incr.aof.txt", PROTOCOL.encode(), "one file of an AOF"),
         ("a.rdb", SHARDS[0], "a shard is missing"),
         ("a.rdb", with_fields(SHARDS[0], b"redis-ver", b"7.2.4"), "a shard is missing"),
         ("a.rdb", with_fields(SHARDS[0], b"valkey-ver", b"9.1.0", b"slot-info", b"1,1,0"), "a shard is missing"),
