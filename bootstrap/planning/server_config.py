@@ -60,17 +60,19 @@ NO_REPLICA_MIGRATION: Mapping[str, str] = {MIGRATION_BARRIER: "1000"}
 A spare replica could otherwise move to a primary that is down but not yet flagged as failed, win the election without
 that shard's keys, and erase them. `cluster-allow-replica-migration no` would also keep an emptied primary from becoming
 a replica.
-
-It is not among the `DEFAULT_SETTINGS`, because a server that runs without it does not count as changed manually.
 """
 
-DEFAULT_SETTINGS: Mapping[str, str] = {"cluster-node-timeout": NODE_TIMEOUT, "appendonly": "yes"}
-"""The settings that every server gets unless the specification overrides them."""
-
-REPLICATION_DEFAULTS: Mapping[str, str] = {
+_PERSISTENCE: Mapping[str, str] = {
     "appendonly": "yes",
     # With `everysec`, a server that is killed while it waits for its disk loses writes that it has acknowledged.
     "appendfsync": "no",
+}
+
+DEFAULT_SETTINGS: Mapping[str, str] = {"cluster-node-timeout": NODE_TIMEOUT, **_PERSISTENCE}
+"""The settings that every server gets unless the specification overrides them."""
+
+REPLICATION_DEFAULTS: Mapping[str, str] = {
+    **_PERSISTENCE,
     # Without these two, a replica gets its first writes a second late.
     "repl-diskless-sync": "no",
     "repl-diskless-load": "swapdb",

@@ -39,8 +39,8 @@ from valkey_bootstrap.text import listing
 _SIDE_EFFECT_SETTINGS = ("appendonly", "maxmemory", "repl-backlog-size")
 """Settings that must not be applied even briefly: the server would start to write files, or to free memory."""
 
-_DEFAULT_BARRIER = "1"
-"""The server's own `MIGRATION_BARRIER`. It applies if the configuration file had none when the server started."""
+_SERVER_DEFAULTS = {MIGRATION_BARRIER: "1", "appendfsync": "everysec"}
+"""The values of a cluster node whose configuration file lacked these settings when it started."""
 
 
 async def read_live_settings(
@@ -107,8 +107,9 @@ async def find_manual_settings(
         explained = state.explained_settings(name)
         if "cluster-ping-interval" in live:
             explained.update(confirmed_leftovers(live, cluster.configured))
-        if live.get(MIGRATION_BARRIER) == _DEFAULT_BARRIER and MIGRATION_BARRIER not in cluster.spec.settings:
-            explained.add(MIGRATION_BARRIER)
+        if cluster.discovery.cluster_mode:
+            at_default = {key for key, value in _SERVER_DEFAULTS.items() if live.get(key) == value}
+            explained.update(at_default - cluster.spec.settings.keys())
         if COVERAGE in live and await _is_state_hidden(name, clients):
             explained.add(COVERAGE)
         explained.update(key for key, value in configured.items() if is_secret_name(key) or is_concealed(value))

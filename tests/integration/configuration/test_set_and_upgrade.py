@@ -23,6 +23,7 @@ from tests.support.prerequisites import find_server
 from tests.support.raw_client import ask, setting
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
+from valkey_bootstrap.planning import server_config
 
 pytestmark = pytest.mark.servers
 
@@ -345,12 +346,19 @@ def test_a_shell_completes_names(processes, tmp_path):
     assert done.stdout.splitlines() == ["1", "upgrade", "valkey", "valkey0 valkey1"]
 
 
-def test_the_migration_barrier_of_an_older_version_was_not_set_manually(processes, monkeypatch):
-    monkeypatch.setattr("valkey_bootstrap.planning.server_config.NO_REPLICA_MIGRATION", {})
+@pytest.mark.parametrize(
+    ("key", "old", "new", "manual"),
+    [("cluster-migration-barrier", "1", "1000", "2"), ("appendfsync", "everysec", "no", "always")],
+)
+def test_the_default_of_an_older_version_was_not_set_manually(processes, monkeypatch, key, old, new, manual):
+    for name in ("NO_REPLICA_MIGRATION", "DEFAULT_SETTINGS"):
+        settings = getattr(server_config, name)
+        monkeypatch.setattr(server_config, name, {other: value for other, value in settings.items() if other != key})
     blocking.create(**processes.spec(nodes=1))
-    barrier = "cluster-migration-barrier"
-    assert processes.ok("cli", "CONFIG", "GET", barrier).split() == [barrier, "1"]
+    assert processes.ok("cli", "CONFIG", "GET", key).split() == [key, old]
     processes.ok("set", "maxmemory=50mb")
     assert processes.json("set")["by_hand"] == {}
-    processes.ok("cli", "CONFIG", "SET", barrier, 2)
-    assert f"{barrier} was set manually" in processes.stderr("stop")
+    processes.ok("cli", "CONFIG", "SET", key, manual)
+    assert f"{key} was set manually" in processes.stderr("stop")
+    processes.ok("start")
+    assert processes.ok("cli", "CONFIG", "GET", key).split() == [key, new]

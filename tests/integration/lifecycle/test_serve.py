@@ -104,7 +104,6 @@ def test_it_can_be_the_first_process_of_a_container(command: Command) -> None:
         servers = {server_dir(child).name: child for child in serve.children()}
         servers["valkey1"].kill()
         until(lambda: serve.children() == [servers["valkey0"]])
-        assert ask(base, "WAITAOF", 1, 0, 60_000)[0] == 1
         # Everything is killed, as by a container engine. The next container has the same process ids.
         serve.kill()
         serve.wait(60)

@@ -73,6 +73,7 @@ def test_a_node_and_its_container() -> None:
         "cluster-migration-barrier": "1000",
         "cluster-node-timeout": "5000",
         "appendonly": "yes",
+        "appendfsync": "no",
         "daemonize": "no",
         "cluster-announce-human-nodename": "valkey1",
         "availability-zone": "b",

@@ -336,7 +336,7 @@ def test_primaries_get_a_replica_by_default_if_three_primaries_are_left(nodes: i
 
 def test_every_setting_that_the_plan_decides_is_reserved_or_may_be_set() -> None:
     """The user's settings replace those of the plan. So settings that must not be replaced have to be reserved."""
-    may_be_set = {"cluster-node-timeout", "appendonly", "cluster-migration-barrier"}
+    may_be_set = {"cluster-node-timeout", "appendonly", "appendfsync", "cluster-migration-barrier"}
     for spec in (ClusterSpec(runtime="process", zones=("a",)), ClusterSpec(zones=("a",))):
         node = build_plan(spec, Site.assumed(spec)).nodes[0]
         assert {key for key, _ in node.settings} - RESERVED_SETTINGS.keys() == may_be_set
