@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -20,9 +19,6 @@ from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.records import spec_from_record
 
 T = TypeVar("T")
-
-EMPTY_AOF_MARKER = "empty-aof.json"
-"""Identifies an AOF that was empty when its server was stopped. It tells that from one that was truncated."""
 
 
 class _AofManifest(NamedTuple):
@@ -88,13 +84,7 @@ async def _inspect_aof(runtime: Runtime, cluster: str, manifest_path: str, node:
         has_data = has_data or bool(await runtime.read_beginning(cluster, node, path, 1))
     if has_data:
         return replace(files, has_data=True)
-    marker = await runtime.read(cluster, node, EMPTY_AOF_MARKER)
-    return replace(files, confirmed_empty=marker == render_empty_aof_marker(files))
-
-
-def render_empty_aof_marker(files: DataFiles) -> bytes:
-    """Return the contents of `EMPTY_AOF_MARKER`. It needs no cleanup, since any change to the AOF invalidates it."""
-    return json.dumps({"files": files.paths, "written_at": files.written_at}).encode()
+    return replace(files, written_at=await runtime.changed_at(cluster, node, base or manifest_path))
 
 
 def _parse_manifest(path: str, content: bytes) -> _AofManifest:

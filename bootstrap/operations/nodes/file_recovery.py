@@ -61,17 +61,12 @@ async def with_data_files(
 async def back_up_divergent_files(
     ctx: ManagedContext, shard: ShardState, primary: str, starting: Collection[str]
 ) -> None:
-    """Back up the data files that may contain writes the chosen primary lacks, and warn about them."""
+    """Back up the snapshots that may contain writes the chosen primary lacks, and warn about them."""
     for name in files_to_keep(shard, primary, starting):
         location = await copy_data_files(ctx.deployment, name, shard.files[name])
-        if shard.aof_enabled:
-            ctx.reporter.warn(
-                f"the primary {primary} has an empty AOF, but {name} may have keys: its AOF is kept as {location}"
-            )
-        else:
-            ctx.reporter.warn(
-                f"using the data from {primary}, but {name} may have other writes: its snapshot is kept as {location}"
-            )
+        ctx.reporter.warn(
+            f"using the data from {primary}, but {name} may have other writes: its snapshot is kept as {location}"
+        )
     files = shard.files_of(primary)
     loads_snapshot = primary in starting and primary not in ctx.running and files.has_data
     if persistence_disabled(shard.settings) and loads_snapshot and files.written_at:

@@ -12,17 +12,12 @@ from functools import partial
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import Conflict, NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.nodes.data_files import (
-    EMPTY_AOF_MARKER,
-    find_nodes_without_aof,
-    inspect_data,
-    render_empty_aof_marker,
-)
+from valkey_bootstrap.operations.nodes.data_files import find_nodes_without_aof, inspect_data
 from valkey_bootstrap.operations.nodes.persistence import AOF, persist_to_disk
-from valkey_bootstrap.planning.server_config import aof_enabled, relies_on_snapshots
+from valkey_bootstrap.planning.server_config import relies_on_snapshots
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
-from valkey_bootstrap.reconcile.rules.views import keys_by_database, parse_info
+from valkey_bootstrap.reconcile.rules.views import parse_info
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.text import listing
 
@@ -41,9 +36,6 @@ async def before_stop(ctx: ManagedContext, names: Collection[str]) -> None:
         servers = ctx.clients.only(names)
         # A server that cannot be queried saves as usual.
         await run_per_node(servers.names, partial(_keep_unchanged_snapshot, ctx.deployment, servers))
-    elif aof_enabled(ctx.deployment.spec.settings) and len(ctx.deployment.addresses) > 1:
-        servers = ctx.clients.only(set(names) - ctx.state.lost_nodes)
-        await run_per_node(servers.names, partial(_mark_empty_aof, ctx.deployment, servers))
 
 
 async def _refuse_deleted_files(record: Record, clients: Clients) -> None:
@@ -100,15 +92,3 @@ async def _keep_unchanged_snapshot(cluster: ManagedDeployment, clients: Clients,
         and str(header.offset) == info.get("master_repl_offset")
     ):
         await clients.run(name, ("CONFIG", "SET", "shutdown-on-sigterm", "nosave"))
-
-
-async def _mark_empty_aof(cluster: ManagedDeployment, clients: Clients, name: str) -> None:
-    """Record that a primary's AOF is rightly empty. The AOFs of its replicas may still mention deleted keys."""
-    [reply] = await clients.run(name, ("INFO", "replication", "persistence", "keyspace"))
-    info = parse_info(str(reply))
-    has_appended = info.get("aof_current_size") != info.get("aof_base_size")
-    if info.get("role") != "master" or has_appended or dict(keys_by_database(info)):
-        return
-    files = (await inspect_data(cluster.runtime, cluster.record, [name]))[name]
-    if files.usable and not files.has_data:
-        await cluster.runtime.put(cluster.name, name, {EMPTY_AOF_MARKER: render_empty_aof_marker(files)})

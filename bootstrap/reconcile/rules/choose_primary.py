@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.data.rdb_header import UNKNOWN_HEADER, RdbHeader
-from valkey_bootstrap.planning.server_config import aof_enabled, persistence_disabled
+from valkey_bootstrap.planning.server_config import aof_enabled, persistence_disabled, relies_on_snapshots
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import NodeView
 
@@ -25,8 +25,8 @@ class DataFiles:
         has_data: whether the files hold any key, function or command.
         rdb_version: the format of the snapshot, or of the AOF's base file. 0 if there is none.
         header: the replication id and offset of the snapshot. An AOF has neither.
-        written_at: when the files were last written, as a Unix timestamp.
-        confirmed_empty: whether the server had no keys when it was stopped, and its AOF has not changed since.
+        written_at: when the server had the data in these files, as a Unix timestamp. For an empty AOF, that is when
+            its base file was written: a power cut may have erased all later writes.
     """
 
     paths: tuple[str, ...] = ()
@@ -35,7 +35,6 @@ class DataFiles:
     rdb_version: int = 0
     header: RdbHeader | None = None
     written_at: float = 0.0
-    confirmed_empty: bool = False
 
     @property
     def missing(self) -> bool:
@@ -44,11 +43,6 @@ class DataFiles:
     @property
     def usable(self) -> bool:
         return not (self.missing or self.corruption)
-
-    @property
-    def intact(self) -> bool:
-        """Whether the files are usable, and were not emptied, as a power cut can do."""
-        return self.usable and (self.has_data or self.confirmed_empty)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +55,7 @@ class ShardState:
         responding: the views of the servers that respond.
         unresponsive: the servers that are running but do not respond. They have their keys in memory.
         files: the data files of the servers that were inspected.
-        ineligible: the servers that the mode cannot promote.
+        former_primaries: the cluster nodes that have missed a failover. Their snapshots never win.
     """
 
     last_primary: str
@@ -69,7 +63,7 @@ class ShardState:
     responding: Mapping[str, NodeView] = field(default_factory=dict)
     unresponsive: Sequence[str] = ()
     files: Mapping[str, DataFiles] = field(default_factory=dict)
-    ineligible: Collection[str] = ()
+    former_primaries: Collection[str] = ()
 
     @property
     def aof_enabled(self) -> bool:
@@ -93,7 +87,7 @@ def choose_primary(shard: ShardState) -> str:
         return last
 
     # Case 2: its AOF has every write, even those that no replica has received.
-    if shard.aof_enabled and own_files.usable:
+    if shard.aof_enabled and own_files.usable and not _has_erased_aof(shard):
         return last
 
     # Case 3: replicas were in sync with it until it exited. After a clean shutdown, its snapshot has all their data.
@@ -111,16 +105,35 @@ def choose_primary(shard: ShardState) -> str:
     return _with_newest_files(shard)
 
 
+def _has_erased_aof(shard: ShardState) -> bool:
+    """Return whether the last primary's AOF is empty although another server has later writes, as after a power cut.
+
+    A rewrite after `FLUSHALL` also leaves an empty AOF, but then the data of other servers is older.
+    """
+    own_files = shard.files_of(shard.last_primary)
+    if own_files.has_data:
+        return False
+    # The AOF of a server without keys may still mention deleted ones.
+    known_empty = {name for name, view in shard.responding.items() if not (view.keys or view.functions)}
+    others = [files for name, files in shard.files.items() if name not in known_empty]
+    return any(files.has_data and files.written_at > own_files.written_at for files in others)
+
+
 def _with_newest_files(shard: ShardState) -> str:
-    candidates = {name: files for name, files in shard.files.items() if files.usable and name not in shard.ineligible}
+    candidates = {name: files for name, files in shard.files.items() if files.usable}
     newest = shard.last_primary
     if shard.aof_enabled:
-        return max(candidates, key=lambda name: candidates[name].written_at, default=newest)
+        rank = {name: (files.has_data, files.written_at) for name, files in candidates.items()}
+        return max(rank, key=rank.__getitem__, default=newest)
     if persistence_disabled(shard.settings):
         # Users expect these servers to start empty, so an old snapshot is no reason for a failover.
         return newest
     for name, files in candidates.items():
-        if files.header and _is_newer(files.header, shard.files_of(newest).header):
+        if (
+            name not in shard.former_primaries
+            and files.header
+            and _is_newer(files.header, shard.files_of(newest).header)
+        ):
             newest = name
     return newest
 
@@ -143,8 +156,8 @@ def _covers_offset(header: RdbHeader | None, repl_id: str, offset: int) -> bool:
 
 
 def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) -> list[str]:
-    """Return the servers whose files a full sync will replace, although they may have writes that `primary` lacks."""
-    if persistence_disabled(shard.settings):
+    """Return the servers whose snapshots a full sync will replace, but which may have writes that `primary` lacks."""
+    if not relies_on_snapshots(shard.settings):
         return []
     others = {name: files for name, files in shard.files.items() if name != primary and files.has_data}
     headers = {name: files.header for name, files in others.items() if files.header and not shard.is_up_to_date(name)}
@@ -159,16 +172,5 @@ def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) ->
         return []
 
     # Case 3: it loads its snapshot.
-    own_files = shard.files_of(primary)
-    if not shard.aof_enabled:
-        return [
-            name
-            for name, header in headers.items()
-            if not _covers_offset(own_files.header, header.repl_id, header.offset)
-        ]
-
-    # Case 4: it loads its AOF. That has no offset, but a power cut can leave it empty.
-    if own_files.intact:
-        return []
-    known_empty = {name for name, view in shard.responding.items() if not (view.keys or view.functions)}
-    return [name for name in others if name not in known_empty]
+    own_header = shard.files_of(primary).header
+    return [name for name, header in headers.items() if not _covers_offset(own_header, header.repl_id, header.offset)]

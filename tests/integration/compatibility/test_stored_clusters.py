@@ -297,7 +297,7 @@ def test_the_secret_of_a_sentinel_setting_stays(cluster: Command) -> None:
 def test_an_aof_that_was_empty_at_the_stop_is_not_taken_for_truncated(cluster: Command) -> None:
     started = cluster("start")
     assert started.returncode == 0, started.stderr
-    assert "empty AOF" not in started.stderr
+    assert "over from" not in started.stderr
     assert keys_of(cluster) == {}
 
 

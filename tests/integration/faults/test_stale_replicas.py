@@ -1,4 +1,4 @@
-"""A replica that missed writes does not erase the keys of its stopped primary, whichever command wakes it."""
+"""A replica that missed writes does not erase the keys of its failed primary, whichever command wakes it."""
 
 import shutil
 import signal
@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.support.commands.rigs import open_rig
+from tests.support.commands.rigs import every_mode, open_rig
 from tests.support.raw_client import ask, nodes_known_to
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
@@ -37,7 +37,7 @@ def create(rig, **settings):
 
 
 def write_and_lose_primary(cluster, how="kill", primary=PRIMARY):
-    """Write a value that no replica gets, end the primary, and wait until it is flagged as failed."""
+    """Write a value that no replica gets, make the primary fail, and wait until it is flagged as failed."""
     node_id = ask(port(cluster, primary), "CLUSTER", "MYID")
     # A small write would reach a frozen replica through its socket's buffer.
     ask(port(cluster, primary), "CLIENT", "KILL", "TYPE", "replica")
@@ -45,7 +45,7 @@ def write_and_lose_primary(cluster, how="kill", primary=PRIMARY):
     if how == "stop":
         cluster.stop(primary)
     else:
-        cluster.kill(primary, wait=False)
+        getattr(cluster, how)(primary, wait=False)
     until(lambda: "fail" in nodes_known_to(port(cluster, WITNESS))[node_id].flags)
 
 
@@ -57,9 +57,9 @@ def value_after(rig, recovery):
         return client.get("b")
 
 
-@pytest.mark.sampled("process-kill-heal", "process-stop-primary_first")
+@pytest.mark.sampled("process-kill-heal", "process-stop-primary_first", "process-freeze-heal")
 @pytest.mark.parametrize("recovery", RECOVERIES)
-@pytest.mark.parametrize("how", ["kill", "stop"])
+@pytest.mark.parametrize("how", ["kill", "stop", "freeze"])
 def test_a_frozen_replica(rig, how, recovery):
     cluster = create(rig)
     cluster.freeze(REPLICA)
@@ -69,13 +69,53 @@ def test_a_frozen_replica(rig, how, recovery):
 
 @pytest.mark.sampled("cut-kill-heal")
 @pytest.mark.parametrize("recovery", ["heal", "start", "primary_first"])
-@pytest.mark.parametrize("how", ["kill", "stop"])
+@pytest.mark.parametrize("how", ["kill", "stop", "freeze"])
 @pytest.mark.parametrize("fault", ["cut", pytest.param("partition", marks=pytest.mark.root)])
 def test_a_disconnected_replica(containers, fault, how, recovery):
     cluster = create(containers)
     containers.ok(fault, containers.node(REPLICA))
     write_and_lose_primary(cluster, how)
     assert value_after(containers, recovery) == b"new"
+
+
+@pytest.mark.thorough
+def test_a_replica_that_was_disconnected_before_its_primary(containers):
+    cluster = create(containers)
+    cluster.cut(REPLICA)
+    write_and_lose_primary(cluster, "cut")
+    assert value_after(containers, "heal") == b"new"
+
+
+@pytest.mark.sampled("cluster-no", "sentinel-yes")
+@pytest.mark.parametrize("appendonly", ["yes", "no"])
+@every_mode
+def test_a_replica_that_was_frozen_before_its_primary(processes, appendonly):
+    rig = processes
+    rig.ok("--nodes", 2, "--replicas", 1, "--set", f"appendonly={appendonly}", "--set", "save=")
+    primary, replica = rig.ports()
+    rig.ok("freeze", rig.node(1))
+    ask(primary, "CLIENT", "KILL", "TYPE", "replica")
+    ask(primary, "SET", "b", "new")
+    rig.ok("freeze", rig.node(0), "--no-wait")
+    assert ("killing" in rig.stderr("heal")) == (rig.mode == "cluster")
+    assert [ask(port, "DBSIZE") for port in (primary, replica)] == [1, 1]
+
+
+def test_a_replica_that_was_frozen_with_its_primary_is_woken(processes):
+    cluster = create(processes)
+    pids = processes.running()
+    cluster.freeze(PRIMARY, REPLICA, wait=False)
+    assert value_after(processes, "heal") == b"old"
+    assert processes.running() == pids
+
+
+@pytest.mark.thorough
+def test_without_persistence_a_frozen_replica_outlives_its_frozen_primary(processes):
+    cluster = create(processes, appendonly="no", save="")
+    cluster.freeze(REPLICA)
+    cluster.freeze(PRIMARY, wait=False)
+    cluster.stop(PRIMARY)
+    assert value_after(processes, "heal") == b"old"
 
 
 @pytest.mark.sampled("freeze")
@@ -126,7 +166,7 @@ def test_reset_and_a_second_fault_on_the_replica(processes):
 
 
 @pytest.mark.sampled("disabled")
-@pytest.mark.parametrize("aof", ["disabled", "deleted"])
+@pytest.mark.parametrize("aof", ["disabled", "deleted", "emptied"])
 def test_a_replica_with_the_last_copy_is_woken(processes, aof):
     cluster = create(processes, appendonly="no" if aof == "disabled" else "yes")
     pid = processes.running()[processes.node(REPLICA)]
@@ -134,6 +174,9 @@ def test_a_replica_with_the_last_copy_is_woken(processes, aof):
     write_and_lose_primary(cluster)
     if aof == "deleted":
         shutil.rmtree(processes.directory / processes.node(PRIMARY) / "appendonlydir")
+    if aof == "emptied":
+        [file] = (processes.directory / processes.node(PRIMARY)).glob("appendonlydir/*.incr.aof")
+        file.write_bytes(b"")
     assert value_after(processes, "heal") == b"old"
     assert processes.running()[processes.node(REPLICA)] == pid
 

@@ -1,6 +1,5 @@
 """A server whose data files are missing or corrupt empties no other server, in any mode."""
 
-import json
 import re
 import shlex
 import shutil
@@ -11,7 +10,7 @@ import pytest
 from tests.support.commands.rigs import KEYS, every_mode, open_rig
 from tests.support.prerequisites import VERSIONS, find_server
 from tests.support.raw_client import ask
-from valkey_bootstrap.operations.nodes.data_files import EMPTY_AOF_MARKER
+from tests.support.waiting import until
 from valkey_bootstrap.planning.server_config import aof_manifest_path
 from valkey_bootstrap.planning.spec import ClusterSpec
 from valkey_bootstrap.runtimes import runtime_for
@@ -32,6 +31,20 @@ def assert_no_key_is_lost(rig):
 
 def aof_directory(rig, index):
     return rig.directory / rig.node(index) / "appendonlydir"
+
+
+async def erase_aof(rig, index):
+    """Empty the file to which a server appends its writes, as a power cut can."""
+    runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
+    manifest = await runtime.read(rig.name, rig.node(index), aof_manifest_path({}))
+    [file] = re.findall(r"file (\S+) seq \d+ type i", manifest.decode())
+    await runtime.put(rig.name, rig.node(index), {f"appendonlydir/{file}": b""})
+
+
+def without_elections(rig):
+    if rig.mode == "sentinel":
+        return ("--sentinel-set", "down-after-milliseconds=600000")
+    return ("--set", "cluster-node-timeout=600000") if rig.mode == "cluster" else ()
 
 
 @pytest.mark.sampled("cluster-stopped-yes", "standalone-running-yes", "sentinel-stopped-yes")
@@ -73,25 +86,61 @@ def test_a_replica_replaces_a_primary_with_an_empty_base_file(processes):
 @pytest.mark.sampled("process-cluster-running", "process-sentinel-stopped", "docker-standalone-stopped")
 @pytest.mark.parametrize("replica", ["running", "stopped"])
 @every_mode
-async def test_the_aof_of_a_replica_is_kept_if_that_of_its_primary_is_empty(rig, replica):
-    patient = ("--sentinel-set", "down-after-milliseconds=600000") if rig.mode == "sentinel" else ()
-    create_with_keys(rig, *patient)
+async def test_a_replica_replaces_a_primary_with_an_empty_aof(rig, replica):
+    create_with_keys(rig, *without_elections(rig))
     rig.ok("stop", *(("--node", 0) if replica == "running" else ()))
-    runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
-    await runtime.put(rig.name, rig.node(0), {"appendonlydir/appendonly.aof.1.incr.aof": b""})
-    # The keys of a running replica are counted before the start.
-    stderr = rig.error(5, "keys-lost", "start") if replica == "running" else rig.stderr("start")
-    [kept] = re.findall(r"kept-\d+-appendonlydir", stderr)
-    assert rig.primaries() == [rig.node(0)]
-    assert ask(rig.ports()[1], "DBSIZE") == 0
-
-    rig.ok("stop")
-    manifest = await runtime.read(rig.name, rig.node(1), f"{kept}/appendonly.aof.manifest")
-    for file in ("appendonly.aof.manifest", *re.findall(r"file (\S+) seq \d+ type [bi]", manifest.decode())):
-        content = await runtime.read(rig.name, rig.node(1), f"{kept}/{file}")
-        await runtime.put(rig.name, rig.node(0), {f"appendonlydir/{file}": content})
-    assert "warning" not in rig.stderr("start")
+    await erase_aof(rig, 0)
+    assert f"over from {rig.node(0)}" in rig.stderr("start")
+    assert rig.primaries() == [rig.node(1)]
     assert_no_key_is_lost(rig)
+
+
+@pytest.mark.sampled("cluster")
+@every_mode
+async def test_the_replica_with_the_latest_writes_replaces_a_primary_with_an_empty_aof(processes):
+    rig = processes
+    rig.ok("--nodes", 3, "--replicas", 2)
+    rig.fill()
+    rig.await_replicas()
+    rig.ok("stop", "--node", 1)
+    rig.ok("cli", "DEL", rig.ok("cli", "RANDOMKEY").strip())
+    rig.ok("stop")
+    await erase_aof(rig, 0)
+    rig.error(4, "data-loss", "start", "--node", 0)
+    rig.ok("start")
+    assert rig.primaries() == [rig.node(2)]
+    assert [ask(port, "DBSIZE") for port in rig.ports()] == [KEYS - 1] * 3
+
+
+@pytest.mark.sampled("cluster-stopped")
+@pytest.mark.parametrize("others", ["running", "stopped"])
+@every_mode
+async def test_a_former_primary_replaces_its_successor_with_an_empty_aof(processes, others):
+    rig = processes
+    create_with_keys(rig, shards=3)
+    [successor] = [node["index"] for node in rig.nodes() if node["primary"] == rig.node(0)]
+    rig.ok("kill", rig.node(0), "--promote")
+    rig.ok("stop", *(("--node", successor) if others == "running" else ()))
+    await erase_aof(rig, successor)
+    rig.ok("start")
+    assert_no_key_is_lost(rig)
+
+
+@pytest.mark.sampled("process-cluster-stopped", "process-standalone-restarted", "docker-sentinel-stopped")
+@pytest.mark.parametrize("replica", ["stopped", "restarted"])
+@every_mode
+def test_a_stale_replica_does_not_undo_flushall(rig, replica):
+    create_with_keys(rig, *without_elections(rig))
+    port, _ = rig.ports()
+    rig.ok("stop", "--node", 1)
+    ask(port, "FLUSHALL")
+    ask(port, "BGREWRITEAOF")
+    until(lambda: not ask(port, "INFO", "persistence")["aof_rewrite_in_progress"])
+    rig.ok("kill", rig.node(0), "--no-wait")
+    if replica == "restarted":
+        rig("start", "--node", 1, "--timeout", 3)
+    assert "warning" not in rig.stderr("start")
+    assert [ask(port, "DBSIZE") for port in rig.ports()] == [0, 0]
 
 
 @pytest.mark.sampled("standalone")
@@ -180,19 +229,12 @@ def test_the_advised_command_repairs_a_corrupt_aof(tmp_path, version, mode):
 
 @pytest.mark.sampled("process-cluster", "docker-standalone")
 @every_mode
-async def test_an_aof_that_was_empty_at_a_clean_stop_causes_no_warning(rig):
+def test_a_primary_whose_keys_were_deleted_remains_the_primary(rig):
     create_with_keys(rig)
     rig.ok("cli", "FLUSHALL")
     # After this full sync, only the replica's AOF mentions the deleted keys.
     rig.ok("kill", "--promote")
     rig.ok("heal")
     rig.ok("stop")
-    assert "empty AOF" not in rig.stderr("start")
-
-    rig.fill()
-    rig.await_replicas()
-    rig.ok("stop")
-    runtime = runtime_for(ClusterSpec(**rig.spec()), rig.runtime)
-    marker = json.loads(await runtime.read(rig.name, rig.node(0), EMPTY_AOF_MARKER))
-    await runtime.put(rig.name, rig.node(0), {path: b"" for path in marker["files"] if path.endswith(".incr.aof")})
-    assert "empty AOF" in rig.stderr("start")
+    assert "warning" not in rig.stderr("start")
+    assert rig.primaries() == [rig.node(0)]

@@ -172,6 +172,8 @@ async def _choose_primaries(
             unchanged.add(primary)
         elif shard.last_primary in returning and not shard.is_up_to_date(primary):
             outdated |= shard.files.keys() - {primary}
+        elif shard.last_primary in returning and shard.aof_enabled:
+            outdated.add(shard.last_primary)
     others = [name for name in returning if name not in unchanged]
     if others and not aof_enabled(ctx.plan.spec.settings):
         await _protect_last_copies(ctx, others, ctx.running - behind)
@@ -202,8 +204,7 @@ async def _read_shards(
             responding={name: views[name] for name in members if name in views},
             unresponsive=[name for name in members if name in ctx.running and name not in views],
             files={name: data[name] for name in members if name in data},
-            # A former primary cannot be promoted. It becomes a replica when it learns of its successor.
-            ineligible=[name for name in members if claims[name].epoch],
+            former_primaries=[name for name in members if claims[name].epoch],
         )
         shards.append(await with_data_files(ctx.deployment, shard, members, returning))
     return shards

@@ -195,7 +195,7 @@ def _refuse_unsynced_replicas(ctx: ManagedContext, replicas: Sequence[str], prim
 
 
 def _refuse_stale_primary(ctx: ManagedContext, shard: ShardState, primary: str, starting: Collection[str]) -> None:
-    """Raise `Conflict` if the last primary would start without the stopped replica that has a newer snapshot."""
+    """Raise `Conflict` if the last primary would start without the stopped replica that has newer data."""
     last = shard.last_primary
     if last in starting and primary not in {*starting, *ctx.running} and shard.files_of(last).usable:
         raise Conflict(
@@ -211,7 +211,9 @@ def _warn_of_lost_writes(ctx: ManagedContext, shard: ShardState, primary: str) -
         return
     has_files = shard.files_of(last).usable
     if primary != last:
-        reason = "whose snapshot may be missing writes" if has_files else "which has no data files"
+        reason = "which has no data files"
+        if has_files:
+            reason = "whose AOF is empty" if shard.aof_enabled else "whose snapshot may be missing writes"
         ctx.reporter.warn(f"{primary} takes over from {last}, {reason}")
     elif shard.aof_enabled and not has_files and not ctx.deployment.record.blank:
         ctx.reporter.warn(

@@ -30,7 +30,7 @@ def choose(copies):
     claims = {name: claim for name, (claim, _) in copies.items()}
     [(last, members)] = cluster_shards(claims, ()).items()
     files = {name: snapshot(header) for name, (_, header) in copies.items() if name in members}
-    shard = ShardState(last, RDB, files=files, ineligible=[name for name in members if claims[name].epoch])
+    shard = ShardState(last, RDB, files=files, former_primaries=[name for name in members if claims[name].epoch])
     primary = choose_primary(shard)
     return set() if primary == last else set(members) - {primary}, set(files_to_keep(shard, primary, members))
 
@@ -100,20 +100,24 @@ def test_a_primary_returns_to_its_running_replica(of_primary, primary, kept):
     assert files_to_keep(shard, primary, ["p"]) == kept
 
 
+def aof(written_at, *, has_data=True):
+    return DataFiles(("aof",), has_data=has_data, written_at=written_at)
+
+
 @pytest.mark.parametrize(
-    ("with_data", "answering", "starting", "kept"),
+    ("files", "responding", "primary"),
     [
-        pytest.param("r", {}, "pr", ["r"], id="only the primary's is empty"),
-        pytest.param("r", {}, "p", ["r"], id="the replica starts later"),
-        pytest.param("r", {}, "r", [], id="the primary starts later"),
-        pytest.param("pr", {}, "pr", [], id="none is empty"),
-        pytest.param("", {}, "pr", [], id="both are empty"),
-        pytest.param("r", {"r": running_replica(keys={"db0": 1})}, "p", ["r"], id="the replica runs"),
-        pytest.param("r", {"r": running_replica()}, "p", [], id="its keys were deleted"),
+        pytest.param({"r": aof(9)}, {}, "r", id="power cut"),
+        pytest.param({"r": aof(9)}, {"r": running_replica(keys={"db0": 1})}, "r", id="the replica runs"),
+        pytest.param({"r": aof(7), "s": aof(8), "t": aof(9, has_data=False)}, {}, "s", id="several replicas"),
+        pytest.param({"r": aof(9)}, {"r": running_replica()}, "p", id="the replica's keys were deleted"),
+        pytest.param({"r": aof(9, has_data=False)}, {}, "p", id="both are empty"),
+        pytest.param({"r": aof(1)}, {}, "p", id="rewritten after FLUSHALL"),
+        pytest.param({"r": aof(1)}, {"r": running_replica(keys={"db0": 1})}, "p", id="the stale replica runs"),
+        pytest.param({"p": aof(5), "r": aof(9)}, {}, "p", id="not empty"),
     ],
 )
-def test_an_empty_aof(with_data, answering, starting, kept):
-    files = {name: DataFiles(("aof",), has_data=name in with_data) for name in "pr"}
-    shard = ShardState("p", {}, answering, files=files)
-    assert choose_primary(shard) == "p"
-    assert files_to_keep(shard, "p", set(starting)) == kept
+def test_a_primary_with_an_empty_aof(files, responding, primary):
+    shard = ShardState("p", {}, responding, files={"p": aof(5, has_data=False), **files})
+    assert choose_primary(shard) == primary
+    assert files_to_keep(shard, primary, shard.files) == []
