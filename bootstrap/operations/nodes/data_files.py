@@ -26,6 +26,7 @@ class _AofManifest(NamedTuple):
 
     base: str  # "" if there is none
     incremental: list[str]
+    is_rewritten: bool  # false if the base file is the one from the server's first start
 
 
 async def inspect_data(runtime: Runtime, record: Record, names: Iterable[str]) -> dict[str, DataFiles]:
@@ -63,7 +64,7 @@ async def _inspect_aof(runtime: Runtime, cluster: str, manifest_path: str, node:
     content = await runtime.read(cluster, node, manifest_path)
     if not content:
         return DataFiles()
-    base, incremental = _parse_manifest(manifest_path, content)
+    base, incremental, is_rewritten = _parse_manifest(manifest_path, content)
     listed = [base, *incremental] if base else incremental
     files = DataFiles((*listed, manifest_path))
     if not listed:
@@ -79,18 +80,26 @@ async def _inspect_aof(runtime: Runtime, cluster: str, manifest_path: str, node:
         return replace(files, corruption=f"{listed[-1]} is missing")
 
     header = parse_rdb_header(prefix)
-    has_data = header.has_data if header else bool(prefix)
-    for path in incremental:
-        has_data = has_data or bool(await runtime.read_beginning(cluster, node, path, 1))
-    if has_data:
-        return replace(files, has_data=True)
-    return replace(files, written_at=await runtime.changed_at(cluster, node, base or manifest_path))
+    has_base_data = header.has_data if header else bool(prefix)
+    first_bytes = [await runtime.read_beginning(cluster, node, path, 1) for path in incremental]
+    files = replace(files, has_data=has_base_data or any(first_bytes))
+    if not incremental or first_bytes[-1]:
+        return files
+
+    # A server creates this empty file before it writes the manifest. A later change means that writes were erased.
+    was_appended_to = written_at > await runtime.changed_at(cluster, node, manifest_path)
+    # A power cut can also lose that time. Only a rewrite shows that an AOF without any data is meant to be empty.
+    if was_appended_to or not (files.has_data or is_rewritten):
+        written_at = await runtime.changed_at(cluster, node, listed[-2] if base else manifest_path)
+        files = replace(files, written_at=written_at, may_be_truncated=True)
+    return files
 
 
 def _parse_manifest(path: str, content: bytes) -> _AofManifest:
     """Parse lines such as ``file appendonly.aof.1.base.rdb seq 1 type b``. The server reports invalid ones."""
     base = ""
     incremental = []
+    is_rewritten = False
     for line in content.splitlines():
         with suppress(ValueError, KeyError):
             tokens = split_args(line)
@@ -98,9 +107,10 @@ def _parse_manifest(path: str, content: bytes) -> _AofManifest:
             file_path = str(PurePosixPath(path).with_name(fields[b"file"].decode(errors="surrogateescape")))
             if fields[b"type"] == b"b":
                 base = file_path
+                is_rewritten = fields[b"seq"] != b"1"
             elif fields[b"type"] == b"i":
                 incremental.append(file_path)
-    return _AofManifest(base, incremental)
+    return _AofManifest(base, incremental, is_rewritten)
 
 
 async def read_files(runtime: Runtime, cluster: str, names: Iterable[str], file: str) -> Mapping[str, bytes]:

@@ -53,7 +53,7 @@ async def with_data_files(
     if shard.is_up_to_date(last):
         return shard
     shard = await with_files_of(shard, [last])
-    if shard.files[last].has_data:
+    if shard.files[last].intact:
         return shard
     return await with_files_of(shard, members)
 
@@ -61,11 +61,12 @@ async def with_data_files(
 async def back_up_divergent_files(
     ctx: ManagedContext, shard: ShardState, primary: str, starting: Collection[str]
 ) -> None:
-    """Back up the snapshots that may contain writes the chosen primary lacks, and warn about them."""
+    """Back up the data files that may contain writes the chosen primary lacks, and warn about them."""
     for name in files_to_keep(shard, primary, starting):
         location = await copy_data_files(ctx.deployment, name, shard.files[name])
+        kind = "AOF" if shard.aof_enabled else "snapshot"
         ctx.reporter.warn(
-            f"using the data from {primary}, but {name} may have other writes: its snapshot is kept as {location}"
+            f"using the data from {primary}, but {name} may have other writes: its {kind} is kept as {location}"
         )
     files = shard.files_of(primary)
     loads_snapshot = primary in starting and primary not in ctx.running and files.has_data

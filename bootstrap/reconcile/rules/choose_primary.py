@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from valkey_bootstrap.data.rdb_header import UNKNOWN_HEADER, RdbHeader
-from valkey_bootstrap.planning.server_config import aof_enabled, persistence_disabled, relies_on_snapshots
+from valkey_bootstrap.planning.server_config import aof_enabled, persistence_disabled
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import NodeView
 
@@ -25,8 +25,8 @@ class DataFiles:
         has_data: whether the files hold any key, function or command.
         rdb_version: the format of the snapshot, or of the AOF's base file. 0 if there is none.
         header: the replication id and offset of the snapshot. An AOF has neither.
-        written_at: when the server had the data in these files, as a Unix timestamp. For an empty AOF, that is when
-            its base file was written: a power cut may have erased all later writes.
+        written_at: when their remaining content was last written, as a Unix timestamp.
+        may_be_truncated: whether the AOF's last file is empty, and may have had writes that a power cut has erased.
     """
 
     paths: tuple[str, ...] = ()
@@ -35,6 +35,7 @@ class DataFiles:
     rdb_version: int = 0
     header: RdbHeader | None = None
     written_at: float = 0.0
+    may_be_truncated: bool = False
 
     @property
     def missing(self) -> bool:
@@ -43,6 +44,10 @@ class DataFiles:
     @property
     def usable(self) -> bool:
         return not (self.missing or self.corruption)
+
+    @property
+    def intact(self) -> bool:
+        return self.usable and not self.may_be_truncated
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +92,7 @@ def choose_primary(shard: ShardState) -> str:
         return last
 
     # Case 2: its AOF has every write, even those that no replica has received.
-    if shard.aof_enabled and own_files.usable and not _has_erased_aof(shard):
+    if shard.aof_enabled and own_files.usable and not _is_aof_truncated(shard):
         return last
 
     # Case 3: replicas were in sync with it until it exited. After a clean shutdown, its snapshot has all their data.
@@ -105,18 +110,16 @@ def choose_primary(shard: ShardState) -> str:
     return _with_newest_files(shard)
 
 
-def _has_erased_aof(shard: ShardState) -> bool:
-    """Return whether the last primary's AOF is empty although another server has later writes, as after a power cut.
-
-    A rewrite after `FLUSHALL` also leaves an empty AOF, but then the data of other servers is older.
-    """
+def _is_aof_truncated(shard: ShardState) -> bool:
+    """Return whether the last primary's AOF may be truncated, and another server has later writes."""
     own_files = shard.files_of(shard.last_primary)
-    if own_files.has_data:
+    if not own_files.may_be_truncated:
         return False
-    # The AOF of a server without keys may still mention deleted ones.
-    known_empty = {name for name, view in shard.responding.items() if not (view.keys or view.functions)}
-    others = [files for name, files in shard.files.items() if name not in known_empty]
-    return any(files.has_data and files.written_at > own_files.written_at for files in others)
+    later = {name for name, files in shard.files.items() if files.has_data and files.written_at > own_files.written_at}
+    if not own_files.has_data:
+        # A server whose keys were all deleted has nothing to add.
+        later -= {name for name, view in shard.responding.items() if not (view.keys or view.functions)}
+    return bool(later)
 
 
 def _with_newest_files(shard: ShardState) -> str:
@@ -129,11 +132,9 @@ def _with_newest_files(shard: ShardState) -> str:
         # Users expect these servers to start empty, so an old snapshot is no reason for a failover.
         return newest
     for name, files in candidates.items():
-        if (
-            name not in shard.former_primaries
-            and files.header
-            and _is_newer(files.header, shard.files_of(newest).header)
-        ):
+        if name in shard.former_primaries or files.header is None:
+            continue
+        if _is_newer(files.header, shard.files_of(newest).header):
             newest = name
     return newest
 
@@ -156,9 +157,14 @@ def _covers_offset(header: RdbHeader | None, repl_id: str, offset: int) -> bool:
 
 
 def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) -> list[str]:
-    """Return the servers whose snapshots a full sync will replace, but which may have writes that `primary` lacks."""
-    if not relies_on_snapshots(shard.settings):
+    """Return the servers whose files a full sync will replace, although they may have writes that `primary` lacks."""
+    if persistence_disabled(shard.settings):
         return []
+    if shard.aof_enabled:
+        # Only modification times suggest that it is truncated, and a copy of the files may have changed them.
+        last = shard.files_of(shard.last_primary)
+        is_replaced = primary != shard.last_primary and shard.last_primary in starting
+        return [shard.last_primary] if is_replaced and last.may_be_truncated and last.has_data else []
     others = {name: files for name, files in shard.files.items() if name != primary and files.has_data}
     headers = {name: files.header for name, files in others.items() if files.header and not shard.is_up_to_date(name)}
 

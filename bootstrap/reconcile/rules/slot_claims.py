@@ -93,18 +93,6 @@ def cluster_shards(claims: Mapping[str, SlotClaim], responding: Collection[str])
     return shards
 
 
-def unavailable_primaries(
-    names: Collection[str], claims: Mapping[str, SlotClaim], available: Collection[str]
-) -> dict[str, str]:
-    """Return each of these nodes whose shard's last primary is another node that is not available -> that primary.
-
-    The node itself may have missed a failover, so the `claims` of all nodes decide.
-    """
-    shards = cluster_shards(claims, responding=())
-    primaries = {name: primary for primary, members in shards.items() for name in members if name != primary}
-    return {name: primary for name, primary in primaries.items() if name in names and primary not in available}
-
-
 def is_owned_elsewhere(claim: SlotClaim | None, nodes: Mapping[str, NodeView]) -> bool:
     """Return whether other nodes own the slots of a claim, and therefore have its keys."""
     unowned = gaps(pair for view in nodes.values() for pair in view.slots)

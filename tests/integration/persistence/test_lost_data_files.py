@@ -41,6 +41,11 @@ async def erase_aof(rig, index):
     await runtime.put(rig.name, rig.node(index), {f"appendonlydir/{file}": b""})
 
 
+def rewrite_aof(port):
+    ask(port, "BGREWRITEAOF")
+    until(lambda: not ask(port, "INFO", "persistence")["aof_rewrite_in_progress"])
+
+
 def without_elections(rig):
     if rig.mode == "sentinel":
         return ("--sentinel-set", "down-after-milliseconds=600000")
@@ -97,16 +102,43 @@ async def test_a_replica_replaces_a_primary_with_an_empty_aof(rig, replica):
 
 @pytest.mark.sampled("cluster")
 @every_mode
-async def test_the_replica_with_the_latest_writes_replaces_a_primary_with_an_empty_aof(processes):
+async def test_a_replica_replaces_a_primary_that_has_lost_all_writes_since_a_rewrite(processes):
     rig = processes
-    rig.ok("--nodes", 3, "--replicas", 2)
+    rig.ok("--nodes", 2, "--replicas", 1)
+    port, _ = rig.ports()
+    rig.ok("cli", "SET", "deleted", "1")
+    rewrite_aof(port)
+    rig.fill()
+    rig.ok("cli", "DEL", "deleted")
+    rig.await_replicas()
+    rig.kill()
+    await erase_aof(rig, 0)
+    assert "its AOF is kept" in rig.stderr("start")
+    assert_no_key_is_lost(rig)
+
+
+@pytest.mark.sampled("cluster-frozen-emptied", "cluster-restarted-deleted", "standalone-stopped-emptied")
+@pytest.mark.parametrize("aof", ["emptied", "deleted"])
+@pytest.mark.parametrize("stale", ["stopped", "frozen", "restarted"])
+@every_mode
+async def test_the_replica_with_the_latest_writes_takes_over(processes, stale, aof):
+    rig = processes
+    rig.ok("--nodes", 3, "--replicas", 2, *without_elections(rig))
+    port, _, latest = rig.ports()
     rig.fill()
     rig.await_replicas()
-    rig.ok("stop", "--node", 1)
-    rig.ok("cli", "DEL", rig.ok("cli", "RANDOMKEY").strip())
-    rig.ok("stop")
-    await erase_aof(rig, 0)
-    rig.error(4, "data-loss", "start", "--node", 0)
+    rig.ok("freeze" if stale == "frozen" else "kill", rig.node(1), "--no-wait")
+    ask(port, "CLIENT", "KILL", "TYPE", "replica")
+    ask(port, "DEL", ask(port, "RANDOMKEY"))
+    until(lambda: ask(latest, "DBSIZE") == KEYS - 1)
+    rig.kill(rig.node(0), rig.node(2))
+    if aof == "emptied":
+        await erase_aof(rig, 0)
+    else:
+        shutil.rmtree(aof_directory(rig, 0))
+    if stale == "restarted":
+        rig("start", "--node", 1, "--timeout", 3)
+        rig("start", "--node", 0, "--timeout", 3)
     rig.ok("start")
     assert rig.primaries() == [rig.node(2)]
     assert [ask(port, "DBSIZE") for port in rig.ports()] == [KEYS - 1] * 3
@@ -131,14 +163,15 @@ async def test_a_former_primary_replaces_its_successor_with_an_empty_aof(process
 @every_mode
 def test_a_stale_replica_does_not_undo_flushall(rig, replica):
     create_with_keys(rig, *without_elections(rig))
-    port, _ = rig.ports()
+    port, replica_port = rig.ports()
     rig.ok("stop", "--node", 1)
     ask(port, "FLUSHALL")
-    ask(port, "BGREWRITEAOF")
-    until(lambda: not ask(port, "INFO", "persistence")["aof_rewrite_in_progress"])
+    rewrite_aof(port)
     rig.ok("kill", rig.node(0), "--no-wait")
-    if replica == "restarted":
+    # With Sentinels, `start` refuses a stale replica.
+    if replica == "restarted" and rig.mode != "sentinel":
         rig("start", "--node", 1, "--timeout", 3)
+        rewrite_aof(replica_port)
     assert "warning" not in rig.stderr("start")
     assert [ask(port, "DBSIZE") for port in rig.ports()] == [0, 0]
 

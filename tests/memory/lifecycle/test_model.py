@@ -164,8 +164,7 @@ def test_without_its_refusal_a_reset_would_record_the_old_server_for_upgraded_no
 
 
 def test_a_stale_replica_that_is_woken_would_erase_the_new_keys(stage, monkeypatch):
-    module = "valkey_bootstrap.operations.drivers.cluster.stale_replicas"
-    monkeypatch.setattr(f"{module}.unavailable_primaries", lambda *_: {})
+    monkeypatch.setattr("valkey_bootstrap.operations.drivers.cluster.stale_replicas.stale_replicas", lambda *_: {})
     model = model_in_state(stage, "stale-replica")
     assert model.take("heal") == "done"
     stored = {key for node in model.world.servers.simulation.nodes.values() for key in node.data["db0"]}

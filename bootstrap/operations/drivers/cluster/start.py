@@ -93,7 +93,7 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
             await require_readable_format(plan, corrupt, record, runtime)
         lost = [name for name in stopped if name not in order.first or name in corrupt]
         if lost:
-            await _start_without_data(ctx, lost, start, corrupt)
+            await _start_without_data(ctx, lost, start, corrupt, order.outdated)
     return len(stopped)
 
 
@@ -120,6 +120,7 @@ class _StartOrder(NamedTuple):
     first: list[str]
     corrupt: dict[str, str]  # node -> what is wrong with its files
     fast_rejoin: Collection[str] = ()  # see `fast_rejoin.py`
+    outdated: Collection[str] = ()  # the nodes that must not be promoted, whether they are running or not
 
 
 async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _StartOrder:
@@ -147,30 +148,35 @@ async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _Start
     await bump_config_epochs(claims.values(), ctx.clients.only(running.keys() - replaced.keys()), ctx.reporter)
 
     outdated: set[str] = set()
-    # A primary with data in its AOF always remains the primary, so no other node has to be inspected.
-    if not uses_aof or any(claim.epoch and not data[name].has_data for name, claim in claims.items()):
-        outdated = await _choose_primaries(ctx, returning, claims, data)
+    # A primary with an intact AOF always remains the primary, so no other node has to be inspected.
+    intact = {name for name, files in data.items() if files.intact}
+    if not uses_aof or any(claim.epoch and name not in intact for name, claim in all_claims.items()):
+        outdated = await _choose_primaries(ctx, stopped, returning, claims, data)
     corrupt = {name: files.corruption for name, files in data.items() if files.corruption}
     first = [name for name in returning if name not in outdated]
     fast_rejoin = await select_fast_rejoin(ctx, {name: claim for name, claim in claims.items() if name in first})
-    return _StartOrder(first, corrupt, fast_rejoin)
+    return _StartOrder(first, corrupt, fast_rejoin, outdated)
 
 
 async def _choose_primaries(
-    ctx: ManagedContext, returning: Sequence[str], claims: Mapping[str, SlotClaim], data: Mapping[str, DataFiles]
+    ctx: ManagedContext,
+    stopped: Collection[str],
+    returning: Sequence[str],
+    claims: Mapping[str, SlotClaim],
+    data: Mapping[str, DataFiles],
 ) -> set[str]:
-    """Promote running replicas with newer writes. Return the nodes that must wait for a stopped one's promotion."""
+    """Promote running replicas with newer writes. Return the nodes that must wait for another one's promotion."""
     views = responding_servers(await ctx.clients.only(ctx.running).poll_with_retries())
     behind = {name for name, view in views.items() if view.role == "replica" and (not view.synced or view.offset <= 1)}
     views |= {name: replace(views[name], synced=False) for name in behind}
     unchanged = set()
     outdated: set[str] = set()
-    for shard in await _read_shards(ctx, views, claims, data):
+    for shard in await _read_shards(ctx, views, stopped, claims, data):
         primary = choose_primary(shard)
         await back_up_divergent_files(ctx, shard, primary, returning)
         if primary == shard.last_primary:
             unchanged.add(primary)
-        elif shard.last_primary in returning and not shard.is_up_to_date(primary):
+        elif shard.last_primary in stopped and not shard.is_up_to_date(primary):
             outdated |= shard.files.keys() - {primary}
         elif shard.last_primary in returning and shard.aof_enabled:
             outdated.add(shard.last_primary)
@@ -183,10 +189,11 @@ async def _choose_primaries(
 async def _read_shards(
     ctx: ManagedContext,
     views: Mapping[str, NodeView],
+    stopped: Collection[str],
     returning: Mapping[str, SlotClaim],
     data: Mapping[str, DataFiles],
 ) -> list[ShardState]:
-    """Return the state of the `returning` nodes' shards. `data` holds the files that were already inspected."""
+    """Return the state of the `stopped` nodes' shards. `data` holds the files that were already inspected."""
     runtime = ctx.deployment.runtime
     record = ctx.deployment.record
     settings = ctx.plan.spec.settings
@@ -196,7 +203,7 @@ async def _read_shards(
     replaced = replaced_primaries(claims_from_views(views), returning.values())
     shards = []
     for last_primary, members in cluster_shards(claims, views.keys() - replaced.keys()).items():
-        if returning.keys().isdisjoint(members):
+        if set(stopped).isdisjoint(members):
             continue
         shard = ShardState(
             last_primary,
@@ -211,13 +218,13 @@ async def _read_shards(
 
 
 async def _start_without_data(
-    ctx: ManagedContext, lost: Sequence[str], start: _Launcher, corrupt: Mapping[str, str]
+    ctx: ManagedContext, lost: Sequence[str], start: _Launcher, corrupt: Mapping[str, str], outdated: Collection[str]
 ) -> None:
     """Start servers with missing or corrupt data files, once other nodes serve their keys. They become replicas."""
     record = ctx.deployment.record
     plan = ctx.plan
     names = set(lost)
-    others = {node.name for node in plan.nodes} - names
+    others = {node.name for node in plan.nodes}.difference(names, outdated)
     nodes = responding_servers(await _protect_last_copies(ctx, lost, others))
     claims = await read_claims(ctx.deployment.runtime, plan.name, names)
     # A former primary may not have heard of the takeover yet, and must not outrank the promoted replica.

@@ -211,9 +211,8 @@ def _warn_of_lost_writes(ctx: ManagedContext, shard: ShardState, primary: str) -
         return
     has_files = shard.files_of(last).usable
     if primary != last:
-        reason = "which has no data files"
-        if has_files:
-            reason = "whose AOF is empty" if shard.aof_enabled else "whose snapshot may be missing writes"
+        kind = "AOF" if shard.aof_enabled else "snapshot"
+        reason = f"whose {kind} may be missing writes" if has_files else "which has no data files"
         ctx.reporter.warn(f"{primary} takes over from {last}, {reason}")
     elif shard.aof_enabled and not has_files and not ctx.deployment.record.blank:
         ctx.reporter.warn(

@@ -100,8 +100,8 @@ def test_a_primary_returns_to_its_running_replica(of_primary, primary, kept):
     assert files_to_keep(shard, primary, ["p"]) == kept
 
 
-def aof(written_at, *, has_data=True):
-    return DataFiles(("aof",), has_data=has_data, written_at=written_at)
+def aof(written_at, *, has_data=True, may_be_truncated=False):
+    return DataFiles(("aof",), has_data=has_data, written_at=written_at, may_be_truncated=may_be_truncated)
 
 
 @pytest.mark.parametrize(
@@ -112,12 +112,19 @@ def aof(written_at, *, has_data=True):
         pytest.param({"r": aof(7), "s": aof(8), "t": aof(9, has_data=False)}, {}, "s", id="several replicas"),
         pytest.param({"r": aof(9)}, {"r": running_replica()}, "p", id="the replica's keys were deleted"),
         pytest.param({"r": aof(9, has_data=False)}, {}, "p", id="both are empty"),
-        pytest.param({"r": aof(1)}, {}, "p", id="rewritten after FLUSHALL"),
-        pytest.param({"r": aof(1)}, {"r": running_replica(keys={"db0": 1})}, "p", id="the stale replica runs"),
+        pytest.param({"r": aof(1)}, {}, "p", id="the replica is older"),
+        pytest.param({"p": aof(5, has_data=False), "r": aof(9)}, {}, "p", id="rewritten after FLUSHALL"),
         pytest.param({"p": aof(5), "r": aof(9)}, {}, "p", id="not empty"),
     ],
 )
 def test_a_primary_with_an_empty_aof(files, responding, primary):
-    shard = ShardState("p", {}, responding, files={"p": aof(5, has_data=False), **files})
+    shard = ShardState("p", {}, responding, files={"p": aof(5, has_data=False, may_be_truncated=True), **files})
     assert choose_primary(shard) == primary
     assert files_to_keep(shard, primary, shard.files) == []
+
+
+@pytest.mark.parametrize("responding", [{}, {"r": running_replica()}], ids=["stopped", "running after FLUSHALL"])
+def test_a_primary_that_has_only_its_base_file_is_replaced_and_its_aof_kept(responding):
+    shard = ShardState("p", {}, responding, files={"p": aof(5, may_be_truncated=True), "r": aof(9)})
+    assert choose_primary(shard) == "r"
+    assert files_to_keep(shard, "r", ["p"]) == ["p"]
