@@ -144,7 +144,7 @@ async def test_the_replica_with_the_latest_writes_takes_over(processes, stale, a
     assert [ask(port, "DBSIZE") for port in rig.ports()] == [KEYS - 1] * 3
 
 
-@pytest.mark.sampled("cluster-stopped")
+@pytest.mark.sampled("cluster-running")
 @pytest.mark.parametrize("others", ["running", "stopped"])
 @every_mode
 async def test_a_former_primary_replaces_its_successor_with_an_empty_aof(processes, others):
@@ -155,6 +155,19 @@ async def test_a_former_primary_replaces_its_successor_with_an_empty_aof(process
     rig.ok("stop", *(("--node", successor) if others == "running" else ()))
     await erase_aof(rig, successor)
     rig.ok("start")
+    assert_no_key_is_lost(rig)
+
+
+async def test_a_former_primary_that_cannot_learn_of_the_failover_is_not_erased(processes):
+    rig = processes
+    create_with_keys(rig)
+    rig.ok("kill", rig.node(0), "--promote")
+    rig.ok("stop")
+    await erase_aof(rig, 1)
+    for _ in range(2):
+        [advised] = re.findall(r" (remove-node .*?)`", rig.error(4, "data-loss", "start"))
+    rig.ok(*advised.split())
+    rig.ok("add-node")
     assert_no_key_is_lost(rig)
 
 

@@ -22,7 +22,9 @@ from valkey_bootstrap.operations.drivers.cluster.fast_rejoin import (
     select_fast_rejoin,
 )
 from valkey_bootstrap.operations.drivers.cluster.former_primaries import (
+    await_demotions,
     refuse_former_primaries,
+    refuse_successors_without_data,
     warn_of_former_primaries,
 )
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_nodes_conf
@@ -225,12 +227,14 @@ async def _start_without_data(
     plan = ctx.plan
     names = set(lost)
     others = {node.name for node in plan.nodes}.difference(names, outdated)
+    await await_demotions(ctx, others & ctx.running, lost)
     nodes = responding_servers(await _protect_last_copies(ctx, lost, others))
     claims = await read_claims(ctx.deployment.runtime, plan.name, names)
     # A former primary may not have heard of the takeover yet, and must not outrank the promoted replica.
     primaries = cluster_shards(claims_from_views(nodes), nodes)
     current = [name for name, view in nodes.items() if name in primaries or not view.slots]
     await bump_config_epochs(claims.values(), ctx.clients.only(current), ctx.reporter)
+    await refuse_successors_without_data(ctx, current, claims)
     for name in sorted(names & claims.keys()):
         if is_owned_elsewhere(claims[name], nodes):
             continue
