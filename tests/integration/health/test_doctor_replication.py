@@ -108,6 +108,20 @@ def test_a_replica_replaces_a_stopped_primary_with_an_empty_aof(processes):
     rig.ok("stop", "--node", 0)
     [file] = (rig.directory / rig.node(0)).rglob("*.incr.aof")
     file.write_bytes(b"")
+    assert causes_in(run_suggested_commands(rig.command)) == {"server-stopped"}
+    assert (rig.primaries(), rig.kept()) == ([rig.node(1)], True)
+
+
+def test_a_replica_is_offered_instead_of_a_stopped_primary_whose_keys_were_deleted(processes):
+    rig = processes.in_mode("standalone")
+    create_filled(rig)
+    primary, _ = rig.ports()
+    rig.ok("stop", "--node", 1)
+    ask(primary, "FLUSHALL")
+    ask(primary, "BGREWRITEAOF")
+    until(lambda: not ask(primary, "INFO", "persistence")["aof_rewrite_in_progress"])
+    rig.ok("stop")
+    rig("start", "--node", 1, "--timeout", 3)
     assert "last-copy" in causes_in(run_suggested_commands(rig.command))
     assert rig.kept()
 

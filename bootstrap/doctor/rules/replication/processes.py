@@ -143,4 +143,5 @@ def _has_complete_aof(evidence: ReplicationEvidence) -> bool:
     shard = evidence.shard
     if shard is None or not shard.aof_enabled or shard.last_primary in {*shard.responding, *evidence.lost_files}:
         return False
-    return shard.files_of(shard.last_primary).has_data
+    files = shard.files_of(shard.last_primary)
+    return files.has_data and files.intact
