@@ -8,11 +8,19 @@ from typing import Any
 
 import redis
 
+from tests.support.waiting import until
+
 
 def ask(port: int, *command: str | int, password: str | None = None) -> Any:
     """Send one command over a new connection, and return the reply."""
     with redis.Redis(host="127.0.0.1", port=port, password=password, decode_responses=True, protocol=2) as client:
         return client.execute_command(*command)
+
+
+def rewrite_aof(port: int) -> None:
+    """Have a server rewrite its AOF, and wait until it has finished."""
+    ask(port, "BGREWRITEAOF")
+    until(lambda: not ask(port, "INFO", "persistence")["aof_rewrite_in_progress"])
 
 
 def is_listening(port: int) -> bool:

@@ -49,6 +49,10 @@ class DataFiles:
     def intact(self) -> bool:
         return self.usable and not self.may_be_truncated
 
+    def is_ahead_of(self, other: DataFiles) -> bool:
+        """Return whether this AOF has data that was written after all that the other has."""
+        return self.has_data and self.written_at > other.written_at
+
 
 @dataclass(frozen=True, slots=True)
 class ShardState:
@@ -60,7 +64,7 @@ class ShardState:
         responding: the views of the servers that respond.
         unresponsive: the servers that are running but do not respond. They have their keys in memory.
         files: the data files of the servers that were inspected.
-        former_primaries: the cluster nodes that have missed a failover. Their snapshots never win.
+        former_primaries: the cluster nodes that still claim the slots. Their snapshots replace no other's.
     """
 
     last_primary: str
@@ -91,7 +95,7 @@ def choose_primary(shard: ShardState) -> str:
     if shard.is_up_to_date(last) or last in shard.unresponsive:
         return last
 
-    # Case 2: its AOF has every write, even those that no replica has received.
+    # Case 2: its AOF has every write, even those that no replica has received, unless a power cut truncated it.
     if shard.aof_enabled and own_files.usable and not _is_aof_truncated(shard):
         return last
 
@@ -115,7 +119,7 @@ def _is_aof_truncated(shard: ShardState) -> bool:
     own_files = shard.files_of(shard.last_primary)
     if not own_files.may_be_truncated:
         return False
-    later = {name for name, files in shard.files.items() if files.has_data and files.written_at > own_files.written_at}
+    later = {name for name, files in shard.files.items() if files.is_ahead_of(own_files)}
     if not own_files.has_data:
         # A server whose keys were all deleted has nothing to add.
         later -= {name for name, view in shard.responding.items() if not (view.keys or view.functions)}

@@ -55,14 +55,13 @@ def _is_behind_running_primary(shard: FailedShard, replica: str, names: Collecti
 def _stopped_node_ahead_of(shard: FailedShard, replica: str) -> str | None:
     if not shard.aofs:
         return None
-    own_time = shard.aofs[replica].written_at
+    own = shard.aofs[replica]
 
     # Case 1: the primary wrote last. It has not if a power cut has truncated its AOF, or `CONFIG SET` turned it off.
     primary = shard.aofs[shard.primary]
-    if primary.usable and primary.written_at >= own_time:
+    if primary.usable and primary.written_at >= own.written_at:
         return shard.primary
 
     # Case 2: the primary has lost its data, and a stopped replica has received more of it.
-    stopped = {name: files for name, files in shard.aofs.items() if name not in shard.running}
-    ahead = [name for name, files in stopped.items() if files.has_data and files.written_at > own_time]
+    ahead = [name for name, files in shard.aofs.items() if name not in shard.running and files.is_ahead_of(own)]
     return ahead[0] if ahead and not primary.intact else None

@@ -11,7 +11,7 @@ import redis
 from tests.support.commands.timing import FAILOVER_TIMEOUT
 from tests.support.doctor_advice import advice_in, causes_in, doctor_report, run_suggested_commands
 from tests.support.external_servers import ExternalServers
-from tests.support.raw_client import ask, nodes_known_to, setting
+from tests.support.raw_client import ask, nodes_known_to, rewrite_aof, setting
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
@@ -188,8 +188,7 @@ def test_a_server_that_cannot_read_its_files_keeps_or_gets_its_keys(command, dam
     """Without its `nodes.conf`, it needs no replica for that."""
     replicas = 0 if "nodes-conf" in damage else 1
     ports = create_managed(command, "--nodes", 2, "--replicas", replicas)
-    ask(ports[0], "BGREWRITEAOF")
-    until(lambda: not ask(ports[0], "INFO", "persistence")["aof_rewrite_in_progress"])
+    rewrite_aof(ports[0])
     command.ok("stop", "--node", "valkey0")
     DAMAGES[damage](command.root / "valkey" / "valkey0")
     assert "`valkey-bootstrap start valkey`" in advice_in(doctor_report(command))

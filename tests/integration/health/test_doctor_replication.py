@@ -11,7 +11,7 @@ from tests.support.commands.rigs import every_mode
 from tests.support.doctor_advice import causes_in, run_suggested_commands
 from tests.support.external_servers import ExternalServers
 from tests.support.golden_findings import check_golden_finding, extract_finding, normalize_output, run_repair
-from tests.support.raw_client import ask
+from tests.support.raw_client import ask, rewrite_aof
 from tests.support.waiting import read_stderr_until, until
 from valkey_bootstrap import blocking
 from valkey_bootstrap.reconcile.rules.replication_views import _SAME_REPLY_MILLISECONDS
@@ -118,8 +118,7 @@ def test_a_replica_is_offered_instead_of_a_stopped_primary_whose_keys_were_delet
     primary, _ = rig.ports()
     rig.ok("stop", "--node", 1)
     ask(primary, "FLUSHALL")
-    ask(primary, "BGREWRITEAOF")
-    until(lambda: not ask(primary, "INFO", "persistence")["aof_rewrite_in_progress"])
+    rewrite_aof(primary)
     rig.ok("stop")
     rig("start", "--node", 1, "--timeout", 3)
     assert "last-copy" in causes_in(run_suggested_commands(rig.command))

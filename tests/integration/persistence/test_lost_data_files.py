@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.commands.rigs import KEYS, every_mode, open_rig
 from tests.support.prerequisites import VERSIONS, find_server
-from tests.support.raw_client import ask
+from tests.support.raw_client import ask, rewrite_aof
 from tests.support.waiting import until
 from valkey_bootstrap.planning.server_config import aof_manifest_path
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -39,11 +39,6 @@ async def erase_aof(rig, index):
     manifest = await runtime.read(rig.name, rig.node(index), aof_manifest_path({}))
     [file] = re.findall(r"file (\S+) seq \d+ type i", manifest.decode())
     await runtime.put(rig.name, rig.node(index), {f"appendonlydir/{file}": b""})
-
-
-def rewrite_aof(port):
-    ask(port, "BGREWRITEAOF")
-    until(lambda: not ask(port, "INFO", "persistence")["aof_rewrite_in_progress"])
 
 
 def without_elections(rig):
