@@ -42,10 +42,26 @@ def test_a_value_stays_a_string(command: InMemoryCli) -> None:
 
 
 def test_only_the_flag_omits_the_password(command: InMemoryCli, monkeypatch: pytest.MonkeyPatch) -> None:
-    # The image of this tool sets this variable.
     monkeypatch.setenv("VALKEY_BOOTSTRAP_INSECURE", "1")
-    assert "--requirepass" in command.ok(*EXPORT)
+    assert "requirepass" in command.ok(*EXPORT)
     assert "secret" not in command.ok(*EXPORT, "--insecure")
+
+
+def test_only_the_pods_of_the_cluster_reach_the_bus(command: InMemoryCli) -> None:
+    text = command.ok(*EXPORT, "shop")
+    policy = objects(text, "NetworkPolicy")["shop"]["spec"]
+    for each in objects(text, "StatefulSet").values():
+        assert policy["podSelector"]["matchLabels"].items() <= each["spec"]["template"]["metadata"]["labels"].items()
+    clients, members = policy["ingress"]
+    assert clients == {"ports": [{"port": 6379}]}
+    assert [peer["podSelector"]["matchLabels"] for peer in members["from"]] == [
+        {"valkey-bootstrap.cluster": "shop"},
+        {"batch.kubernetes.io/job-name": "shop-form"},
+    ]
+
+
+def test_no_policy_admits_clients_to_a_cluster_without_a_password(command: InMemoryCli) -> None:
+    assert not objects(command.ok(*EXPORT, "--insecure"), "NetworkPolicy")
 
 
 def test_an_image_of_redis_has_other_binaries(command: InMemoryCli) -> None:
