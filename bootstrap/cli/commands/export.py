@@ -137,11 +137,11 @@ def export(client: Client, audience: Audience, kind: str, no_files: bool, **flag
     elif kind == "compose":
         from valkey_bootstrap.exports.compose import compose_warnings, render_compose_file
 
+        if is_from_command_line("tls"):
+            raise UsageError("a Compose file cannot be exported with TLS", hint="omit --tls")
         ctx = CliContext(flags)
         spec = _build_spec(flags, ctx, *_TOPOLOGY_PARAMS, "base_port", "settings")
         text = render_compose_file(spec, audience, per_node=bool(flags["per_node"]))
-        if flags["tls"]:
-            show_warning(ctx.output, "--tls has no effect on a Compose file")
         for warning in compose_warnings(spec):
             show_warning(ctx.output, warning)
         document = {"name": spec.name, "audience": audience, "compose": text}

@@ -38,9 +38,12 @@ def test_a_compose_file_keeps_all_settings_but_secret_ones(command, tmp_path, fl
 
 def test_a_compose_file_does_not_pass_for_a_copy_of_a_cluster(command):
     command.ok("create", "shop", "--nodes", 3)
-    stderr = command("export", "shop", "--format", "compose", "--tls").stderr
+    stderr = command("export", "shop", "--format", "compose").stderr
     assert 'does not copy the existing "shop"' in stderr
-    assert "--tls has no effect" in stderr
+
+
+def test_a_compose_file_is_not_exported_without_the_requested_tls(command):
+    assert "omit --tls" in command.fails(2, "export", "--format", "compose", "--tls")
 
 
 def test_only_local_processes_share_a_socket(command):
