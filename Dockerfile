@@ -40,7 +40,7 @@ ENV PATH=/opt/valkey-bootstrap/bin:$PATH \
     # Snippets that `export` prints run outside the container.
     VALKEY_BOOTSTRAP_NO_FILES=1 \
     # As in the official image, a password is up to the user: docs/reference/image.md publishes ports on 127.0.0.1 only.
-    VALKEY_BOOTSTRAP_INSECURE=1
+    VALKEY_BOOTSTRAP_PASSWORD_OPTIONAL=1
 LABEL org.opencontainers.image.title="valkey-bootstrap" \
     org.opencontainers.image.description="A whole Valkey cluster in one container, for development and tests"
 # Files mounted here are loaded on the first start.

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from valkey_bootstrap.operations.security.tls_files import Certificates
     from valkey_bootstrap.reconcile.connections.credentials import Credentials
 
+_PASSWORD_OPTIONAL = "VALKEY_BOOTSTRAP_PASSWORD_OPTIONAL"  # noqa: S105 -- a name that the Dockerfile sets
 _PASSWORD_FILE_ERROR = "valkey_bootstrap.password_file_error"  # noqa: S105 -- a key in `click.Context.meta`
 
 
@@ -118,7 +119,6 @@ def _password_or_variable(line: PasswordLine | None) -> str | None:
 
 def pop_login(flags: dict[str, Any]) -> Login:
     """Pop the authentication settings of a new cluster from `flags`."""
-    from valkey_bootstrap.operations.security.acl_file import leaves_default_open
     from valkey_bootstrap.operations.security.protection import Login
 
     config: ConfigFile | None = flags["config"]
@@ -129,10 +129,24 @@ def pop_login(flags: dict[str, Any]) -> Login:
     password = _password_or_variable(line)
     if generate is None:
         generate = password is None and config is not None and config.generates_password
-    is_protected = password is not None or generate or (acl is not None and not leaves_default_open(acl))
-    if config is not None and not is_protected:
+    login = Login(password, generate, acl, file_error=line.error if line else None)
+    if config is not None and not _is_protected(login):
         config.refuse_ignored_password("pass --password-file or --generate-password")
-    return Login(password, generate, acl, file_error=line.error if line else None)
+    return login
+
+
+def _is_protected(login: Login) -> bool:
+    from valkey_bootstrap.operations.security.acl_file import leaves_default_open
+
+    has_closed_acl = login.acl is not None and not leaves_default_open(login.acl)
+    return login.password is not None or login.generate or has_closed_acl
+
+
+def image_defaults(login: Login) -> dict[str, bool]:
+    """Return the `defaults` for `read_spec` in the image. It needs no password, but one protects the bus, too."""
+    if os.environ.get(_PASSWORD_OPTIONAL) and not _is_protected(login):
+        return {"insecure": True}
+    return {}
 
 
 def pop_certificates(flags: dict[str, Any]) -> Certificates | None:

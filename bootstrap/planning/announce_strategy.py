@@ -12,7 +12,6 @@ from valkey_bootstrap.planning.addressing import (
     Address,
     Announcement,
     Strategy,
-    ports_used,
     served_audiences,
 )
 from valkey_bootstrap.planning.field_values import looks_like_ipv4
@@ -22,6 +21,9 @@ from valkey_bootstrap.planning.subnets import network_name
 
 _FIRST_FILTERING_ENGINE = 28
 """Engines before this version let routed packets through to every published port (moby/moby#45610)."""
+
+_GATEWAY_STRATEGIES = ("gateway", "host-name")
+"""These publish ports on a gateway, for containers on other networks."""
 
 _AUDIENCES = {"host": "clients on this machine", "network": "containers on the cluster's network"}
 _LOCATIONS = {
@@ -288,7 +290,8 @@ def announcement_notes(announcement: Announcement, spec: ClusterSpec, engine: En
     reachable = f"reachable {_describe_reachability(announcement, spec)}"
     if announcement.strategy != "fixed-address" or not announcement.routed:
         reachable += f" ({announcement.strategy}: {announcement.why})"
-    if announcement.strategy in ("gateway", "host-name") and _is_open_to_lan(announcement, spec, engine):
+    has_open_gateway = announcement.strategy in _GATEWAY_STRATEGIES and engine.place in ("local", "nested")
+    if has_open_gateway and not blocks_routed_access(announcement, engine):
         return reachable, "other machines on your network may reach the cluster's ports, unless a firewall blocks them"
     return (reachable,)
 
@@ -314,14 +317,18 @@ def _describe_reachability(announcement: Announcement, spec: ClusterSpec) -> str
             return f"by all clients that can connect to {announcement.address}"
 
 
-def _is_open_to_lan(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> bool:
-    """Return whether other machines on this network segment may reach published ports, even those on 127.0.0.1.
+def blocks_routed_access(announcement: Announcement, engine: Engine) -> bool:
+    """Return whether containers get a TTL of 1, so that the host does not forward their replies to other machines.
 
-    They can do so by routing packets for the container network through this machine.
+    Without that, a machine on the same network segment can reach ports that are published only on 127.0.0.1, by routing
+    packets through the host. Measured with Docker 20.10 and 26.1, and Podman 4.3 and 5.8.
     """
-    if engine.place not in ("local", "nested") or ports_used(announcement, publish=spec.publish) == "none":
+    if engine.place not in ("local", "nested") or _is_exposed(announcement, engine):
         return False
-    return announcement.strategy in ("gateway", "host-name") or 0 < engine.major < _FIRST_FILTERING_ENGINE
+    if engine.product == "podman":
+        # Docker has a proxy for the ports on a gateway, but Podman forwards the packets of other containers.
+        return announcement.strategy not in _GATEWAY_STRATEGIES
+    return 0 < engine.major < _FIRST_FILTERING_ENGINE
 
 
 def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine: Engine) -> tuple[str, ...]:
@@ -336,13 +343,6 @@ def announcement_warnings(announcement: Announcement, spec: ClusterSpec, engine:
         warnings.append(f"connections will fail: {table}, which has room for {engine.neighbours} ({remedy})")
     if _is_exposed(announcement, engine):
         warnings.append(_open_ports_warning(announcement, spec, engine))
-    elif announcement.strategy not in ("gateway", "host-name") and _is_open_to_lan(announcement, spec, engine):
-        remedy = f"upgrade Docker {engine.version} to {_FIRST_FILTERING_ENGINE} or newer"
-        if engine.product == "podman":
-            remedy = "block them with a firewall, or use rootless Podman"
-        elif announcement.strategy == "fixed-address":
-            remedy += ", or use --no-publish"
-        warnings.append(f"other machines on your network may reach the cluster's ports: {remedy}")
     return tuple(warnings)
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from valkey_bootstrap.planning import slots as slot_math
-from valkey_bootstrap.planning.addressing import NodeAddresses, ports_used
+from valkey_bootstrap.planning.addressing import LOOPBACK, NodeAddresses, ports_used
 from valkey_bootstrap.planning.announce_strategy import (
     announcement_notes,
     announcement_warnings,
@@ -37,7 +37,12 @@ from valkey_bootstrap.planning.members import assign_slots_and_replicas, check_m
 from valkey_bootstrap.planning.placement import explicit_placement, place_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import PortBlock, choose_block
-from valkey_bootstrap.planning.server_config import server_modules, server_settings
+from valkey_bootstrap.planning.server_config import (
+    binds_beyond_loopback,
+    keeps_bus_on_loopback,
+    server_modules,
+    server_settings,
+)
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.planning.subnets import choose_network
@@ -175,10 +180,12 @@ def _make_initial_choices(spec: ClusterSpec, site: Site) -> _ClusterChoices:
         network = choose_network(spec.name, spec.nodes, site.engine.taken_subnets, networks=site.engine.networks)
         notes = announcement_notes(announcement, spec, site.engine)
         warnings = announcement_warnings(announcement, spec, site.engine)
-    elif require_password_for_bind(spec) and spec.user and not spec.tls:
-        remedy = "use --tls, or block them; in a container, do not publish them"
-        warning = "other machines can also reach the bus ports, which connect the nodes and have no password"
-        warnings = (f"{warning} ({remedy})",)
+    else:
+        require_password_for_bind(spec)
+    if keeps_bus_on_loopback(spec):
+        notes = (f"the bus ports stay on {LOOPBACK}, so servers on other machines cannot join",)
+    elif binds_beyond_loopback(spec) and spec.user and not spec.tls:
+        warnings = ("--insecure also opens the bus ports, through which any server can join without the password",)
 
     block = choose_block(spec, site, ports_used(announcement, publish=spec.publish))
     if block.note:
@@ -216,7 +223,7 @@ def _configure_node(node: PlannedNode, spec: ClusterSpec, site: Site, choices: R
         node = replace(node, addresses=process_addresses(node, spec), modules=modules, container=None)
         return replace(node, settings=server_settings(spec, site.server, node))
     reachability = container_reachability(node, spec, site, choices.announcement, choices.network)
-    container = plan_container(node, spec, site, choices.network, reachability)
+    container = plan_container(node, spec, site, choices.announcement, choices.network, reachability)
     node = replace(node, addresses=reachability.addresses, modules=modules, container=container)
     return replace(node, settings=server_settings(spec, site.server, node, reachability))
 

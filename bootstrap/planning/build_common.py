@@ -16,13 +16,13 @@ from valkey_bootstrap.planning.addressing import (
     apply_strategy,
     local_addresses,
 )
-from valkey_bootstrap.planning.announce_strategy import require_password
+from valkey_bootstrap.planning.announce_strategy import blocks_routed_access, require_password
 from valkey_bootstrap.planning.config_risks import find_startup_risks, format_set_flags
 from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.plan import Container, PlannedNode, PlannedResource
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING, warned_settings
-from valkey_bootstrap.planning.server_config import client_auth, has_shared_socket_path
+from valkey_bootstrap.planning.server_config import binds_beyond_loopback, client_auth, has_shared_socket_path
 from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import format_ranges
@@ -105,12 +105,10 @@ def setting_warnings(spec: ClusterSpec, site: Site) -> tuple[str, ...]:
     return warnings
 
 
-def require_password_for_bind(spec: ClusterSpec) -> bool:
-    """Return whether other machines can reach local processes. If so, raise `UsageError` as `require_password` does."""
-    if spec.bind is None or Address(spec.bind, 1).loopback:
-        return False
-    require_password(spec, "all networks" if spec.bind == ALL_INTERFACES else f"the network of {spec.bind}")
-    return True
+def require_password_for_bind(spec: ClusterSpec) -> None:
+    """Raise `UsageError` as `require_password` does, if other machines can reach local processes."""
+    if binds_beyond_loopback(spec):
+        require_password(spec, "all networks" if spec.bind == ALL_INTERFACES else f"the network of {spec.bind}")
 
 
 def with_default_announce_host(spec: ClusterSpec) -> ClusterSpec:
@@ -123,8 +121,7 @@ def with_default_announce_host(spec: ClusterSpec) -> ClusterSpec:
 
 def bind_warnings(spec: ClusterSpec) -> tuple[str, ...]:
     """Return a warning if local processes accept remote clients, but announce no address that these can use."""
-    is_local = spec.bind is None or Address(spec.bind, 1).loopback
-    if is_local or spec.announce_host is not None or spec.mode == "standalone":
+    if not binds_beyond_loopback(spec) or spec.announce_host is not None or spec.mode == "standalone":
         return ()
     # The image binds all interfaces, and is configured with environment variables.
     host = "--announce-host NAME; in the image, VALKEY_BOOTSTRAP_ANNOUNCE_HOST"
@@ -157,7 +154,12 @@ def container_reachability(
 
 
 def plan_container(
-    node: PlannedNode, spec: ClusterSpec, site: Site, network: Network, reachability: Reachability
+    node: PlannedNode,
+    spec: ClusterSpec,
+    site: Site,
+    announcement: Announcement,
+    network: Network,
+    reachability: Reachability,
 ) -> Container:
     return Container(
         image=site.server.path,
@@ -168,4 +170,5 @@ def plan_container(
         hosts=reachability.hosts,
         volume="" if spec.ephemeral else f"{node.name}-data",
         memory=memory_bytes(spec.memory) if spec.memory else 0,
+        ttl=1 if site.engine and blocks_routed_access(announcement, site.engine) else 0,
     )

@@ -27,7 +27,6 @@ from valkey_bootstrap.planning.members import new_node
 from valkey_bootstrap.planning.modes import DEFAULT_SENTINEL_PORT, GLOBAL_SENTINEL_SETTINGS, PER_PRIMARY_SETTINGS
 from valkey_bootstrap.planning.plan import InfraContainer, Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import DEFAULT_BASE_PORT, PortBlock, choose_data_block
-from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
 from valkey_bootstrap.planning.server_config import (
     CONTAINER_SETTINGS,
     REPLICATION_DEFAULTS,
@@ -58,7 +57,6 @@ def build_replication_plan(spec: ClusterSpec, site: Site, retained: RetainedChoi
         retained = _make_initial_choices(spec, site, messages)
     if retained.announcement is not None and site.engine is not None:
         messages.notes += announcement_notes(retained.announcement, spec, site.engine)
-    messages.warnings += open_sentinel_warnings(spec, retained.announcement)
 
     nodes = tuple(_configure_node(node, spec, site, retained) for node in _plan_nodes(spec, site, retained))
     if retained.announcement and retained.network and retained.announcement.shared_namespace:
@@ -181,7 +179,8 @@ def _configure_node(node: PlannedNode, spec: ClusterSpec, site: Site, retained: 
     else:
         reachability = container_reachability(node, spec, site, retained.announcement, retained.network)
         without_bus = tuple(address for address in reachability.published if address.port == node.port)
-        container = plan_container(node, spec, site, retained.network, replace(reachability, published=without_bus))
+        reachability = replace(reachability, published=without_bus)
+        container = plan_container(node, spec, site, retained.announcement, retained.network, reachability)
         addresses = reachability.addresses
         settings = {**CONTAINER_SETTINGS}
     node = replace(node, addresses=replace(addresses, bus_port=0), container=container)

@@ -22,6 +22,9 @@ DEFAULT_SENTINELS = 3
 DEFAULT_SENTINEL_PORT = 26379
 DEFAULT_PRIMARY_NAME = "mymaster"
 
+SENTINEL_ADMIN = "valkey-bootstrap"
+"""The user who may change Sentinels whose default user needs no password. It has the servers' password."""
+
 MAX_SENTINELS = 25
 """Each Sentinel keeps connections to all others. More than a few only slow elections down."""
 
@@ -63,7 +66,7 @@ class ModeInfo:
     Args:
         mode: the mode of the servers.
         primary_name: the name under which Sentinels monitor the primary, "" without Sentinels.
-        sentinel_auth: whether the Sentinels also require the password.
+        sentinel_auth: whether the Sentinels require the password even for lookups.
     """
 
     mode: Mode = "cluster"

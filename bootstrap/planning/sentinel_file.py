@@ -19,11 +19,15 @@ from valkey_bootstrap.planning.modes import (
 )
 from valkey_bootstrap.planning.plan import Node, Plan, PlannedNode, effective_sentinel_settings
 from valkey_bootstrap.planning.server_config import ConfigLine
+from valkey_bootstrap.planning.server_versions import Release, has_primary_subcommands
 from valkey_bootstrap.planning.spec import ClusterSpec
 
 _MONITOR = re.compile(rb"^sentinel monitor \S+ \S+ (?P<port>\d+) ", re.MULTILINE)
 _CONFIG_EPOCH = re.compile(rb"^sentinel config-epoch \S+ (?P<epoch>\d+)$", re.MULTILINE)
 _CURRENT_EPOCH = re.compile(rb"^sentinel current-epoch (?P<epoch>\d+)$", re.MULTILINE)
+
+_LOOKUPS = ("get-master-addr-by-name", "masters", "master", "replicas", "slaves", "sentinels", "ckquorum", "myid")
+_PRIMARY_LOOKUPS = ("get-primary-addr-by-name", "primaries", "primary")
 
 
 class PrimaryRecord(NamedTuple):
@@ -75,6 +79,20 @@ def sentinel_setting_args(primary_name: str, settings: Mapping[str, str]) -> lis
     """Return the arguments of a ``sentinel`` directive for each setting that needs one."""
     per_primary = [(key, primary_name, value) for key, value in settings.items() if key in PER_PRIMARY_SETTINGS]
     return [*per_primary, *((key, value) for key, value in settings.items() if key in GLOBAL_SENTINEL_SETTINGS)]
+
+
+def lookup_only_rules(server: Release) -> tuple[str, ...]:
+    """Return the ACL rules for clients without a password: they may connect, look up addresses and subscribe.
+
+    A client that could change a Sentinel, or publish a hello message, could make it send the password to any server.
+    A Sentinel does not start if a rule names a subcommand that it lacks.
+    """
+    lookups = (*_LOOKUPS, *_PRIMARY_LOOKUPS) if has_primary_subcommands(server) else _LOOKUPS
+    return (
+        "on", "nopass", "&*",
+        "-@all", "+@connection", "+@pubsub", "-@dangerous", "-publish", "+info", "+role",
+        *(f"+sentinel|{lookup}" for lookup in lookups),
+    )  # fmt: skip
 
 
 def hello_message(plan: Plan, sender: PlannedNode, record: PrimaryRecord) -> str:

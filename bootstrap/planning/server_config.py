@@ -252,6 +252,17 @@ def process_settings(spec: ClusterSpec, node: PlannedNode) -> dict[str, str]:
     }
 
 
+def binds_beyond_loopback(spec: ClusterSpec) -> bool:
+    """Return whether other machines can reach local processes."""
+    return spec.bind is not None and not Address(spec.bind, 1).loopback
+
+
+def keeps_bus_on_loopback(spec: ClusterSpec) -> bool:
+    """Return whether `bind` opens only the data ports. Without TLS, any server could join through a bus port."""
+    needs_protection = spec.user is not None and not (spec.tls or spec.insecure)
+    return needs_protection and spec.discovery.cluster_mode and binds_beyond_loopback(spec)
+
+
 def client_settings(announced: Address, port: int, server: ServerInfo, *, tls: bool) -> dict[str, str]:
     """Return the settings that announce a different address to clients. Other nodes still use the real one."""
     # Some clients parse CLUSTER NODES. It shows a client IP address in place of the node's own, but a host name only in

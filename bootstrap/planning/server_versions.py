@@ -184,6 +184,11 @@ def limits_manual_failovers(server: Release) -> bool:
     return server.flavor == "redis" or server.version < (8, 1, 0)
 
 
+def has_primary_subcommands(server: Release) -> bool:
+    """Return whether a Sentinel also spells its subcommands with "primary", as in ``SENTINEL PRIMARIES``."""
+    return server.flavor == "valkey" and server.version >= (8, 0, 0)
+
+
 def has_bundled_modules(server: Release) -> bool:
     """Return whether a server ships with modules: vector sets are built in, and the official image loads more."""
     return server.flavor == "redis" and server.version >= (8, 0, 0)

@@ -17,12 +17,13 @@ from typing import Any
 from valkey_bootstrap.runtimes.owners import owner_info
 from valkey_bootstrap.runtimes.stored_state import StoredState, load_faults
 
-RECORD_FORMAT = 5
+RECORD_FORMAT = 6
 
-# What formats 1 to 4 meant by omitting a field. These values must not follow the defaults of new clusters.
+# What formats 1 to 5 meant by omitting a field. These values must not follow the defaults of new clusters.
 _OMITTED_FROM_RECORD: Mapping[str, Any] = {
     "sources": None,
     "allow_eviction": False,
+    "insecure": False,
     "working_directory": "",
     "state": {
         "faults": [],

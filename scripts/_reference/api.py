@@ -42,7 +42,7 @@ SECTIONS = {
 INTERNAL_MEMBERS = {
     # Class -> the members that only other modules of the package need.
     "ClusterSpec": "discovery",
-    "Credentials": "flags cli_variable password_in_shell cli_flags has_cert_reqs_none",
+    "Credentials": "flags cli_variable password_in_shell cli_flags has_cert_reqs_none is_password_optional",
     "Login": "file_error",
     "Site": "hosts server engine names",
     "Plan": (
@@ -53,7 +53,8 @@ INTERNAL_MEMBERS = {
     "Record": (
         "program program_of programs discovery upgrading with_files blank state underway empty working_directory "
         "paused network_removed lost_address needs_lost_address host_address is_former_address has_stopped_nodes "
-        "retained_choices base_port server_path server_modules owner announcement network error allow_eviction"
+        "retained_choices base_port server_path server_modules owner announcement network error allow_eviction "
+        "insecure has_open_ports"
     ),
     "ClientAccess": "discovery files",
     "Status": "discovery gaps",

@@ -13,6 +13,7 @@ from valkey_bootstrap.cli.context import CliContext, ClusterCliContext
 from valkey_bootstrap.cli.create_output import get_create_result, observe_creation, show_created
 from valkey_bootstrap.cli.dry_run import show_plan
 from valkey_bootstrap.cli.flag_values import (
+    image_defaults,
     is_from_command_line,
     is_from_environment,
     pop_certificates,
@@ -61,7 +62,7 @@ def create(dry_run: bool, survey: bool, retain: bool, timeout: float, **flags: A
     login = pop_login(flags)
     certificates = pop_certificates(flags)
     sources = pop_sources(flags)
-    spec, explicit_fields = read_spec(flags, ctx.output)
+    spec, explicit_fields = read_spec(flags, ctx.output, image_defaults(login))
     if survey and not dry_run:
         raise UsageError("--survey needs --dry-run", hint="add --dry-run")
     from valkey_bootstrap import api

@@ -19,7 +19,14 @@ import click
 from valkey_bootstrap import platforms
 from valkey_bootstrap.cli import create_output, options, signals
 from valkey_bootstrap.cli.context import CliContext, Exit
-from valkey_bootstrap.cli.flag_values import is_from_environment, pop_certificates, pop_login, pop_sources, read_spec
+from valkey_bootstrap.cli.flag_values import (
+    image_defaults,
+    is_from_environment,
+    pop_certificates,
+    pop_login,
+    pop_sources,
+    read_spec,
+)
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_note
 from valkey_bootstrap.cli.project_config import choose_config
@@ -104,7 +111,8 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
     from valkey_bootstrap.operations.lifecycle.create_checks import CreateOptions
 
     embedded = api.make_spec(None, {})
-    spec, explicit_fields = read_spec(flags, ctx.output, {"name": embedded.name, "base_port": embedded.base_port})
+    defaults = {"name": embedded.name, "base_port": embedded.base_port, **image_defaults(login)}
+    spec, explicit_fields = read_spec(flags, ctx.output, defaults)
     # Signals that were ignored at startup stay ignored, in the child too, so that `nohup` keeps working.
     ignored = {signum for signum in _IGNORABLE_SIGNALS if signal.getsignal(signum) is signal.SIG_IGN}
     ctx.signal_handler.signals = tuple(signum for signum in FORWARDED_SIGNALS if signum not in ignored)

@@ -106,10 +106,8 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
     findings = _diagnose_with_state(deployment, evidence, state)
     if open_nodes:
         message = open_access_message(deployment, open_nodes)
-        findings += (open_access.report_open_nodes(evidence, open_nodes, message, require_auth_hint(deployment)),)
-    if isinstance(deployment, ManagedDeployment):
-        announcement = deployment.record.announcement
-        findings += tuple(open_access.check_open_sentinels(deployment.name, deployment.spec, announcement))
+        hint = require_auth_hint(deployment, open_nodes)
+        findings += (open_access.report_open_nodes(evidence, open_nodes, message, hint),)
     if client_auth_error is not None:
         findings += (open_access.report_client_auth(client_auth_error),)
     if stale_host:

@@ -130,6 +130,9 @@ async def check_creation(
     if spec.allow_eviction:
         # This also applies to an existing cluster, whose seed data may have outgrown its memory.
         plan = replace(plan, spec=replace(plan.spec, allow_eviction=True))
+    if spec.insecure and (options.given is None or "insecure" in options.given):
+        # The servers of an existing cluster open their bus ports at their next start.
+        plan = replace(plan, spec=replace(plan.spec, insecure=True))
 
     known = replace(old_secrets, files={**old_secrets.files, **values.files})
     secrets = build_secrets(plan.spec, options.login, options.certificates, known, exists=not is_first_start)

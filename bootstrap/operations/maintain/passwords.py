@@ -33,10 +33,8 @@ from valkey_bootstrap.operations.security.protection import (
 from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.operations.state.policy_table import Intent
 from valkey_bootstrap.operations.state.preview import Preview, PreviewStep
-from valkey_bootstrap.planning.sentinel_exposure import open_sentinel_warnings
-from valkey_bootstrap.planning.server_config import ACL_FILE
+from valkey_bootstrap.planning.server_config import ACL_FILE, keeps_bus_on_loopback
 from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
-from valkey_bootstrap.python_hints import flags_to_arguments
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
@@ -167,14 +165,14 @@ async def _set_first_password(ctx: ManagedContext, password: str | None, preview
             await ctx.store_state(replace(ctx.stored, first_password=True))
             await _run_on_all_nodes(clients, [("CONFIG", "SET", "masterauth", new, "requirepass", new)])
             await _save_users(cluster, clients)
-            plan = await ctx.plan_with(user=DEFAULT_USER)
+            plan = await ctx.plan_with(user=DEFAULT_USER, insecure=False)
             await runtime.amend(plan)
             cluster = await with_stored_credentials(await cluster.refreshed())
             await write_configuration(plan, cluster, clients)
     await _update_sentinels(ctx.with_plan(plan), cluster)
     ctx.reporter.warn("new connections need the password from now on")
-    for warning in open_sentinel_warnings(plan.spec, plan.announcement):
-        ctx.reporter.warn(flags_to_arguments(warning), cli_message=warning)
+    if keeps_bus_on_loopback(plan.spec):
+        ctx.reporter.warn(f"the bus ports, which have no password, stay open until {cluster.command('restart')}")
     return cluster
 
 

@@ -39,7 +39,10 @@ def _initial_replication_evidence(deployment: Deployment) -> ReplicationEvidence
         sentinels=tuple(deployment.sentinels),
         primary_name=deployment.discovery.primary_name,
         node_credentials=deployment.logins,
-        requires_auth={name: credentials.password is not None for name, credentials in deployment.logins.items()},
+        requires_auth={
+            name: credentials.password is not None and not credentials.is_password_optional
+            for name, credentials in deployment.logins.items()
+        },
     )
 
 

@@ -1,7 +1,4 @@
-"""Verifies that a cluster requires its password or a client certificate, by connecting without one.
-
-Sentinels are not probed for a password: the record shows whether they have one and where they listen.
-"""
+"""Verifies that a cluster requires its password or a client certificate, by connecting without one."""
 
 from __future__ import annotations
 
@@ -12,13 +9,7 @@ from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING
-from valkey_bootstrap.planning.sentinel_exposure import (
-    describe_open_sentinels,
-    open_sentinel_warnings,
-    sentinel_auth_command,
-)
 from valkey_bootstrap.planning.server_config import client_auth
-from valkey_bootstrap.python_hints import flags_to_arguments
 from valkey_bootstrap.reconcile.connections.all_nodes import open_clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
@@ -27,18 +18,31 @@ from valkey_bootstrap.text import listing
 
 
 async def find_open_nodes(cluster: Deployment, views: Views) -> tuple[str, ...]:
-    """Return the nodes that accept unauthenticated clients, although this tool connects with a password."""
+    """Return the nodes that accept unauthenticated clients, although this tool connects with a password.
+
+    Sentinels count if other machines can reach them, and they allow more than lookups.
+    """
     credentials = cluster.access.credentials
     if not credentials.password:
         return ()
     anonymous = cluster.access.with_login(replace(credentials, user=None, password=None))
-    addresses = {
-        name: address for name, address in cluster.addresses.items() if _should_probe(cluster, views.get(name))
-    }
+    addresses = dict(cluster.addresses)
+    if isinstance(cluster, ManagedDeployment) and cluster.record.has_open_ports:
+        addresses |= cluster.sentinels
+    addresses = {name: address for name, address in addresses.items() if _should_probe(cluster, views.get(name))}
+
+    async def is_open(name: str) -> bool:
+        if name in cluster.sentinels:
+            [users] = await clients.run(name, ("ACL", "USERS"))
+            return not isinstance(users, ServerError)
+        [reply] = await clients.run(name, ("PING",))
+        # A user who may not run PING may still run other commands.
+        return not isinstance(reply, ServerError) or reply.text.startswith("NOPERM")
+
     async with open_clients(anonymous.connect, addresses) as clients:
         # A node that requires authentication causes an error here.
-        replies, _ = await run_per_node(clients.names, lambda name: clients.run(name, ("PING",)))
-    return tuple(name for name in addresses if name in replies and _is_accepted(replies[name][0]))
+        results, _ = await run_per_node(clients.names, is_open)
+    return tuple(name for name in addresses if results.get(name))
 
 
 def _should_probe(cluster: Deployment, view: View | None) -> bool:
@@ -48,17 +52,17 @@ def _should_probe(cluster: Deployment, view: View | None) -> bool:
     return not isinstance(view, PollFailure) or (view.code == "login" and cluster.runtime is not None)
 
 
-def _is_accepted(reply: object) -> bool:
-    # A user who may not run PING may still run other commands.
-    return not isinstance(reply, ServerError) or reply.text.startswith("NOPERM")
-
-
 def open_access_message(cluster: Deployment, nodes: Collection[str]) -> str:
-    targets = "every node" if len(nodes) == len(cluster.addresses) else listing(list(nodes), 3)
+    if cluster.sentinels.keys() >= set(nodes):
+        return f"anyone can reconfigure {listing(list(nodes), 3)} without a password"
+    targets = "every node" if set(nodes) >= cluster.addresses.keys() else listing(list(nodes), 3)
     return f"anyone can connect to {targets} without a password, as the default user"
 
 
-def require_auth_hint(cluster: Deployment) -> str:
+def require_auth_hint(cluster: Deployment, nodes: Collection[str]) -> str:
+    if cluster.sentinels.keys() >= set(nodes):
+        selection = " ".join(f"--node {name}" for name in nodes)
+        return f"a restart protects Sentinels: `valkey-bootstrap restart {cluster.name} {selection}`"
     if cluster.runtime is not None and not cluster.access.credentials.username:
         return f"restore that user's password: {cluster.command('stop')}, then {cluster.command('start')}"
     disable = cluster.call("ACL", "SETUSER", "default", "off")
@@ -67,29 +71,17 @@ def require_auth_hint(cluster: Deployment) -> str:
     return f"disable that user: {disable}, then `valkey-bootstrap set {cluster.name} --keep-users`"
 
 
-def _open_servers_warning(cluster: Deployment, nodes: Collection[str]) -> str:
-    return f"{open_access_message(cluster, nodes)}; {require_auth_hint(cluster)}"
-
-
 def open_warning(cluster: Deployment, nodes: Collection[str]) -> str:
-    """Return the warning about these open servers and any open Sentinels, or "" if there are none."""
-    warnings = [_open_servers_warning(cluster, nodes)] if nodes else []
-    if isinstance(cluster, ManagedDeployment) and cluster.sentinels:
-        danger = describe_open_sentinels(cluster.spec, cluster.record.announcement)
-        if danger:
-            warnings.append(f"{danger}; run {sentinel_auth_command(cluster.name)}")
-    return "; ".join(warnings)
+    """Return the warning about these open nodes, or "" if there are none."""
+    return f"{open_access_message(cluster, nodes)}; {require_auth_hint(cluster, nodes)}" if nodes else ""
 
 
 async def warn_if_open(cluster: Deployment, views: Views, reporter: Reporter) -> str:
-    """Probe the responding servers, and warn about open servers and Sentinels. Return the `open_warning`."""
-    nodes = await find_open_nodes(cluster, views)
-    if nodes:
-        reporter.warn_once(_open_servers_warning(cluster, nodes))
-    if isinstance(cluster, ManagedDeployment) and cluster.sentinels:
-        for warning in open_sentinel_warnings(cluster.spec, cluster.record.announcement):
-            reporter.warn_once(flags_to_arguments(warning), cli_message=warning)  # the plan may have the same one
-    return open_warning(cluster, nodes)
+    """Probe the responding nodes, and warn about open ones. Return the `open_warning`."""
+    warning = open_warning(cluster, await find_open_nodes(cluster, views))
+    if warning:
+        reporter.warn_once(warning)
+    return warning
 
 
 async def check_client_auth(cluster: Deployment) -> NodeFailed | None:

@@ -52,6 +52,8 @@ class Credentials:
     strict: bool = field(default=True, repr=False)
     # Whether a URL has ``ssl_cert_reqs=none``. That option is ignored, which a certificate error points out.
     has_cert_reqs_none: bool = field(default=False, repr=False, compare=False, kw_only=True)
+    # Whether a connection continues as the default user if the server rejects the password.
+    is_password_optional: bool = field(default=False, repr=False, kw_only=True)
 
     @property
     def username(self) -> str | None:

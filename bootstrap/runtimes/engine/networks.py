@@ -40,6 +40,7 @@ def own_namespace_options(
             "network_mode": planned.network,
             "port_bindings": _port_bindings(planned.published),
             "extra_hosts": dict(planned.hosts) or None,
+            "sysctls": {"net.ipv4.ip_default_ttl": str(planned.ttl)} if planned.ttl else None,
         },
         container={
             "hostname": hostname,

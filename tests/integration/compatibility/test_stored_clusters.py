@@ -323,6 +323,17 @@ def test_a_kept_cluster_opens_intact_and_is_still_an_orphan(cluster: Command) ->
     cluster.assert_nothing_left()
 
 
+@stored("8255966-standalone-docker")
+def test_containers_are_replaced_once_where_they_need_a_ttl(cluster: ContainerRig) -> None:
+    cluster.ok("start")
+    replaced = {each.id: each.attrs["HostConfig"].get("Sysctls") for each in cluster.containers()}
+    is_old = int(cluster.engine.version()["Version"].partition(".")[0]) < 28
+    assert all(sysctls == ({"net.ipv4.ip_default_ttl": "1"} if is_old else None) for sysctls in replaced.values())
+    cluster.ok("restart")
+    assert {each.id for each in cluster.containers()} == replaced.keys()
+    assert keys_of(cluster) == KEYS
+
+
 @stored("*-sentinel-docker")
 def test_a_killed_primary_in_a_container_is_known_and_healed(cluster: ContainerRig) -> None:
     (fault,) = cluster.json("status")["faults"]

@@ -125,6 +125,16 @@ def test_an_exported_snippet_takes_the_password_from_the_environment(image: str)
         assert run_client(snippet_command("redis-py", text), VALKEY_PASSWORD="x") == "value\n"
 
 
+@pytest.mark.parametrize(("variables", "host"), [((), "127.0.0.1"), (("INSECURE=1",), "0.0.0.0")])
+def test_a_password_keeps_the_bus_on_loopback(image: str, variables: tuple[str, ...], host: str) -> None:
+    name = f"vb-test-{secrets.token_hex(4)}"
+    flags = [f"--env=VALKEY_BOOTSTRAP_{each}" for each in ("PASSWORD=x", *variables)]
+    code = "import psutil; print(*sorted(each.laddr[::-1] for each in psutil.net_connections() if not each.raddr))"
+    with running(name, *flags, image, "--nodes", "1"):
+        until(lambda: "is ready" in docker_cli("logs", name))
+        assert docker_cli("exec", name, "python", "-c", code) == f"(6379, '0.0.0.0') (16379, '{host}')\n"
+
+
 def test_a_mounted_directory_is_loaded_at_the_first_start(image, tmp_path):
     name = f"vb-test-{secrets.token_hex(4)}"
     tmp_path.chmod(0o755)

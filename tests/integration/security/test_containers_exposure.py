@@ -12,7 +12,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -41,7 +41,7 @@ pytestmark = [
 ]
 
 one_for_each_row = pytest.mark.sampled("[fixed-address", "[gateway]")
-"""CI tries one strategy for each row of the table in docs/reference/networking.md."""
+"""CI tries one strategy that publishes ports on a gateway, and one that does not."""
 
 WAYS = [
     ("fixed-address", True),
@@ -51,7 +51,6 @@ WAYS = [
     ("host-name", True),
     ("client-address", True),
 ]
-NEIGHBOUR_NOTE = "other machines on your network may reach the cluster's ports"
 VETH = f"vbn{os.getpid()}a"
 """This machine's end of the veth pair to the neighbour."""
 PROBE_SCRIPT = """
@@ -237,81 +236,22 @@ def targets_of(exposed: ExposedCluster) -> dict[str, list[tuple[str, int]]]:
     }
 
 
-def reached(exposed: ExposedCluster, *, closed: str = "") -> dict[str, str]:
-    """Return each route's outcome for a neighbour, equal for all its ports. A firewall protects network `closed`."""
-    targets = targets_of(exposed)
-    with neighbour() as namespace, dropped(closed) if closed else nullcontext():
-        results = probe_from(namespace, [each for route in targets.values() for each in route])
-    outcomes = {route: {results[each] for each in ports} for route, ports in targets.items()}
-    assert {route: len(each) for route, each in outcomes.items()} == dict.fromkeys(outcomes, 1), outcomes
-    return {route: each.pop() for route, each in outcomes.items()}
-
-
-@contextmanager
-def dropped(network: str) -> Iterator[None]:
-    """A firewall rule against packets of the neighbour for a network.
-
-    Not in DOCKER-USER: the engine removes the jump to that chain, and adds it again, whenever it creates a network.
-    """
-    rule = ["FORWARD", "-i", VETH, "-d", network, "-j", "DROP"]
-    subprocess.run(["iptables", "-w", "10", "-I", *rule], check=True, timeout=60)
-    try:
-        yield
-    finally:
-        subprocess.run(["iptables", "-w", "10", "-D", *rule], check=True, timeout=60)
-
-
-def expected_of_a_neighbour(exposed: ExposedCluster) -> set[str]:
-    """Return the routes that are open with engines before 28.
-
-    Published ports are open at the containers' own addresses. Ports published on 127.0.0.1 are open at that address,
-    too: the engine translates it regardless of a packet's source, before the kernel could refuse it.
-    """
-    local = {"container data", "127.0.0.1 data"} if exposed.publish else set()
-    match exposed.strategy:
-        case "gateway":
-            return {"container data", "container bus", "gateway data", "gateway bus"} | local
-        case "host-name":
-            return {"container data", "container bus", "docker0 data", "docker0 bus"} | local
-        case _:
-            return local
-
-
-def before_28(exposed: ExposedCluster) -> None:
-    version: Any = exposed.containers.engine.version()["Version"]
+def before_28(engine: docker.DockerClient) -> None:
+    version: Any = engine.version()["Version"]
     if int(version.partition(".")[0]) >= 28:
         pytest.skip(f"measured with engines before 28, and this is {version}")
 
 
 @one_for_each_row
-def test_what_a_neighbour_reaches(exposed: ExposedCluster) -> None:
-    before_28(exposed)
-    outcomes = reached(exposed)
-    print(f"{exposed.strategy}, publish {exposed.publish}: {outcomes}")  # noqa: T201
-    assert {route for route, outcome in outcomes.items() if outcome == "open"} == expected_of_a_neighbour(exposed)
-    # Nothing listens at this machine's own addresses in local networks.
-    assert outcomes["own addresses"] == "refused"
-    if not exposed.publish and exposed.strategy == "fixed-address":
-        assert (outcomes["container data"], outcomes["container bus"]) == ("silent", "silent")
-
-
-@one_for_each_row
-def test_a_firewall_rule_keeps_a_neighbour_out(exposed: ExposedCluster) -> None:
-    # Whatever its original destination, a forwarded packet has the container's address by then.
-    network = exposed.containers.engine.api.inspect_network(exposed.containers.network_name)
-    outcomes = reached(exposed, closed=network["IPAM"]["Config"][0]["Subnet"])
+def test_a_neighbour_reaches_nothing(exposed: ExposedCluster) -> None:
+    before_28(exposed.containers.engine)
+    with neighbour() as namespace:
+        targets = targets_of(exposed)
+        outcomes = probe_from(namespace, [each for route in targets.values() for each in route])
     assert "open" not in outcomes.values(), outcomes
-
-
-@one_for_each_row
-def test_the_plan_says_whether_neighbours_can_connect(exposed: ExposedCluster) -> None:
-    before_28(exposed)
-    # The plan has this note exactly if a neighbour can connect.
-    assert (NEIGHBOUR_NOTE in exposed.stderr) == bool(expected_of_a_neighbour(exposed))
-    if exposed.strategy == "fixed-address" and exposed.publish:
-        assert "or use --no-publish" in exposed.stderr
-    else:
-        assert "or use --no-publish" not in exposed.stderr
+    # Nothing listens at this machine's own addresses, which proves that the neighbour's packets arrive.
+    assert {outcomes[each] for each in targets["own addresses"]} == {"refused"}
+    assert "other machines" not in exposed.stderr
 
 
 def own_address() -> str:

@@ -1,97 +1,138 @@
-"""Sentinels without a password on opened ports: the warnings, and `set --sentinel-auth`, which closes them."""
+"""What Sentinels allow without the servers' password: lookups by default, and nothing with `--sentinel-auth`."""
 
 import re
-import subprocess
+from pathlib import Path
 
 import pytest
 import redis
 
 from tests.support.commands.rigs import phase_reached, port_of
-from tests.support.prerequisites import require_binary
-from valkey_bootstrap import blocking
+from tests.support.prerequisites import find_server
+from tests.support.waiting import until
+from valkey_bootstrap import Credentials, blocking
 
-pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("firewall")]
+pytestmark = pytest.mark.servers
 
 SMALL = ("--mode", "sentinel", "--replicas", 0, "--sentinels", 1)
-WARNING = "the Sentinels have no password"
+GROUP = ("--mode", "sentinel", "--replicas", 1, "--sentinel-set", "down-after-milliseconds=1000")
+CHANGES = (
+    "SENTINEL SET mymaster quorum 1", "SENTINEL REMOVE mymaster", "SENTINEL MONITOR other 127.0.0.1 1 1",
+    "SENTINEL FAILOVER mymaster", "SENTINEL RESET *", "SENTINEL CONFIG GET *", "SENTINEL DEBUG ping-period 1",
+    "SENTINEL IS-MASTER-DOWN-BY-ADDR 127.0.0.1 1 99 x", "SENTINEL INFO-CACHE mymaster", "ACL SETUSER visitor",
+    "PUBLISH __sentinel__:hello x", "CLIENT KILL TYPE normal", "CLIENT PAUSE 1", "CLIENT LIST", "SHUTDOWN",
+)  # fmt: skip
+LOOKUPS = (
+    "PING", "INFO", "ROLE", "CLIENT SETNAME app", "COMMAND COUNT", "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster",
+    "SENTINEL MASTERS", "SENTINEL MASTER mymaster", "SENTINEL REPLICAS mymaster", "SENTINEL SLAVES mymaster",
+    "SENTINEL SENTINELS mymaster", "SENTINEL CKQUORUM mymaster", "SUBSCRIBE +switch-master", "PSUBSCRIBE *",
+)  # fmt: skip
 
 
-@pytest.fixture
-def address():
-    """An address of this machine outside 127.0.0.0/8, to which other machines have no route."""
-    ip = require_binary("ip", "root")
-    host = "198.51.100.77"
-    subprocess.run([ip, "address", "replace", f"{host}/32", "dev", "lo"], check=True)
-    yield host
-    subprocess.run([ip, "address", "delete", f"{host}/32", "dev", "lo"], check=True)
+def sentinel_ports(rig):
+    return [port_of(node) for node in rig.nodes() if node["role"] == "sentinel"]
 
 
-def sentinel_is_open(rig, host="127.0.0.1"):
-    with redis.Redis(host, port_of(rig.nodes()[-1]), protocol=2) as client:
-        try:
-            return client.execute_command("SENTINEL", "SET", "mymaster", "quorum", 1) == b"OK"
-        except redis.AuthenticationError:
-            return False
+def is_allowed(port, command, **credentials):
+    connection = redis.Connection(host="127.0.0.1", port=port, protocol=2, **credentials)
+    try:
+        connection.send_command(*command.split())
+        connection.read_response()
+    except (redis.AuthenticationError, redis.exceptions.NoPermissionError):
+        return False
+    finally:
+        connection.disconnect()
+    return True
 
 
-@pytest.mark.sampled("process")
-@pytest.mark.root
-def test_they_are_reported_until_the_advice_is_followed(address, rig):
-    flags = (*SMALL, "--generate-password", "--bind" if rig.runtime == "process" else "--expose", address)
-    assert WARNING in rig.ok(*flags, "--dry-run")
-    created = rig(*flags)
-    assert created.returncode == 0, created.stderr
-    assert (created.stdout + created.stderr).count(WARNING) == 1
-    assert sentinel_is_open(rig, address)
-    (warning,) = rig.json("status", "--exit-code")["warnings"]
-    (finding,) = [each for each in rig.json("doctor")["findings"] if each["cause"] == "open-sentinels"]
-    (advice,) = re.findall(r"`valkey-bootstrap (.*?)`", warning)
-    assert advice in finding["repair"]
-
-    assert f"{rig.name}-sentinel0" in rig.ok(*advice.split(), "--dry-run")
-    assert sentinel_is_open(rig, address)
-    rig.ok(*advice.split())
-    assert not sentinel_is_open(rig, address)
-    assert WARNING not in rig.stderr(*flags) + rig.ok("status", "--exit-code") + rig.ok("doctor")
+def allows_lookups(rig):
+    return is_allowed(sentinel_ports(rig)[-1], "SENTINEL MASTERS")
 
 
-@pytest.mark.root
-def test_a_first_password_leaves_them_open_and_says_so(address, processes):
-    assert WARNING not in processes.stderr(*SMALL, "--bind", address, "--insecure")
+def allows_changes(rig):
+    return any(is_allowed(port, "ACL USERS") for port in sentinel_ports(rig))
+
+
+def remove_protection(rig):
+    """Make running Sentinels like those that commit 8255966f starts."""
+    rig.ok("call", "SENTINEL", "CONFIG", "SET", "sentinel-user", "")
+    rig.ok("call", "SENTINEL", "CONFIG", "SET", "sentinel-pass", "")
+    for port in sentinel_ports(rig):
+        password = Path(rig.json("status")["login"]["password_file"]).read_text()
+        assert is_allowed(port, "ACL SETUSER default +@all", username="valkey-bootstrap", password=password)
+        assert is_allowed(port, "ACL DELUSER valkey-bootstrap")
+
+
+@pytest.mark.parametrize("version", ["valkey-9.1", "valkey-8.1", "redis-7.0"])
+def test_only_lookups_work_without_the_password(processes, version, tmp_path):
+    (tmp_path / "password").write_text("secret")
+    flags = (*SMALL, "--password-file", tmp_path / "password", "--server", find_server(version))
+    assert "warning: the Sentinels" not in processes.stderr(*flags)
+    [port] = sentinel_ports(processes)
+    assert [command for command in CHANGES if is_allowed(port, command)] == []
+    assert [command for command in LOOKUPS if not is_allowed(port, command)] == []
+    if version.startswith("valkey"):
+        assert is_allowed(port, "SENTINEL GET-PRIMARY-ADDR-BY-NAME mymaster")
+        assert is_allowed(port, "CLIENT SETINFO LIB-NAME app")
+    assert is_allowed(port, CHANGES[0], username="valkey-bootstrap", password="secret")
+    assert "OK" in processes.ok("call", *CHANGES[0].split())
+
+
+def test_a_first_password_protects_them(processes):
+    processes.ok(*SMALL)
+    assert allows_changes(processes)
     assert "--generate-password" in processes.fails(2, "set", "--sentinel-auth")
     assert "cannot be combined with other changes" in processes.fails(
         2, "set", "--sentinel-auth", "--generate-password"
     )
-    assert WARNING in processes.stderr("set", "--generate-password")
+    processes.ok("set", "--generate-password")
+    assert not allows_changes(processes)
+    assert allows_lookups(processes)
+    processes.ok("set", "--sentinel-auth")
+    assert not allows_lookups(processes)
 
 
-@pytest.mark.thorough
-@pytest.mark.root
-def test_run_warns(address, processes):
-    assert WARNING in processes.stderr("run", *SMALL, "--bind", address, "--generate-password", "--tls", "--", "true")
+def test_another_user_can_start_them(processes, tmp_path):
+    (tmp_path / "users.acl").write_text("user billing on >other ~* &* +@all\n")
+    processes.ok(*SMALL, "--generate-password", "--acl-file", tmp_path / "users.acl")
+    cluster = blocking.attach(processes.name, login=Credentials("other", "billing"), **processes.where)
+    cluster.restart("valkey-sentinel0")
+    assert cluster.status().healthy
 
 
-@pytest.mark.thorough
-@pytest.mark.root
-def test_they_stay_closed_after_a_reset_and_fail_over(address, processes):
-    with blocking.cluster(**processes.spec(mode="sentinel", bind=address, user="app"), login="secret") as cluster:
-        assert WARNING in cluster.status().unprotected
-        cluster.protect_sentinels()
-        cluster.kill(0)
-        with cluster.client() as client:
-            assert client.set("key", "value")
-        cluster.reset()
-        assert cluster.status().unprotected == ""
-        assert not sentinel_is_open(processes, address)
+def test_unprotected_sentinels_stay_healthy_and_restart_with_the_first_of_them(processes):
+    """Otherwise that one would reject their votes."""
+    processes.ok(*GROUP, "--generate-password")
+    remove_protection(processes)
+    status = processes.json("status")
+    assert (status["health"], status["warnings"]) == ("ok", [])
+    processes.ok("doctor")
+    processes.kill("valkey-sentinel0")
+    processes.ok("start", "--node", "valkey-sentinel0")
+    assert not allows_changes(processes)
+    processes.kill("valkey-sentinel1", "valkey0")
+    until(lambda: processes.primaries() == ["valkey1"], 30)
+
+
+def test_unprotected_sentinels_on_open_ports_are_reported_until_the_advice_is_followed(processes):
+    processes.ok(*SMALL, "--generate-password", "--bind", "0.0.0.0")
+    assert processes.json("status")["warnings"] == []
+    remove_protection(processes)
+    (warning,) = processes.json("status", "--exit-code")["warnings"]
+    (finding,) = [each for each in processes.json("doctor")["findings"] if each["cause"] == "open-to-all"]
+    (advice,) = re.findall(r"`valkey-bootstrap (.*?)`", warning)
+    assert advice in finding["repair"]
+    processes.ok(*advice.split())
+    assert not allows_changes(processes)
+    assert processes.json("status")["warnings"] == []
 
 
 @pytest.mark.thorough
 def test_stopped_sentinels_start_closed(rig):
-    assert WARNING not in rig.stderr(*SMALL, "--generate-password")
+    rig.ok(*SMALL, "--generate-password")
     rig.ok("stop")
     rig.ok("set", "--sentinel-auth")
     rig.ok("start")
-    assert not sentinel_is_open(rig)
+    assert not allows_lookups(rig)
 
 
 def test_sentinels_that_stay_stopped_are_named(processes):
@@ -106,7 +147,7 @@ def test_a_killed_command_can_be_repeated(rig):
     rig.disturbed("set", "--sentinel-auth", when=phase_reached("sentinels"), then=lambda process: process.kill())
     rig.ok("set", "--sentinel-auth")
     rig.ok("start")  # the kill may have come while the Sentinel was down
-    assert not sentinel_is_open(rig)
+    assert not allows_lookups(rig)
 
 
 def test_a_secret_setting_reaches_the_sentinels_but_not_the_record(processes):

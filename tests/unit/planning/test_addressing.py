@@ -25,6 +25,7 @@ from valkey_bootstrap.planning.addressing import (
 from valkey_bootstrap.planning.announce_strategy import (
     announcement_notes,
     announcement_warnings,
+    blocks_routed_access,
     choose_announcement,
     neighbours_needed,
 )
@@ -395,45 +396,48 @@ def test_every_route_reaches_the_container_or_a_published_port(strategy: Strateg
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize(
-    ("version", "publish", "noted"),
-    [("20.10.24", True, True), ("27.5.1", True, True), ("28.0.0", True, False), ("27.5.1", False, False)],
+    ("engine", "blocked"),
+    [
+        (Engine("local", "20.10.24"), STRATEGIES),
+        (Engine("nested", "27.5.1"), STRATEGIES),
+        (Engine("local", "28.0.0"), ()),
+        (Engine("local", "4.3.1", product="podman"), ("fixed-address", "client-address")),
+    ],
 )
-def test_an_engine_that_lets_neighbours_in_is_reported(
-    strategy: Strategy, version: str, publish: bool, noted: bool
-) -> None:
+def test_neighbours_are_blocked_where_the_engine_lets_them_in(strategy: Strategy, engine: Engine, blocked) -> None:
     chosen = Announcement(strategy, "because", "me.lan")
-    spec, engine = ClusterSpec(publish=publish), Engine("local", version)
-    reachable, *more = announcement_notes(chosen, spec, engine)
-    warnings = announcement_warnings(chosen, spec, engine)
+    assert blocks_routed_access(chosen, engine) == (strategy in blocked)
+    assert not announcement_warnings(chosen, ClusterSpec(), engine)
+    reachable, *more = announcement_notes(chosen, ClusterSpec(), engine)
     if strategy == "fixed-address":
         assert reachable == "reachable from this machine and from containers on valkey-net"
     else:
         assert reachable.endswith(f" ({strategy}: because)")
-    if strategy in ("gateway", "host-name"):
+    if strategy in ("gateway", "host-name") and strategy not in blocked:
         # Addresses of this machine: no engine keeps a neighbour from them.
         assert more == ["other machines on your network may reach the cluster's ports, unless a firewall blocks them"]
-        assert not warnings
-    elif not noted and (strategy == "fixed-address" or version == "28.0.0"):
-        assert not [*more, *warnings]
     else:
         assert not more
-        (warning,) = warnings
-        assert f"upgrade Docker {version} to 28 or newer" in warning
-        assert ("--no-publish" in warning) == (strategy == "fixed-address")
+
+
+@pytest.mark.parametrize(("address", "blocked"), [("127.0.0.1", True), ("192.168.1.5", False)])
+def test_opened_ports_are_not_blocked(address: str, blocked: bool) -> None:
+    chosen = Announcement("host-name", "because", "me.lan", address)
+    assert blocks_routed_access(chosen, Engine("local", "20.10.24")) == blocked
 
 
 @pytest.mark.parametrize("place", ["desktop", "rootless", "remote", "dind"])
 @pytest.mark.parametrize("strategy", ["host-name", "client-address"])
-def test_there_is_no_warning_about_neighbours_of_other_engines(place: EngineLocation, strategy: Strategy) -> None:
+def test_neighbours_of_other_engines_need_no_blocking(place: EngineLocation, strategy: Strategy) -> None:
     chosen, engine = Announcement(strategy, "because"), Engine(place, "20.10.24")
     assert len(announcement_notes(chosen, ClusterSpec(), engine)) == 1
-    assert not announcement_warnings(chosen, ClusterSpec(), engine)
+    assert not blocks_routed_access(chosen, engine)
 
 
 @pytest.mark.parametrize("version", ["", "edge", "library-import"])
-def test_there_is_no_warning_about_engines_without_a_version(version: str) -> None:
+def test_an_engine_without_a_version_counts_as_new(version: str) -> None:
     chosen = Announcement("fixed-address", "because")
-    assert not announcement_warnings(chosen, ClusterSpec(), Engine("local", version))
+    assert not blocks_routed_access(chosen, Engine("local", version))
 
 
 @pytest.mark.parametrize(
@@ -654,8 +658,3 @@ def test_a_dev_container_cannot_use_published_ports(asked):
     with pytest.raises(RuntimeUnavailable, match="only announce their container addresses") as refused:
         choose("dev-container", **asked)
     assert refused.value.code == "inside-desktop"
-
-
-def test_users_of_podman_are_not_told_to_upgrade_docker():
-    (warning,) = announcement_warnings(choose("local"), ClusterSpec(), Engine("local", "4.3.1", product="podman"))
-    assert warning.endswith("block them with a firewall, or use rootless Podman")

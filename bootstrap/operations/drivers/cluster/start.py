@@ -27,6 +27,7 @@ from valkey_bootstrap.operations.drivers.cluster.former_primaries import (
     refuse_successors_without_data,
     warn_of_former_primaries,
 )
+from valkey_bootstrap.operations.drivers.cluster.loopback_bus import loopback_lines, open_data_ports
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_nodes_conf
 from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_cluster_state, initial_files
 from valkey_bootstrap.operations.nodes.binary_compat import check_binary, require_readable_format
@@ -75,6 +76,7 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
     if not ctx.is_first_start:
         await _resume_paused(runtime, plan.name, names)
         await await_listening(ctx, [name for name in record.running if name in names])
+        await open_data_ports(ctx, record.running.intersection(names))  # a killed command may have started them
     if not stopped:
         return 0
     if not ctx.is_first_start:
@@ -307,16 +309,22 @@ async def _launch_servers(
     """Start servers in the given order. If their data is `disposable`, primaries start like new ones."""
 
     async def spawn(node: PlannedNode) -> None:
-        override = fast_rejoin_lines(ctx.plan) if node.name in fast_rejoin else []
+        override = await loopback_lines(ctx, node)
+        if node.name in fast_rejoin:
+            override += fast_rejoin_lines(ctx.plan)
         files = dict(server_files(node, ctx.plan.spec.user, await ctx.load_secrets(), override))
         if disposable:
             files |= initial_files(node)
         initial = initial_files(node) if ctx.is_first_start else {}
         await ctx.deployment.runtime.start(ctx.plan.name, node, files, first=initial)
 
+    async def on_started(node: PlannedNode) -> None:
+        if ctx.is_first_start:
+            await _assign_epoch_and_slots(ctx, node)
+        await open_data_ports(ctx, [node.name])
+
     by_name = {node.name: node for node in ctx.plan.nodes}
     nodes = [by_name[name] for name in names]
-    on_started = partial(_assign_epoch_and_slots, ctx) if ctx.is_first_start else None
     await launch(ctx, nodes, spawn=spawn, on_started=on_started, progress=phase.progress)
 
 

@@ -15,6 +15,7 @@ from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
 from valkey_bootstrap.operations.state.lost_address import require_host_address
 from valkey_bootstrap.planning.addressing import LOOPBACK
+from valkey_bootstrap.planning.modes import SENTINEL_ADMIN
 from valkey_bootstrap.planning.sentinel_file import PrimaryRecord, hello_message
 from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.rules.commands import Command
@@ -120,6 +121,17 @@ async def kill_sentinels(ctx: ManagedContext, names: Collection[str]) -> None:
         await check_target_ports(ctx, ctx.deployment.names, "the Sentinels")
     await run_concurrently(partial(ctx.deployment.runtime.control, ctx.plan.name, name, "kill") for name in names)
     ctx.running.difference_update(names)
+
+
+async def outdated_sentinels(ctx: ManagedContext, names: Collection[str]) -> list[str]:
+    """Return the Sentinels that reject `SENTINEL_ADMIN`. They could not exchange votes with one that starts now.
+
+    An earlier version started them, or a command that changed the password was interrupted.
+    """
+    logins = ctx.deployment.logins
+    protected = [name for name in names if logins[name].user == SENTINEL_ADMIN]
+    replies, _ = await run_per_node(protected, lambda name: ctx.all_clients.run(name, ("ACL", "WHOAMI")))
+    return [name for name, [user] in replies.items() if user != SENTINEL_ADMIN]
 
 
 async def restart_sentinels(ctx: ManagedContext) -> None:

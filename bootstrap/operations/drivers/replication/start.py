@@ -26,6 +26,7 @@ from valkey_bootstrap.operations.drivers.replication.primary_file import (
 from valkey_bootstrap.operations.drivers.replication.roles import assign_roles
 from valkey_bootstrap.operations.drivers.replication.sentinels import (
     kill_sentinels,
+    outdated_sentinels,
     require_reachable_host,
     require_sentinel_permissions,
     start_sentinels,
@@ -156,7 +157,7 @@ class _PrimaryDecision(NamedTuple):
 
 
 async def _decide_primary(ctx: ManagedContext, names: Collection[str], frozen: Collection[str]) -> _PrimaryDecision:
-    """Choose the primary. If the Sentinels might elect a different one concurrently, kill them first."""
+    """Choose the primary. Kill the Sentinels first if they might elect a different one, or have old credentials."""
     cluster = ctx.deployment
 
     async def observe() -> tuple[StoredPrimaries, ShardState, Views]:
@@ -171,7 +172,9 @@ async def _decide_primary(ctx: ManagedContext, names: Collection[str], frozen: C
     if active_sentinels or any(name in names for name in cluster.sentinels):
         starting = [name for name in cluster.addresses if name in names]
         _refuse_unsynced_replicas(ctx, unsynced_replicas(primary, shard, starting), primary)
-    if primary == stored.current.primary:
+    joins_sentinel = any(name in names and name not in active_sentinels for name in cluster.sentinels)
+    needs_credentials = joins_sentinel and await outdated_sentinels(ctx, active_sentinels)
+    if primary == stored.current.primary and not needs_credentials:
         stays_down = primary not in names and primary not in shard.responding
         if stays_down or are_sentinels_stable(primary, views, active_sentinels):
             return _PrimaryDecision(stored.current, shard)

@@ -80,7 +80,8 @@ def test_open_ports_need_a_password(bind: str, network: str) -> None:
     with pytest.raises(UsageError, match=f"the ports would be open to {network} without a password") as caught:
         plan(bind=bind)
     assert caught.value.code == "password-demanded"
-    assert "other machines can also reach the bus ports" in plan(bind=bind, user="default").warnings[0]
+    assert not plan(bind=bind, announce_host="box", user="default").warnings
+    assert "also opens the bus ports" in plan(bind=bind, user="default", insecure=True).warnings[0]
     assert not plan(bind=bind, announce_host="box", user="default", tls=True).warnings
     plan(bind="127.0.0.2")
 
