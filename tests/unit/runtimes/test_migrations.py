@@ -63,6 +63,7 @@ def test_a_stored_record_is_rewritten_in_the_current_format_without_a_loss(archi
 def test_omitted_fields_mean_a_plain_cluster():
     record = load(stored("6cdf782-plain"))
     spec = spec_from_record(record)
+    assert not spec.insecure
     assert (spec.mode, spec.bind, spec.modules, spec.sentinel_count) == ("cluster", None, (), 0)
     assert (record.sources, record.allow_eviction, record.working_directory) == (None, False, "")
     assert (record.state.faults, record.state.loading, record.state.two_passwords) == ((), None, False)
