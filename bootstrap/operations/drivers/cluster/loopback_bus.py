@@ -35,24 +35,25 @@ async def loopback_lines(ctx: ManagedContext, node: PlannedNode) -> list[ConfigL
 
 
 async def open_data_ports(ctx: ManagedContext, names: Collection[str]) -> None:
-    """Give running servers their planned addresses if they lack them. Unresponsive servers are skipped."""
-    if not keeps_bus_on_loopback(ctx.plan.spec):
+    """Give servers that were started on loopback their planned addresses."""
+    if not (names and keeps_bus_on_loopback(ctx.plan.spec)):
         return
     planned = {node.name: node.setting("bind") for node in ctx.plan.nodes}
     # The caller may be a user who cannot change settings.
     cluster = await with_stored_credentials(ctx.deployment)
-
-    async def bind(name: str) -> ServerError | None:
-        [reply] = await clients.run(name, ("CONFIG", "GET", "bind"))
-        if reply == ["bind", LOOPBACK]:
-            [reply] = await clients.run(name, ("CONFIG", "SET", "bind", planned[name]))
-        return reply if isinstance(reply, ServerError) else None
-
+    commands = {name: ("CONFIG", "SET", "bind", planned[name]) for name in names}
     async with cluster.clients() as clients:
-        replies, _ = await run_per_node(names, bind)
-    refusals = {name: reply.text for name, reply in replies.items() if reply is not None}
+        replies = await clients.run_checked({name: [commands[name]] for name in names}, optional=[*commands.values()])
+    refusals = {name: reply.text for name, [reply] in replies.items() if isinstance(reply, ServerError)}
     if refusals:
         await _fail_to_bind(ctx, refusals)
+
+
+async def open_remaining_ports(ctx: ManagedContext, running: Collection[str]) -> None:
+    """Call `open_data_ports` for the responding servers that an interrupted command has left on loopback."""
+    if keeps_bus_on_loopback(ctx.plan.spec):
+        replies, _ = await run_per_node(running, lambda name: ctx.clients.run(name, ("CONFIG", "GET", "bind")))
+        await open_data_ports(ctx, [name for name, [reply] in replies.items() if reply == ["bind", LOOPBACK]])
 
 
 async def _fail_to_bind(ctx: ManagedContext, refusals: dict[str, str]) -> None:
@@ -62,9 +63,12 @@ async def _fail_to_bind(ctx: ManagedContext, refusals: dict[str, str]) -> None:
         # At startup, the server would have exited. Its log has the cause.
         await ctx.deployment.runtime.control(plan.name, name, "stop")
     await check_alive(plan, unbound, ctx.deployment.runtime, is_first_start=ctx.is_first_start)
+    hint = "allow the admin user to run CONFIG; or open both ports: run `create` with --insecure"
+    if not ctx.is_first_start:
+        hint += f", then {ctx.deployment.command('restart')}"
     raise NodeFailed(
         f"{listing(list(refusals), 3)} rejected `CONFIG SET bind`, which opens the data port without the bus port",
         code="refused",
         nodes=refusals,
-        hint="allow the admin user to run CONFIG; or open both ports: add --insecure to the `create` command",
+        hint=hint,
     )

@@ -27,7 +27,11 @@ from valkey_bootstrap.operations.drivers.cluster.former_primaries import (
     refuse_successors_without_data,
     warn_of_former_primaries,
 )
-from valkey_bootstrap.operations.drivers.cluster.loopback_bus import loopback_lines, open_data_ports
+from valkey_bootstrap.operations.drivers.cluster.loopback_bus import (
+    loopback_lines,
+    open_data_ports,
+    open_remaining_ports,
+)
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_nodes_conf
 from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_cluster_state, initial_files
 from valkey_bootstrap.operations.nodes.binary_compat import check_binary, require_readable_format
@@ -76,7 +80,7 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
     if not ctx.is_first_start:
         await _resume_paused(runtime, plan.name, names)
         await await_listening(ctx, [name for name in record.running if name in names])
-        await open_data_ports(ctx, record.running.intersection(names))  # a killed command may have started them
+        await open_remaining_ports(ctx, record.running.intersection(names))
     if not stopped:
         return 0
     if not ctx.is_first_start:
