@@ -18,6 +18,7 @@ from valkey_bootstrap.planning.build_common import (
     check_initial_settings,
     container_reachability,
     domain_for_index,
+    open_bus_warnings,
     plan_container,
     plan_resources,
     process_addresses,
@@ -38,7 +39,6 @@ from valkey_bootstrap.planning.placement import explicit_placement, place_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import PortBlock, choose_block
 from valkey_bootstrap.planning.server_config import (
-    binds_beyond_loopback,
     keeps_bus_on_loopback,
     server_modules,
     server_settings,
@@ -184,8 +184,7 @@ def _make_initial_choices(spec: ClusterSpec, site: Site) -> _ClusterChoices:
         require_password_for_bind(spec)
     if keeps_bus_on_loopback(spec):
         notes = (f"the bus ports stay on {LOOPBACK}, so servers on other machines cannot join",)
-    elif binds_beyond_loopback(spec) and spec.user and not spec.tls:
-        warnings = ("--insecure also opens the bus ports, through which any server can join without the password",)
+    warnings += open_bus_warnings(spec)
 
     block = choose_block(spec, site, ports_used(announcement, publish=spec.publish))
     if block.note:

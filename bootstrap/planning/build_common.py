@@ -22,7 +22,12 @@ from valkey_bootstrap.planning.failure_domains import FailureDomain
 from valkey_bootstrap.planning.field_values import memory_bytes
 from valkey_bootstrap.planning.plan import Container, PlannedNode, PlannedResource
 from valkey_bootstrap.planning.reserved_settings import CLIENT_AUTH_SETTING, warned_settings
-from valkey_bootstrap.planning.server_config import binds_beyond_loopback, client_auth, has_shared_socket_path
+from valkey_bootstrap.planning.server_config import (
+    binds_beyond_loopback,
+    client_auth,
+    has_shared_socket_path,
+    keeps_bus_on_loopback,
+)
 from valkey_bootstrap.planning.settings import require_utf8_values
 from valkey_bootstrap.planning.site import Site
 from valkey_bootstrap.planning.slots import format_ranges
@@ -109,6 +114,12 @@ def require_password_for_bind(spec: ClusterSpec) -> None:
     """Raise `UsageError` as `require_password` does, if other machines can reach local processes."""
     if binds_beyond_loopback(spec):
         require_password(spec, "all networks" if spec.bind == ALL_INTERFACES else f"the network of {spec.bind}")
+
+
+def open_bus_warnings(spec: ClusterSpec) -> tuple[str, ...]:
+    if not (spec.insecure and keeps_bus_on_loopback(replace(spec, insecure=False))):
+        return ()
+    return ("--insecure also opens the bus ports, through which any server can join without the password",)
 
 
 def with_default_announce_host(spec: ClusterSpec) -> ClusterSpec:

@@ -41,7 +41,9 @@ _TIMEOUT_OPTION = options.timeout_option("Give up if a server has not rejoined a
 )  # fmt: skip
 @click.option("--generate-password", "generate", is_flag=True, help="Generate a new password.")
 @click.option("--retire-old", is_flag=True, help="Stop accepting the old password.")
-@click.option("--sentinel-auth", is_flag=True, help="Require the password on the Sentinels too. Restarts them.")
+@click.option(
+    "--sentinel-auth", is_flag=True, help="Make the Sentinels require the password for lookups. Restarts them."
+)
 @click.option(
     "--acl-file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
     help="Replace the users with those in this ACL file.",

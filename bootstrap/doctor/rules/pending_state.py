@@ -13,6 +13,11 @@ def report_injected_fault(node: str, effect: str, heal_command: str) -> Finding:
     return Finding(node, "on-purpose", effect, needs=(ManualAction(f"undo it: {heal_command}"),))
 
 
+def report_unopened_server(node: str) -> Finding:
+    message = "listens only on loopback, because its start was interrupted"
+    return Finding(node, "unfinished", message, setting="bind", needs=(CompleteFormation("finish it"),))
+
+
 def with_pending_state(findings: Sequence[Finding], states: Iterable[PendingState]) -> tuple[Finding, ...]:
     """Add findings for interrupted operations that the nodes do not reveal, or that look like other faults."""
     unfinished = []

@@ -19,7 +19,14 @@ from valkey_bootstrap.operations.advice.collect_evidence import collect_evidence
 from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.operations.advice.replication_plan import ReplicationPlanner
 from valkey_bootstrap.operations.observe.announced_host import check_announced_host
-from valkey_bootstrap.operations.observe.status import Status, check_route, make_status, mark_stopped, observed_state
+from valkey_bootstrap.operations.observe.status import (
+    Status,
+    check_route,
+    find_unopened_servers,
+    make_status,
+    mark_stopped,
+    observed_state,
+)
 from valkey_bootstrap.operations.security.auth_check import (
     check_client_auth,
     find_open_nodes,
@@ -32,6 +39,7 @@ from valkey_bootstrap.operations.state.fault_kinds import describe_effect
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import FORMAT_VERSION
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
+from valkey_bootstrap.reconcile.rules.views import responding_servers
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +104,7 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
         evidence = await collect_evidence(deployment, clients, reporter, quick=quick)
         await check_route(deployment, evidence.views)
         state = await observed_state(deployment, clients, evidence.views)
+        unopened = await find_unopened_servers(deployment, clients.only(responding_servers(evidence.views)))
     credentials = deployment.logins
     authenticated = {name: view for name, view in evidence.views.items() if credentials[name].password}
     open_nodes = await find_open_nodes(deployment, authenticated)
@@ -104,6 +113,7 @@ async def run_doctor(deployment: Deployment, reporter: Reporter, *, quick: bool 
 
     # 2. Diagnose it.
     findings = _diagnose_with_state(deployment, evidence, state)
+    findings += tuple(map(pending_state.report_unopened_server, unopened))
     if open_nodes:
         message = open_access_message(deployment, open_nodes)
         hint = require_auth_hint(deployment, open_nodes)

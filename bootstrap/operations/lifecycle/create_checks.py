@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -22,6 +22,7 @@ from valkey_bootstrap.operations.security.tls_files import (
 )
 from valkey_bootstrap.operations.state.cluster_state import loading_subject
 from valkey_bootstrap.operations.state.policy_table import Intent
+from valkey_bootstrap.planning.build_common import open_bus_warnings
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.secret_values import SecretValues
 from valkey_bootstrap.planning.spec import ClusterSpec
@@ -86,7 +87,7 @@ class CreateInputs:
             killed early. Its password and keys may be missing, so creation starts from scratch.
         old_secrets: the secret files that the cluster had before.
         secrets: the secret files that it will have. Generated node certificates are added once it is recorded.
-        warnings: the warnings about the user's certificate.
+        warnings: the warnings about the user's certificate, and about bus ports that will be opened.
         loads_sources: whether seed data would be loaded. Otherwise the cluster keeps its data.
         data: that seed data, once `create` has read it.
     """
@@ -130,23 +131,32 @@ async def check_creation(
     if spec.allow_eviction:
         # This also applies to an existing cluster, whose seed data may have outgrown its memory.
         plan = replace(plan, spec=replace(plan.spec, allow_eviction=True))
-    if spec.insecure and (options.given is None or "insecure" in options.given):
-        # The servers of an existing cluster open their bus ports at their next start.
-        plan = replace(plan, spec=replace(plan.spec, insecure=True))
+    warnings: tuple[str, ...] = ()
+    if record is not None and record.spec["user"] is not None:
+        plan = replace(plan, spec=replace(plan.spec, insecure=_stays_insecure(spec, record, options.given)))
+        if not record.insecure:
+            warnings = open_bus_warnings(plan.spec)
 
     known = replace(old_secrets, files={**old_secrets.files, **values.files})
     secrets = build_secrets(plan.spec, options.login, options.certificates, known, exists=not is_first_start)
     if existing is not None:
         secrets = await with_saved_users(secrets, existing.deployment)
-    warnings: tuple[str, ...] = ()
     if has_user_certificate(secrets):
         secrets = await ensure_certificates(secrets, plan.nodes)
         if has_new_certificate(secrets, old_secrets):
             await check_user_certificate(secrets, plan)
-            warnings = tuple(verification_warnings(secrets))
+            warnings += tuple(verification_warnings(secrets))
     partly_loaded = existing is not None and existing.stored.loading is not None
     loads_sources = is_first_start or partly_loaded
     return CreateInputs(plan, record, is_first_start, old_secrets, secrets, warnings, loads_sources)
+
+
+def _stays_insecure(spec: ClusterSpec, record: Record, given: Collection[str] | None) -> bool:
+    """Return `insecure` for an existing cluster with a password. It takes effect when a server starts."""
+    if given is None or "insecure" in given:
+        return spec.insecure
+    # The command that created the cluster is repeated without the flag.
+    return record.insecure and "bind" not in given
 
 
 async def check_existing(record: Record, options: CreateOptions) -> None:

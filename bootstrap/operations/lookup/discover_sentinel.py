@@ -12,7 +12,7 @@ from typing import NamedTuple
 from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed, UsageError
 from valkey_bootstrap.planning.addressing import Address, NodeAddresses
-from valkey_bootstrap.planning.modes import ModeInfo
+from valkey_bootstrap.planning.modes import SENTINEL_ADMIN, ModeInfo
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.planning.spec_fields import DEFAULT_USER
 from valkey_bootstrap.reconcile.connections.all_nodes import MAX_ATTEMPTS, open_clients
@@ -68,7 +68,8 @@ class ExternalSentinels(Deployment):
 
     @property
     def discovery(self) -> ModeInfo:
-        requires_auth = any(self.accepted[name].password for name in self.sentinels if name in self.accepted)
+        accepted = [self.accepted[name] for name in self.sentinels if name in self.accepted]
+        requires_auth = any(login.password and login.user != SENTINEL_ADMIN for login in accepted)
         return ModeInfo("sentinel", self.primary_name, sentinel_auth=requires_auth)
 
     @property
@@ -113,6 +114,7 @@ def _credentials_to_try(credentials: Credentials) -> Iterator[Credentials]:
     if credentials.username:
         yield replace(credentials, user=DEFAULT_USER)
     if credentials.user:
+        yield replace(credentials, user=SENTINEL_ADMIN)  # as in the image, or in a group of another state directory
         yield replace(credentials, user=None, password=None, password_file="")
 
 

@@ -12,7 +12,7 @@ import anyio
 from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.errors import BootstrapError, NotConverged, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
-from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped
+from valkey_bootstrap.operations.observe.status import Status, find_unopened_servers, make_status, mark_stopped
 from valkey_bootstrap.operations.state.cluster_state import read_state
 from valkey_bootstrap.operations.state.lost_address import describe_lost_bind_address, restore_address_hint
 from valkey_bootstrap.planning.addressing import lost_address_message
@@ -27,6 +27,7 @@ from valkey_bootstrap.reconcile.rules.failure_causes import (
 )
 from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector
+from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.doctor.evidence import Finding
@@ -177,6 +178,7 @@ async def _poll_health(
 
     async with deployment.all_clients() as clients:
         health = await check_health(clients, deployment.monitor_user, probe_if=looks_ready)
+        unopened = await find_unopened_servers(deployment, clients.only(responding_servers(health.views)))
     views = health.views
     stalls.observe(views)
     if not responding_servers(views):
@@ -201,4 +203,6 @@ async def _poll_health(
     missing = "; ".join(filter(None, reasons))
     if not missing and state.stored.loading is not None:
         missing = "its data is not fully loaded"
+    if not missing and unopened:
+        missing = f"the data port of {listing(unopened, 3)} is not opened yet"
     return _HealthPoll(missing, status, report.by_node(), deployment.command("doctor"))

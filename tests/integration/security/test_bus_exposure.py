@@ -49,11 +49,15 @@ def test_a_flag_opens_the_bus_permanently(processes, flag):
     assert bound_hosts(processes) == OPEN_BUS
 
 
-def test_an_existing_cluster_can_be_opened(processes):
+def test_an_existing_cluster_can_be_opened_and_closed(processes):
     processes.ok("--nodes", 1, *OPENED)
-    processes.ok("create", "--insecure")
+    assert "also opens the bus ports" in processes.stderr("create", "--insecure")
+    processes.ok("create")
     processes.ok("restart")
     assert bound_hosts(processes) == OPEN_BUS
+    processes.ok("--nodes", 1, *OPENED)
+    processes.ok("restart")
+    assert bound_hosts(processes) == CLOSED_BUS
 
 
 def test_a_first_password_closes_the_bus_at_the_next_start(processes):
@@ -67,7 +71,11 @@ def test_a_start_that_was_killed_before_it_opened_the_data_port_can_be_repeated(
     processes.ok("--nodes", 1, *OPENED)
     password = Path(processes.json("status")["login"]["password_file"]).read_text()
     ask(processes.ports()[0], "CONFIG", "SET", "bind", "127.0.0.1", password=password)
+    assert "start valkey" in processes.json("status")["unfinished"]
+    assert "start valkey" in processes("doctor").stdout
+    assert "not opened yet" in processes("wait", "--timeout", 1).stderr
     processes.ok("start")
+    assert processes.json("status")["unfinished"] is None
     assert bound_hosts(processes) == CLOSED_BUS
 
 

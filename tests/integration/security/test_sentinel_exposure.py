@@ -77,6 +77,15 @@ def test_only_lookups_work_without_the_password(processes, version, tmp_path):
     assert "OK" in processes.ok("call", *CHANGES[0].split())
 
 
+def test_the_password_suffices_for_a_sentinel_that_is_given_by_its_address(processes, tmp_path):
+    (tmp_path / "password").write_text("secret")
+    processes.ok(*SMALL, "--password-file", tmp_path / "password")
+    [port] = sentinel_ports(processes)
+    flags = ("-c", f"127.0.0.1:{port}", "--password-file", tmp_path / "password", "--state-root", tmp_path / "other")
+    assert processes.ok("cli", *flags, *CHANGES[0].split()) == "OK\n"
+    assert processes.json("doctor", *flags)["sentinel_auth"] is False
+
+
 def test_a_first_password_protects_them(processes):
     processes.ok(*SMALL)
     assert allows_changes(processes)

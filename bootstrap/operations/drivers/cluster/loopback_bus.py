@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from valkey_bootstrap.concurrency import run_per_node
 from valkey_bootstrap.errors import NodeFailed
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
@@ -36,7 +35,7 @@ async def loopback_lines(ctx: ManagedContext, node: PlannedNode) -> list[ConfigL
 
 async def open_data_ports(ctx: ManagedContext, names: Collection[str]) -> None:
     """Give servers that were started on loopback their planned addresses."""
-    if not (names and keeps_bus_on_loopback(ctx.plan.spec)):
+    if not names:
         return
     planned = {node.name: node.setting("bind") for node in ctx.plan.nodes}
     # The caller may be a user who cannot change settings.
@@ -47,13 +46,6 @@ async def open_data_ports(ctx: ManagedContext, names: Collection[str]) -> None:
     refusals = {name: reply.text for name, [reply] in replies.items() if isinstance(reply, ServerError)}
     if refusals:
         await _fail_to_bind(ctx, refusals)
-
-
-async def open_remaining_ports(ctx: ManagedContext, running: Collection[str]) -> None:
-    """Call `open_data_ports` for the responding servers that an interrupted command has left on loopback."""
-    if keeps_bus_on_loopback(ctx.plan.spec):
-        replies, _ = await run_per_node(running, lambda name: ctx.clients.run(name, ("CONFIG", "GET", "bind")))
-        await open_data_ports(ctx, [name for name, [reply] in replies.items() if reply == ["bind", LOOPBACK]])
 
 
 async def _fail_to_bind(ctx: ManagedContext, refusals: dict[str, str]) -> None:

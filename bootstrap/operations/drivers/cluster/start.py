@@ -30,7 +30,6 @@ from valkey_bootstrap.operations.drivers.cluster.former_primaries import (
 from valkey_bootstrap.operations.drivers.cluster.loopback_bus import (
     loopback_lines,
     open_data_ports,
-    open_remaining_ports,
 )
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_nodes_conf
 from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_cluster_state, initial_files
@@ -45,9 +44,10 @@ from valkey_bootstrap.operations.nodes.file_recovery import (
 )
 from valkey_bootstrap.operations.nodes.launch import await_listening, launch
 from valkey_bootstrap.operations.nodes.port_conflicts import find_taken_ports, taken_ports_error
+from valkey_bootstrap.operations.observe.status import find_unopened_servers
 from valkey_bootstrap.operations.security.protection import server_files
 from valkey_bootstrap.planning.plan import Plan, PlannedNode
-from valkey_bootstrap.planning.server_config import NODES_FILE, aof_enabled
+from valkey_bootstrap.planning.server_config import NODES_FILE, aof_enabled, keeps_bus_on_loopback
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import find_frozen_nodes
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
@@ -80,7 +80,8 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
     if not ctx.is_first_start:
         await _resume_paused(runtime, plan.name, names)
         await await_listening(ctx, [name for name in record.running if name in names])
-        await open_remaining_ports(ctx, record.running.intersection(names))
+        running = ctx.clients.only(record.running.intersection(names))
+        await open_data_ports(ctx, await find_unopened_servers(ctx.deployment, running))
     if not stopped:
         return 0
     if not ctx.is_first_start:
@@ -325,7 +326,8 @@ async def _launch_servers(
     async def on_started(node: PlannedNode) -> None:
         if ctx.is_first_start:
             await _assign_epoch_and_slots(ctx, node)
-        await open_data_ports(ctx, [node.name])
+        if keeps_bus_on_loopback(ctx.plan.spec):
+            await open_data_ports(ctx, [node.name])
 
     by_name = {node.name: node for node in ctx.plan.nodes}
     nodes = [by_name[name] for name in names]
