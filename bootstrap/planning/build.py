@@ -38,11 +38,7 @@ from valkey_bootstrap.planning.members import assign_slots_and_replicas, check_m
 from valkey_bootstrap.planning.placement import explicit_placement, place_nodes
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, RetainedChoices
 from valkey_bootstrap.planning.ports import PortBlock, choose_block
-from valkey_bootstrap.planning.server_config import (
-    keeps_bus_on_loopback,
-    server_modules,
-    server_settings,
-)
+from valkey_bootstrap.planning.server_config import keeps_bus_on_loopback, server_modules, server_settings
 from valkey_bootstrap.planning.site import ServerInfo, Site
 from valkey_bootstrap.planning.spec import ClusterSpec, replica_counts
 from valkey_bootstrap.planning.subnets import choose_network

@@ -27,10 +27,7 @@ from valkey_bootstrap.operations.drivers.cluster.former_primaries import (
     refuse_successors_without_data,
     warn_of_former_primaries,
 )
-from valkey_bootstrap.operations.drivers.cluster.loopback_bus import (
-    loopback_lines,
-    open_data_ports,
-)
+from valkey_bootstrap.operations.drivers.cluster.loopback_bus import loopback_lines, open_data_ports
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import parse_claims, read_claims, restore_nodes_conf
 from valkey_bootstrap.operations.drivers.cluster.startup_delay import hide_cluster_state, initial_files
 from valkey_bootstrap.operations.nodes.binary_compat import check_binary, require_readable_format
