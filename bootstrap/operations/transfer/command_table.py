@@ -8,51 +8,13 @@ from dataclasses import dataclass
 from valkey_bootstrap.data.script import ScriptLine, safe_key_type
 from valkey_bootstrap.operations.transfer.primaries import Primaries
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
-
-Keys = Sequence[bytes]
-"""The keys of a command. The channel of a command such as `SPUBLISH` counts as one, since it has a slot."""
+from valkey_bootstrap.reconcile.rules.command_info import CommandInfo, Keys
 
 _KEYLESS_COMMANDS = frozenset({
     b"ACL", b"BGSAVE", b"CLIENT", b"CLUSTER", b"CONFIG", b"DEBUG", b"ECHO", b"FLUSHALL", b"FLUSHDB", b"FUNCTION",
     b"INFO", b"KEYS", b"MODULE", b"PING", b"PUBLISH", b"SCRIPT", b"SELECT", b"WAIT",
 })  # fmt: skip
 _NUMKEYS_COMMANDS = (b"EVAL", b"FCALL")
-
-
-@dataclass(frozen=True, slots=True)
-class CommandInfo:
-    """The `COMMAND INFO` entry of a command.
-
-    Args:
-        arity: the number of arguments, including the command name. A negative value is a minimum.
-        keys: the positions of the keys among the arguments.
-        has_movable_keys: whether the positions depend on the options, so the server must be queried for each line.
-        subcommands: the subcommands, by uppercase name.
-    """
-
-    arity: int
-    keys: slice
-    has_movable_keys: bool
-    subcommands: Mapping[bytes, CommandInfo]
-
-    @classmethod
-    def from_reply(cls, reply: Sequence[Reply]) -> CommandInfo:
-        _name, arity, flags, first, last, step, _categories, _tips, _specs, subcommands, *_ = reply
-        keys = slice(0)
-        if first:
-            # A negative position counts from the end, as in Python.
-            keys = slice(first, last + 1 or None, step)
-        by_name = {entry[0].partition(b"|")[2].upper(): cls.from_reply(entry) for entry in subcommands}
-        return cls(arity, keys, b"movablekeys" in flags, by_name)
-
-    @property
-    def needs_line_check(self) -> bool:
-        """Whether the command name and argument count are not enough to tell if a line is valid."""
-        has_several_keys = bool(self.keys.start) and self.keys.stop != self.keys.start + 1
-        return has_several_keys or self.has_movable_keys or bool(self.subcommands)
-
-    def accepts_arg_count(self, arg_count: int) -> bool:
-        return arg_count == self.arity or arg_count >= -self.arity > 0
 
 
 @dataclass(frozen=True, slots=True)

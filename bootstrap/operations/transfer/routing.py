@@ -12,11 +12,11 @@ import anyio
 
 from valkey_bootstrap.data.script import ScriptLine
 from valkey_bootstrap.errors import BootstrapError
-from valkey_bootstrap.operations.transfer.command_table import Keys
 from valkey_bootstrap.operations.transfer.primaries import Primaries, Replies
 from valkey_bootstrap.operations.transfer.script_groups import LineGroup
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.connections.base import RawCommand, Reply, ServerError
+from valkey_bootstrap.reconcile.rules.command_info import Keys
 
 _RETRYABLE_ERROR = re.compile(r"(?P<kind>MOVED|ASK) (?P<slot>\d+) |TRYAGAIN |CLUSTERDOWN ")
 """The errors that mean a command has not run, and can be retried."""

@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from valkey_bootstrap.data.script import ANY_TYPE, ScriptLine, safe_key_type
-from valkey_bootstrap.operations.transfer.command_table import Keys
 from valkey_bootstrap.planning.slots import format_ranges, key_slot, merge
 from valkey_bootstrap.reconcile.connections.base import Reply
+from valkey_bootstrap.reconcile.rules.command_info import Keys
 
 _MISSING = b"none"
 """The reply of `TYPE` for a key that does not exist."""

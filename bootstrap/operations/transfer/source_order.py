@@ -9,9 +9,10 @@ from valkey_bootstrap.concurrency import in_thread
 from valkey_bootstrap.data.script import ScriptLine, read_line_batch
 from valkey_bootstrap.data.small_keys import SmallKeys
 from valkey_bootstrap.data.snapshot import Snapshot
-from valkey_bootstrap.operations.transfer.command_table import CommandTable, Keys
+from valkey_bootstrap.operations.transfer.command_table import CommandTable
 from valkey_bootstrap.operations.transfer.source_summary import CommandFile, SnapshotGroup, SourceData
 from valkey_bootstrap.operations.transfer.verify_keys import quote_name
+from valkey_bootstrap.reconcile.rules.command_info import Keys
 
 ORDER_HINT = "sources are loaded in order: pass snapshots before the command files that change their keys"
 
