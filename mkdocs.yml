@@ -41,6 +41,7 @@ nav:
       - guides/create.md
       - guides/sentinel.md
       - guides/connect.md
+      - guides/move-to-a-cluster.md
       - guides/manage.md
       - guides/docker.md
       - guides/data.md

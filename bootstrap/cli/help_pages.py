@@ -63,7 +63,12 @@ _EXAMPLES: Mapping[str, Sequence[str]] = {
         "shop --primaries 3 --image valkey/valkey:8.1",
         "cache --mode standalone --set maxmemory=64mb",
     ),
-    "run": ("-- pytest", "--mode standalone -- npm test", "--url-env CACHE_URL -- ./test.sh"),
+    "run": (
+        "-- pytest",
+        "--mode standalone -- npm test",
+        "--url-env CACHE_URL -- ./test.sh",
+        "--cluster-compat -- npm test",
+    ),
     "serve": ("--nodes 3", "--mode sentinel --from seed.txt"),
     "form": ("10.0.0.1:7001 10.0.0.2:7001 10.0.0.3:7001", "--shard a:7001,b:7002 --shard b:7001,a:7002 --dry-run"),
     "delete": ("shop", "--all --dry-run"),

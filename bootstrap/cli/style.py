@@ -27,7 +27,7 @@ _INDENTED_LABEL = r" +\S{1,24}  +"
 _UNBREAKABLE = r"(?:`[^`]*`|\(use (?=--)|--[a-z-]+ [\dA-Z]+\b(?: (?=--))?|[^ ])+"
 """Matches a word, a command in backticks, or flags with their values, such as ``--nodes 6 --replicas 1``."""
 
-_DEFAULT_WIDTH = 80
+_DEFAULT_SCREEN = os.terminal_size((80, 24))
 
 
 class Prose(str):
@@ -69,15 +69,16 @@ class Style:
         """
         if not self.stream.isatty():
             return [text]
-        width = self._terminal_width()
+        width = self.screen_size().columns
         return [wrapped for line in text.split("\n") for wrapped in _wrap_line(line, width)]
 
-    def _terminal_width(self) -> int:
-        # `shutil` reads $COLUMNS, and then asks only stdout, which may be a pipe.
-        columns = 0
+    def screen_size(self) -> os.terminal_size:
+        """Return the size of the stream's terminal, or else a common one."""
+        # `shutil` reads $COLUMNS and $LINES, and then asks only stdout, which may be a pipe.
+        size = _DEFAULT_SCREEN
         with suppress(OSError):
-            columns = os.get_terminal_size(self.stream.fileno()).columns
-        return shutil.get_terminal_size((columns or _DEFAULT_WIDTH, 0)).columns
+            size = os.get_terminal_size(self.stream.fileno())
+        return shutil.get_terminal_size(size if size.columns and size.lines else _DEFAULT_SCREEN)
 
 
 def _wrap_line(line: str, width: int) -> Iterator[str]:

@@ -189,6 +189,11 @@ def has_primary_subcommands(server: Release) -> bool:
     return server.flavor == "valkey" and server.version >= (8, 0, 0)
 
 
+def supports_sort_patterns(server: Release) -> bool:
+    """Return whether a cluster accepts `SORT` patterns that stay in the key's slot (Redis 7.4, Valkey 8.0)."""
+    return server.version >= (7, 4, 0)
+
+
 def has_bundled_modules(server: Release) -> bool:
     """Return whether a server ships with modules: vector sets are built in, and the official image loads more."""
     return server.flavor == "redis" and server.version >= (8, 0, 0)

@@ -24,7 +24,7 @@ stable across versions, so scripts can rely on them; the wording is not. If `doc
 | 4 | Conflict: a resource belongs to something else, another command holds the lock, or data would be lost |
 | 5 | A server died, rejected a command or was unreachable |
 | 6 | Timed out before the cluster was ready |
-| 7 | Not healthy (`status --exit-code` and `doctor`) |
+| 7 | Not healthy (`status --exit-code` and `doctor`), or `run --cluster-compat` found errors |
 | 130, 143 | Interrupted by SIGINT or SIGTERM |
 
 [`run`](../guides/scripts.md#a-cluster-for-one-command) returns the exit code of its command.

@@ -10,14 +10,14 @@ import shutil
 import signal
 import textwrap
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from valkey_bootstrap import platforms
-from valkey_bootstrap.cli import create_output, options, signals
+from valkey_bootstrap.cli import compat_flags, create_output, options, signals
 from valkey_bootstrap.cli.context import CliContext, Exit
 from valkey_bootstrap.cli.flag_values import (
     image_defaults,
@@ -43,6 +43,8 @@ if TYPE_CHECKING:
     from valkey_bootstrap.api import Cluster
     from valkey_bootstrap.cli.output import OutputOptions
     from valkey_bootstrap.cli.run_cluster import ProvidedCluster
+    from valkey_bootstrap.cli.run_compat import CompatRun
+    from valkey_bootstrap.config.config_file import ConfigFile
 
 _IGNORABLE_SIGNALS = platforms.available_signals("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGBREAK")
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, *_IGNORABLE_SIGNALS)
@@ -78,6 +80,11 @@ class CommandNotFound(UsageError):
     "--reuse", is_flag=True, envvar=options.env_var("reuse"),
     help="Keep the cluster with its data. The project's next `run --reuse` with the same options resets and reuses it.",
 )  # fmt: skip
+@click.option(
+    "--cluster-compat", is_flag=True,
+    help="Use one standalone server instead, and report which of the command's requests a cluster would refuse or"
+    " answer in part. Exits with 7 for errors, and with 5 if the check is incomplete.",
+)  # fmt: skip
 @options.spec_options(temporary=True)
 @options.timeout_option("Give up if the cluster is not ready after this many seconds.")
 @options.output_options(quiet="Print only warnings and errors.")
@@ -94,11 +101,10 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
     Exits with the command's exit code, with 126 or 127 if it cannot be run, or with 128 + N if signal N terminated it.
     """
     ctx = CliContext(flags)
-    config = choose_config(flags, ctx)
-    name = flags["name"]
-    if config is not None and (config.is_project or config.fields.get("name", name) != name):
-        # Tests must neither empty the development cluster nor collide with its ports.
-        flags["config"] = config.for_another_cluster()
+    compat = _prepare_compat_run(flags, ctx.output)
+    config = _apply_config(flags, ctx)
+    if compat is not None:
+        compat_flags.use_standalone_server(flags)
     if config is not None and not url_variables:
         url_variables = config.url_variables
     login = pop_login(flags)
@@ -116,7 +122,7 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
     # Signals that were ignored at startup stay ignored, in the child too, so that `nohup` keeps working.
     ignored = {signum for signum in _IGNORABLE_SIGNALS if signal.getsignal(signum) is signal.SIG_IGN}
     ctx.signal_handler.signals = tuple(signum for signum in FORWARDED_SIGNALS if signum not in ignored)
-    if reuse and name is not None:
+    if reuse and flags["name"] is not None:
         _decline_reuse(ctx.output)
         reuse = False
     create_options = CreateOptions(
@@ -132,13 +138,15 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
     async def work() -> int:
         code = 0
         try:
-            async with provider.provide(reuse=reuse) as provided:
+            async with provider.provide(reuse=reuse) as provided, AsyncExitStack() as stack:
                 ctx.progress.close()
                 cluster = api.make_handle(provided.result.deployment, provided.result)
                 if not provided.is_disposable:
                     note_reused_cluster(provided.result, ctx.output)
                 environment = _child_environment(cluster, url_variables)
                 environment |= _make_run_cluster(provided, spec.state_root).as_env()
+                if compat is not None:
+                    environment |= await stack.enter_async_context(compat.following(provided.result))
                 code = await _run_child(child, provided, cluster, environment, ctx)
         except BootstrapError as failure:
             if not code:
@@ -147,10 +155,32 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
             signals.print_error(failure, ctx.output)
         return code
 
-    with noting_conflicting_cluster(spec, ctx.output):
+    with compat.reporting() if compat else nullcontext(), noting_conflicting_cluster(spec, ctx.output):
         exit_code = ctx.run(work, abort_hint=signals.RERUN_HINT)
+    if compat is not None and not exit_code:
+        exit_code = compat.exit_code
     if exit_code:
         raise Exit(exit_code)
+
+
+def _prepare_compat_run(flags: dict[str, Any], output: OutputOptions) -> CompatRun | None:
+    is_requested = flags.pop("cluster_compat")
+    if not compat_flags.is_checked(is_requested=is_requested):
+        return None
+    from valkey_bootstrap.cli.run_compat import CompatRun
+
+    compat_flags.clear_layout(flags)
+    return CompatRun(output, is_requested)
+
+
+def _apply_config(flags: dict[str, Any], ctx: CliContext) -> ConfigFile | None:
+    """Return the configuration file that applies. What the new cluster takes from it goes into `flags`."""
+    config = choose_config(flags, ctx)
+    name = flags["name"]
+    if config is not None and (config.is_project or config.fields.get("name", name) != name):
+        # Tests must neither empty the development cluster nor collide with its ports.
+        flags["config"] = config.for_another_cluster()
+    return config
 
 
 def _decline_reuse(output: OutputOptions) -> None:

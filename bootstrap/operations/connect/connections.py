@@ -103,6 +103,7 @@ class Connections:
             await self._clients[address].aclose()
         credentials = self.deployment.logins.get(self.name_of(address), self.deployment.credentials)
         self._clients[address] = await self.deployment.access.with_login(credentials).connect(address)
+        self._clients[address].marks_traffic = False  # these commands are the user's
         self._opened[address] += 1
         # Sentinels have neither the databases nor the users of the servers.
         is_sentinel = address in self.deployment.sentinels.values()

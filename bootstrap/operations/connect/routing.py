@@ -9,6 +9,7 @@ from typing import NamedTuple
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Node
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
+from valkey_bootstrap.reconcile.rules.commands import is_keyspace_channel
 
 _ALL_PRIMARIES = {
     "DBSIZE", "FLUSHALL", "FLUSHDB", "KEYS", "MONITOR", "SCRIPT FLUSH", "SCRIPT LOAD",
@@ -35,8 +36,7 @@ def match_command(command: Sequence[bytes], names: Collection[str]) -> str:
 
 def needs_all_primaries(command: Sequence[bytes]) -> bool:
     if match_command(command, {"SUBSCRIBE", "PSUBSCRIBE"}):
-        # Unlike other messages, keyspace notifications do not cross the cluster bus.
-        return all(channel.startswith(b"__key") for channel in command[1:])
+        return all(map(is_keyspace_channel, command[1:]))
     return bool(match_command(command, _ALL_PRIMARIES))
 
 

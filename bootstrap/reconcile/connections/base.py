@@ -114,6 +114,9 @@ class StreamingClient(Protocol):
     async def receive_verbatim(self, within: float | None) -> Reply:
         """Read a reply or a message. Simple strings are `str`, bulk strings are `bytes`, and errors keep ``ERR``."""
 
+    async def receive_lines(self) -> Sequence[bytes]:
+        """Wait without a timeout for a line of `MONITOR`, and return it unparsed, with all that have arrived."""
+
     async def snapshot(
         self, write: Callable[[bytes], Awaitable[None]], on_start: Callable[[], None], seconds: float
     ) -> None:
@@ -131,6 +134,9 @@ class NodeClient(Protocol):
 
     verify_member: Callable[[Query], Awaitable[None]] | None = None
     """The same after authentication, for a check that queries the server."""
+
+    marks_traffic: bool = False
+    """Whether each connection identifies itself in `MONITOR`; see `own_traffic`."""
 
     async def run(self, *commands: Command) -> Sequence[Reply]:
         """Send commands in one round trip, and return their replies in order. Raises `Unreachable`."""

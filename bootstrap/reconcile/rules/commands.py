@@ -20,6 +20,11 @@ def config_set(settings: Mapping[str, str]) -> Command:
     return ("CONFIG", "SET", *(arg for pair in settings.items() for arg in pair))
 
 
+def is_keyspace_channel(channel: bytes) -> bool:
+    """Return whether a channel has keyspace notifications. Unlike other messages, they do not cross the cluster bus."""
+    return channel.startswith(b"__key")
+
+
 class Step:
     """One command for one node: the `prefix` of its class, followed by the arguments. Steps are compared by value.
 

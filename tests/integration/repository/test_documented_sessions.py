@@ -1,4 +1,7 @@
-"""The `console` blocks of a page form one session. Its commands run on real servers, and print what is shown."""
+"""The `console` blocks of a page form one session. Its commands run on real servers, and print what is shown.
+
+Between them, a block with a title writes that file, or changes it if the block is a diff.
+"""
 
 import re
 import shlex
@@ -11,6 +14,7 @@ from tests.support.doc_reader import PROJECT
 from tests.support.prerequisites import find_server
 
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+STEP = re.compile(r'^```(console|\w+(?= title))(?: title="([^"]+)")?\n(.*?)^```$', re.MULTILINE | re.DOTALL)
 PAGES = [page for page in sorted((PROJECT / "docs").rglob("*.md")) if BLOCK.search(page.read_text())]
 VARYING = {
     "TIME": re.compile(r" *\d+\.\d ?s\b|\d\d:\d\d:\d\d"),
@@ -37,7 +41,25 @@ def without_varying_parts(text):
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_the_session_prints_what_is_shown(reader, page):
-    for example in re.split(r"^\$ ", "".join(BLOCK.findall(page.read_text())), flags=re.MULTILINE)[1:]:
+    # The page on moving to a cluster leaves nothing behind, so a reader can follow it again.
+    for _ in range(2 if page.stem == "move-to-a-cluster" else 1):
+        for language, title, text in STEP.findall(page.read_text()):
+            if language == "console":
+                run_examples(reader, text)
+            elif language == "diff":
+                apply_diff(reader.directory / title, text)
+            else:
+                (reader.directory / title).write_text(text)
+
+
+def apply_diff(file, diff):
+    for old, new in re.findall(r"^-(.*\n)\+(.*\n)", diff, re.MULTILINE):
+        assert old in file.read_text()
+        file.write_text(file.read_text().replace(old, new))
+
+
+def run_examples(reader, block):
+    for example in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
         line, _, shown = example.partition("\n")
         line = re.sub(r"/opt/(valkey-\d\.\d)/bin/valkey-server", lambda match: shlex.quote(find_server(match[1])), line)
         line = re.sub(r"(?<=cluster-node-timeout=)\d+", str(FAILOVER_TIMEOUT), line)

@@ -1,0 +1,59 @@
+"""Passes the reports of nested `run` commands to the check that encloses them.
+
+The helpers for Go and Node.js start a `run` for each package or test file, so their tests never use the server of the
+enclosing one. Each therefore checks its own server, and leaves the report in a directory that only the user can access.
+A file is empty until its `run` has ended.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import anyio
+
+from valkey_bootstrap.concurrency import in_thread
+from valkey_bootstrap.operations.cluster_compat.report import Report
+
+EXIT_SECONDS = 15.0
+"""How long a nested `run` may outlive the command. A test process often exits without waiting for it."""
+
+_POLL_SECONDS = 0.05
+_SUFFIX = ".report"
+_UNFINISHED = "a nested `run` was killed or is still running, so its commands are missing"
+
+
+@contextmanager
+def publishing(report: Report, directory: Path) -> Iterator[None]:
+    """Make the enclosing check wait for a report, and write it at the end of the block."""
+    descriptor, name = tempfile.mkstemp(_SUFFIX, dir=directory)
+    os.close(descriptor)
+    try:
+        yield
+    finally:
+        partial_file = Path(name).with_suffix(".partial")
+        with suppress(FileNotFoundError):  # the enclosing check has ended
+            partial_file.write_bytes(pickle.dumps(report))
+            partial_file.replace(name)
+
+
+async def collect_reports(directory: Path, report: Report) -> None:
+    """Wait for the nested `run` commands, and add their reports to `report`."""
+    deadline = anyio.current_time() + EXIT_SECONDS
+    contents = await in_thread(_read_files, directory)
+    while not all(contents) and anyio.current_time() < deadline:
+        await anyio.sleep(_POLL_SECONDS)
+        contents = await in_thread(_read_files, directory)
+    for content in contents:
+        if content:
+            report.merge(pickle.loads(content))  # noqa: S301 -- only this user's own processes can write there
+        else:
+            report.gaps.add(_UNFINISHED)
+
+
+def _read_files(directory: Path) -> list[bytes]:
+    return [file.read_bytes() for file in directory.glob(f"*{_SUFFIX}")]

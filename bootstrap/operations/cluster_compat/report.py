@@ -1,0 +1,99 @@
+"""Holds the result of a check. It has keys but no values, and its size is limited however many commands ran."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Literal, NamedTuple
+
+Kind = Literal["cross-slot", "transaction", "undeclared-key", "sort-pattern", "no-cluster", "database", "one-node"]
+
+WARNING_KINDS: frozenset[Kind] = frozenset({"one-node"})
+
+MAX_FINDINGS = 1000
+"""Further ones are told apart only by the name of their command."""
+
+MAX_EXAMPLES = 3
+MAX_KEYS_PER_EXAMPLE = 4
+_MAX_KEY_BYTES = 200
+
+_WORD_WITH_DIGITS = re.compile(rb"(?<![A-Za-z-])[A-Za-z-]*+\d[A-Za-z\d-]*+")
+
+
+class Subject(NamedTuple):
+    """Identifies a finding. `command` begins with a command's name, and `script` is a `Script.label` or empty."""
+
+    kind: Kind
+    command: bytes
+    script: bytes = b""
+
+
+@dataclass(slots=True)
+class Finding:
+    """How often something happened. `examples` maps a form of keys, such as that of ``user:1``, to the first of it."""
+
+    count: int = 0
+    examples: dict[bytes, list[bytes]] = field(default_factory=dict)
+
+    def add_example(self, keys: Iterable[bytes]) -> None:
+        if len(self.examples) >= MAX_EXAMPLES:
+            return
+        example = [key[:_MAX_KEY_BYTES] for key in islice(keys, MAX_KEYS_PER_EXAMPLE)]
+        if example:
+            forms = {_WORD_WITH_DIGITS.sub(b"", key) for key in example}
+            self.examples.setdefault(b" ".join(sorted(forms)), example)
+
+
+@dataclass(slots=True)
+class Report:
+    """What a check has seen.
+
+    Args:
+        keyed_commands: how many commands had keys, including those that scripts called.
+        slots: the slots of their keys.
+        gaps: why some commands were not checked.
+    """
+
+    findings: dict[Subject, Finding] = field(default_factory=dict)
+    keyed_commands: int = 0
+    slots: set[int] = field(default_factory=set)
+    gaps: set[str] = field(default_factory=set)
+
+    @property
+    def errors(self) -> int:
+        return sum(subject.kind not in WARNING_KINDS for subject in self.findings)
+
+    @property
+    def warnings(self) -> int:
+        return len(self.findings) - self.errors
+
+    @property
+    def is_complete(self) -> bool:
+        return self.keyed_commands > 0 and not self.gaps
+
+    def add(self, subject: Subject, keys: Iterable[bytes] = ()) -> None:
+        finding = self._finding_for(subject)
+        finding.count += 1
+        finding.add_example(keys)
+
+    def add_finding(self, subject: Subject, other: Finding) -> None:
+        finding = self._finding_for(subject)
+        finding.count += other.count
+        for example in other.examples.values():
+            finding.add_example(example)
+
+    def merge(self, other: Report) -> None:
+        for subject, finding in other.findings.items():
+            self.add_finding(subject, finding)
+        self.keyed_commands += other.keyed_commands
+        self.slots |= other.slots
+        self.gaps |= other.gaps
+
+    def _finding_for(self, subject: Subject) -> Finding:
+        if subject not in self.findings and len(self.findings) >= MAX_FINDINGS:
+            subject = Subject(subject.kind, subject.command.partition(b" ")[0])
+        if subject not in self.findings:
+            self.findings[subject] = Finding()
+        return self.findings[subject]
