@@ -194,6 +194,11 @@ def supports_sort_patterns(server: Release) -> bool:
     return server.version >= (7, 4, 0)
 
 
+def escapes_quotes(server: Release) -> bool:
+    """Return whether `MONITOR` escapes quotes and backslashes: not in 8.1.0 and 8.1.1 (valkey-io/valkey#2035)."""
+    return not (server.flavor == "valkey" and (8, 1, 0) <= server.version < (8, 1, 2))
+
+
 def has_bundled_modules(server: Release) -> bool:
     """Return whether a server ships with modules: vector sets are built in, and the official image loads more."""
     return server.flavor == "redis" and server.version >= (8, 0, 0)

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from valkey_bootstrap.operations.cluster_compat.command_rules import COMMAND_RULES, ClusterLimits
+from valkey_bootstrap.operations.cluster_compat.missing_escapes import add_escapes
 from valkey_bootstrap.operations.cluster_compat.monitor_lines import MODULE_CLIENT, SCRIPT_CLIENT, parse_line, unescape
 from valkey_bootstrap.operations.cluster_compat.report import MAX_KEYS_PER_EXAMPLE, Kind, Report, Subject
 from valkey_bootstrap.operations.cluster_compat.scripts import KnownScripts, Script
@@ -21,6 +22,7 @@ _KeysBySlot = dict[int, bytes]
 """One key for each slot."""
 
 _FIRST_ARGUMENT = slice(1, 2, 1)
+_HIDDEN_KEY = b"..."
 _SCRIPT_COMMANDS = frozenset({b"EVAL", b"EVAL_RO", b"EVALSHA", b"EVALSHA_RO", b"FCALL", b"FCALL_RO"})
 _TRANSACTION_COMMANDS = frozenset({b"DISCARD", b"EXEC", b"MULTI", b"QUIT", b"RESET", b"UNWATCH", b"WATCH"})
 _SETUP_COMMANDS = frozenset({b"FUNCTION", b"HELLO", b"QUIT", b"SCRIPT"})
@@ -67,9 +69,18 @@ class ClusterCheck:
     Args:
         commands: the server's reply to `COMMAND`.
         libraries: the source of the function libraries that the server already has.
+        escapes_quotes: whether the server's lines are unambiguous; see `missing_escapes.py`.
     """
 
-    def __init__(self, commands: Iterable[CommandInfo], limits: ClusterLimits, libraries: Iterable[bytes] = ()) -> None:
+    def __init__(
+        self,
+        commands: Iterable[CommandInfo],
+        limits: ClusterLimits,
+        libraries: Iterable[bytes] = (),
+        *,
+        escapes_quotes: bool = True,
+    ) -> None:
+        self._escapes_quotes = escapes_quotes
         self._commands = {info.name: info for info in commands}
         self._limits = limits
         self._single_key_commands = {
@@ -94,6 +105,8 @@ class ClusterCheck:
 
     def feed(self, line: bytes) -> None:
         """Judge the next line."""
+        if not self._escapes_quotes:
+            line = add_escapes(line)
         client, args = parse_line(line, self._single_key_commands)
         name = args[0]
         if name in _SETUP_COMMANDS:
@@ -123,6 +136,8 @@ class ClusterCheck:
         keys: _KeysBySlot = {}
         for key in map(unescape, info.keys_of(args)):
             keys.setdefault(key_slot(key), key)
+        if not self._escapes_quotes and info.keys.step not in (None, 1):
+            keys.update(dict.fromkeys(list(keys)[1:], _HIDDEN_KEY))  # they may be pieces of values
         if keys:
             self._report.keyed_commands += 1
             self._report.slots.update(keys)

@@ -33,7 +33,7 @@ class ClusterLimits:
 
 
 class Violation(NamedTuple):
-    """`command` is the command's name with the option that matters. `examples` are keys, patterns or channels."""
+    """`command` is a name with the option that matters. `examples` are keys, patterns, channels or databases."""
 
     kind: Kind
     command: bytes
@@ -46,13 +46,13 @@ _Rule = Callable[[Sequence[bytes], ClusterLimits], Iterator[Violation]]
 def _check_database(args: Sequence[bytes], limits: ClusterLimits) -> Iterator[Violation]:
     match args:
         case [b"SELECT", number] if _is_missing_database(number, limits):
-            yield Violation("database", b"SELECT " + number)
+            yield Violation("database", b"SELECT", [number])
         case [b"MOVE", key, number] if _is_missing_database(number, limits):
-            yield Violation("database", b"MOVE " + number, [unescape(key)])
+            yield Violation("database", b"MOVE", [unescape(key), number])
         case [b"COPY", key, _, *options]:
             for option, number in pairwise(options):
                 if option.upper() == b"DB" and _is_missing_database(number, limits):
-                    yield Violation("database", b"COPY DB " + number, [unescape(key)])
+                    yield Violation("database", b"COPY DB", [unescape(key), number])
         case [b"SWAPDB", *_]:
             yield Violation("database", b"SWAPDB")  # a cluster refuses it even with several databases
         case _:

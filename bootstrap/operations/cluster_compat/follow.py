@@ -13,7 +13,7 @@ from valkey_bootstrap.operations.cluster_compat.check import ClusterCheck
 from valkey_bootstrap.operations.cluster_compat.command_rules import ClusterLimits
 from valkey_bootstrap.operations.cluster_compat.report import Report
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.server_versions import supports_sort_patterns
+from valkey_bootstrap.planning.server_versions import escapes_quotes, supports_sort_patterns
 from valkey_bootstrap.reconcile.connections.base import NodeClient, Reply, ServerError, StreamingClient, Unreachable
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.command_info import CommandInfo
@@ -50,7 +50,7 @@ async def _prepare_check(client: NodeClient, plan: Plan) -> ClusterCheck:
     # A user who may not list functions still gets all other findings. The code is the last field of a library.
     sources = [] if isinstance(libraries, ServerError) else [library[-1] for library in libraries]
     limits = ClusterLimits(int(plan.spec.settings.get("cluster-databases", 1)), supports_sort_patterns(plan.server))
-    return ClusterCheck(map(CommandInfo.from_reply, table), limits, sources)
+    return ClusterCheck(map(CommandInfo.from_reply, table), limits, sources, escapes_quotes=escapes_quotes(plan.server))
 
 
 def _require_success(command: str, reply: Reply) -> None:
