@@ -108,8 +108,8 @@ def copy_page(name, directory):
     return [block.splitlines()[-1] for block in blocks]
 
 
-def scripts_guide_line(word):
-    blocks = SHELL_BLOCK.findall((PROJECT / "docs/guides/scripts.md").read_text())
+def scripts_guide_line(word, guide="scripts"):
+    blocks = SHELL_BLOCK.findall((PROJECT / f"docs/guides/{guide}.md").read_text())
     (line,) = [line for block in blocks for line in block.splitlines() if word in line]
     return line
 

@@ -159,6 +159,19 @@ def test_messages_are_streamed_from_all_primaries_once(shop, command):
         assert process.wait(60) == 130
 
 
+def test_monitor_shows_a_line_that_exceeds_the_buffer(shop):
+    with shop.start("cli", "MONITOR") as process:
+        try:
+            assert process.stderr.readline().startswith("Reading messages")
+            with shop.client() as client:
+                client.set("picture", bytes(10**6))
+            line = next(line for line in process.stdout if '"picture"' in line)
+            assert line.endswith('"' + r"\x00" * 10**6 + '"\n')
+        finally:
+            process.send_signal(signal.SIGINT)
+        assert process.wait(60) == 130
+
+
 def test_bad_input_stops_a_script(shop):
     result = pipe(shop, b'\xef\xbb\xbf# comment\r\nPING\r\nSET a "b\nPING\n')
     assert (result.returncode, result.stdout, b"line 3" in result.stderr) == (2, b"PONG\n", True)

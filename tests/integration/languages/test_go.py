@@ -122,6 +122,21 @@ def test_changed_seed_data_also_fails_a_go_test_without_a_reset(reader, director
     project.assert_changed_seed_data_fails()
 
 
+GO_TEST_WITH_TWO_SLOTS = """package shop
+import ("testing"; "example.com/shop/internal/valkeytest")
+func TestIt(t *testing.T) { valkeytest.Reset(t); valkeytest.Run(t, "cli", "MGET", "a", "b") }
+"""
+
+
+def test_the_cluster_check_covers_all_packages(page_project):
+    page_project.write({"valkey.toml": 'nodes = 6\nfrom = "seed.txt"'})
+    page_project.write(dict.fromkeys(("a/shop_test.go", "b/shop_test.go"), GO_TEST_WITH_TWO_SLOTS))
+    for _ in range(2):
+        output = page_project.run(scripts_guide_line("go test", "move-to-a-cluster"), passes=False)
+        assert output.count("ok  \texample.com/shop") == 2
+        assert output.endswith("1 error, 0 warnings; 2 commands with keys used 2 slots\n")
+
+
 def test_the_go_line_without_the_helper_is_never_cached(reader, directory, go):
     directory.mkdir()
     (directory / "go.mod").write_text("module example.com/shop\n")

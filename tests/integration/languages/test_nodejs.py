@@ -179,6 +179,20 @@ def test_a_node_that_a_test_has_added_is_part_of_the_cluster(page_project):
     assert "slave" in page_project.run().splitlines()
 
 
+def test_the_cluster_check_covers_all_test_files(page_project):
+    # Without `release`, the process exits before its `run`.
+    test = """
+        const { cluster, reset } = require("./valkey.cjs");
+        require("node:test")("it", () => reset().then(() => cluster("cli", "MGET", "a", "b")));
+    """
+    package = json.dumps({"scripts": {"test": "node --test"}})
+    page_project.write({"a.test.cjs": test, "b.test.cjs": test, "package.json": package})
+    for _ in range(2):
+        output = page_project.run(scripts_guide_line("npm test", "move-to-a-cluster"), passes=False)
+        assert "pass 2" in output
+        assert output.endswith("1 error, 0 warnings; 2 commands with keys used 2 slots\n")
+
+
 def test_the_variables_are_those_of_run(page_project):
     script = """
         const { release } = require("./valkey.cjs");

@@ -4,6 +4,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from tests.support.paths import PROJECT
 from valkey_bootstrap import ClusterSpec, UsageError, blocking
 
 
@@ -50,6 +51,8 @@ def test_primaries_of_an_existing_cluster(command):
         ("flush shop --yes", "reset shop"),
         ("down -v", "delete"),
         ("get a", "cli GET a"),
+        ("keyslot user:1", "cli CLUSTER KEYSLOT user:1"),
+        ("init shop", "create shop"),
         ("env", "status -o env"),
         ("url", "status -o url"),
         ("config set hz 20", "set hz=20"),
@@ -61,6 +64,13 @@ def test_primaries_of_an_existing_cluster(command):
 )
 def test_an_error_names_the_right_command(command, guess, suggestion):
     assert f"`valkey-bootstrap {suggestion}`" in command.fails(2, *guess.split())
+
+
+@pytest.mark.parametrize(("language", "page"), [("go", "go"), ("Node", "nodejs"), ("python", "pytest")])
+def test_init_with_a_language_names_its_page(command, language, page):
+    path = f"docs/integrations/{page}.md"
+    assert path in command.fails(2, "init", language)
+    assert (PROJECT / path).exists()
 
 
 def test_settings_take_numbers_and_booleans(command):
