@@ -252,6 +252,10 @@ def control_process(pid: int, action: ControlAction) -> Callable[[], bool]:
         process = psutil.Process(pid)
         for signum in _SIGNALS[action]:
             process.send_signal(signum)
+        if action == "kill":
+            # As in a container. A background save would go on writing into a directory that is being removed.
+            with suppress(OSError):
+                platforms.kill_process_group(pid)
         # On a busy machine, a process keeps running for a few milliseconds before the signal is delivered.
         deadline = clock.monotonic() + PAUSE_SECONDS
         while action == "pause" and not is_paused(pid) and clock.monotonic() < deadline:

@@ -3,11 +3,13 @@
 import subprocess
 from contextlib import suppress
 
+import psutil
 import pytest
 
 from tests.support.commands.rigs import KEYS, every_mode, open_rig
 from tests.support.prerequisites import require_root
 from tests.support.raw_client import ask, setting
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
 
@@ -60,3 +62,20 @@ def test_a_server_that_saves_slowly_is_waited_for(processes):
     assert "for valkey0 to finish work, save and stop" in rig.stderr("stop")
     rig.ok("start")
     assert rig.kept()
+
+
+def test_delete_also_kills_a_background_save(processes):
+    """Otherwise it could write a file into the directory that is being removed."""
+    rig = processes
+    rig.ok("--nodes", 1)
+    rig.fill()
+    [port] = rig.ports()
+    ask(port, "CONFIG", "SET", "rdb-key-save-delay", 600_000_000)
+    ask(port, "BGSAVE")
+    [saver] = psutil.Process(ask(port, "INFO")["process_id"]).children()
+    try:
+        rig.ok("delete")
+        until(lambda: not saver.is_running() or saver.status() == psutil.STATUS_ZOMBIE)
+    finally:
+        with suppress(psutil.NoSuchProcess):
+            saver.kill()
