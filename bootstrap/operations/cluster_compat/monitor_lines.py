@@ -15,7 +15,8 @@ SCRIPT_CLIENT = b"lua"
 MODULE_CLIENT = b""
 """The client of the commands that a module calls. They precede the line of its caller, if there is one."""
 
-_LINE_START = re.compile(rb'\+[\d.]+ \[\d+ (?P<client>.*?)\] "(?P<name>[^"]*+)"')
+# Only an IPv6 client has a bracket of its own. `.*?` alone would be slower for all others.
+_LINE_START = re.compile(rb'\+[\d.]+ \[\d+ (?P<client>[^\]]*+.*?)\] "(?P<name>[^"]*+)"')
 _ARGUMENT = re.compile(rb' "((?:[^"\\]++|\\.)*+)"')
 
 
