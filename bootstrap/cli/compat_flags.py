@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -25,15 +26,16 @@ def enclosing_check() -> Path | None:
     return Path(directory) if directory and Path(directory).is_dir() else None
 
 
-def is_checked(*, is_requested: bool) -> bool:
-    """Return whether the flag or an enclosing check applies. A nested `run` that asks for a layout gets it."""
-    layout_flags = [SPEC_FLAGS.get(name, f"--{name}") for name in _LAYOUT_FIELDS if is_from_command_line(name)]
-    if is_requested and layout_flags:
+def is_checked(flags: Mapping[str, Any], *, is_requested: bool) -> bool:
+    """Return whether this `run` checks its server. A nested one that asks for another layout gets that instead."""
+    layout = [name for name in _LAYOUT_FIELDS if is_from_command_line(name)]
+    if is_requested and layout:
+        flag = SPEC_FLAGS.get(layout[0], f"--{layout[0]}")
         raise UsageError(
-            f"--cluster-compat cannot be combined with {layout_flags[0]}",
-            hint=f"omit {layout_flags[0]}: the check always creates one standalone server",
+            f"--cluster-compat cannot be combined with {flag}",
+            hint=f"omit {flag}: the check always creates one standalone server",
         )
-    return is_requested or (enclosing_check() is not None and not layout_flags)
+    return not layout or (layout == ["mode"] and flags["mode"] == "standalone")
 
 
 def clear_layout(flags: dict[str, Any]) -> None:

@@ -38,7 +38,7 @@ _TEXTS: Mapping[Kind, _Texts] = {
         "give the keys one hash tag, or use a pipeline if it need not be atomic",
     ),
     "undeclared-key": _Texts(
-        "a script uses a key outside the slot of the keys passed to it",
+        "a script with an undeclared key in another slot",
         "pass all its keys as key arguments, and give them one hash tag",
     ),
     "sort-pattern": _Texts(
@@ -48,7 +48,7 @@ _TEXTS: Mapping[Kind, _Texts] = {
     "no-cluster": _Texts("a script with the flag no-cluster", "remove the flag once the script stays in one slot"),
     "database": _Texts(
         "a database that the cluster lacks",
-        "use database 0 with key prefixes, or cluster-databases in Valkey 9",
+        "use database 0 with key prefixes; Valkey 9 can raise cluster-databases",
     ),
     "one-node": _Texts(
         "a command that covers only one node",

@@ -20,14 +20,20 @@ from valkey_bootstrap.operations.cluster_compat.report import Report
 from valkey_bootstrap.operations.lifecycle.create_result import CreateResult
 
 _HAS_ERRORS = 7
+_OTHER_LAYOUT = "a nested `run` was not checked: omit its layout flags, such as --replicas"
 
 
 @dataclass(slots=True)
 class CompatRun:
-    """The check of one `run`. Unless it `is_requested` by the flag, it only adds to the check that encloses it."""
+    """The check of one `run`. Unless it `is_requested` by the flag, it only adds to the check that encloses it.
+
+    Args:
+        is_checked: False for a nested `run` that has asked for its own layout.
+    """
 
     output: OutputOptions
     is_requested: bool
+    is_checked: bool
     _report: Report = field(default_factory=Report)
     _has_run: bool = False
 
@@ -46,6 +52,12 @@ class CompatRun:
     @asynccontextmanager
     async def following(self, server: CreateResult) -> AsyncIterator[dict[str, str]]:
         """Check the commands that are sent during the block. Yield the environment variables for the child process."""
+        if not self.is_checked:
+            # A real cluster needs no check.
+            if server.plan.spec.mode != "cluster":
+                self._report.gaps.add(_OTHER_LAYOUT)
+            yield {}
+            return
         with tempfile.TemporaryDirectory(prefix="valkey-bootstrap-") as directory:
             async with follow_commands(server.deployment, server.plan, self._report):
                 yield {REPORTS_ENV_VAR: directory}

@@ -103,7 +103,7 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
     ctx = CliContext(flags)
     compat = _prepare_compat_run(flags, ctx.output)
     config = _apply_config(flags, ctx)
-    if compat is not None:
+    if compat is not None and compat.is_checked:
         compat_flags.use_standalone_server(flags)
     if config is not None and not url_variables:
         url_variables = config.url_variables
@@ -165,12 +165,14 @@ def run(command: tuple[str, ...], url_variables: tuple[str, ...], reuse: bool, t
 
 def _prepare_compat_run(flags: dict[str, Any], output: OutputOptions) -> CompatRun | None:
     is_requested = flags.pop("cluster_compat")
-    if not compat_flags.is_checked(is_requested=is_requested):
+    if not is_requested and compat_flags.enclosing_check() is None:
         return None
     from valkey_bootstrap.cli.run_compat import CompatRun
 
-    compat_flags.clear_layout(flags)
-    return CompatRun(output, is_requested)
+    is_checked = compat_flags.is_checked(flags, is_requested=is_requested)
+    if is_checked:
+        compat_flags.clear_layout(flags)
+    return CompatRun(output, is_requested, is_checked)
 
 
 def _apply_config(flags: dict[str, Any], ctx: CliContext) -> ConfigFile | None:

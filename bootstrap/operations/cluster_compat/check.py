@@ -117,13 +117,19 @@ class ClusterCheck:
             if name in _SCRIPT_COMMANDS:
                 self._call = None
 
-        # Case 2: the application has sent it.
-        elif client != SCRIPT_CLIENT:
-            self._check_slots(client, args, self._check_command(args, b""))
+        # Case 2: a script has called it.
+        elif client == SCRIPT_CLIENT:
+            if self._call is not None:
+                self._check_script_keys(self._call, self._check_command(args, self._call.script.label))
 
-        # Case 3: a script of the application has called it.
-        elif self._call is not None:
-            self._check_script_keys(self._call, self._check_command(args, self._call.script.label))
+        # Case 3: it has one key, so it is only counted. This is the usual case; case 4 would take half as long again.
+        elif name in self._single_key_commands and len(args) > 1 and client not in self._transactions:
+            self._report.keyed_commands += 1
+            self._report.slots.add(key_slot(unescape(args[1])))
+
+        # Case 4: the application has sent any other command.
+        else:
+            self._check_slots(client, args, self._check_command(args, b""))
 
     def _check_command(self, args: Sequence[bytes], script: bytes) -> _KeysBySlot:
         """Count a command, apply its entry of `COMMAND_RULES`, and return its keys."""
@@ -136,8 +142,8 @@ class ClusterCheck:
         keys: _KeysBySlot = {}
         for key in map(unescape, info.keys_of(args)):
             keys.setdefault(key_slot(key), key)
-        if not self._escapes_quotes and info.keys.step not in (None, 1):
-            keys.update(dict.fromkeys(list(keys)[1:], _HIDDEN_KEY))  # they may be pieces of values
+        if len(keys) > 1 and self._may_confuse_values_with_keys(info, args):
+            keys.update(dict.fromkeys(list(keys)[1:], _HIDDEN_KEY))
         if keys:
             self._report.keyed_commands += 1
             self._report.slots.update(keys)
@@ -145,6 +151,11 @@ class ClusterCheck:
             for kind, command, examples in COMMAND_RULES[name](args, self._limits):
                 self._report.add(Subject(kind, command, script), examples)
         return keys
+
+    def _may_confuse_values_with_keys(self, info: CommandInfo, args: Sequence[bytes]) -> bool:
+        """In a command such as `MSET`, one argument too many or too few moves values to the positions of keys."""
+        step = info.keys.step or 1
+        return step > 1 and (not self._escapes_quotes or (len(args) - info.keys.start) % step != 0)
 
     def _check_slots(self, client: bytes, args: Sequence[bytes], keys: _KeysBySlot) -> None:
         """Check the keys of a client's command. In a transaction, they are checked together at its end."""

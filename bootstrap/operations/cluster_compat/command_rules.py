@@ -52,7 +52,7 @@ def _check_database(args: Sequence[bytes], limits: ClusterLimits) -> Iterator[Vi
         case [b"COPY", key, _, *options]:
             for option, number in pairwise(options):
                 if option.upper() == b"DB" and _is_missing_database(number, limits):
-                    yield Violation("database", b"COPY DB", [unescape(key), number])
+                    yield Violation("database", b"COPY DB", [unescape(key)])
         case [b"SWAPDB", *_]:
             yield Violation("database", b"SWAPDB")  # a cluster refuses it even with several databases
         case _:

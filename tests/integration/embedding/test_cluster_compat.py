@@ -120,7 +120,15 @@ def test_commands_after_a_large_value_are_checked(command):
 def test_nested_runs_add_to_one_report_unless_they_ask_for_a_layout(command: Command):
     nested = f"{TOOL} run -q -- {TOOL} cli MGET a b"
     on_a_cluster = f"{TOOL} run -q --nodes 1 -- {TOOL} cli CLUSTER KEYSLOT a"
-    code, lines = check(command, f"{nested} && {nested} && {on_a_cluster}", "-q")
-    assert code == 7
+    standalone = nested.replace("-q", "-q --mode standalone")
+    code, lines = check(command, f"{nested} && {standalone} && {on_a_cluster}", "-q")
+    assert (code, lines[-1].partition(";")[0]) == (7, "Cluster check: 1 error, 0 warnings")
     assert [line for line in lines if "MGET" in line] == ["     2x  MGET  a  b"]
     command.assert_nothing_left()
+
+
+def test_a_nested_run_with_replicas_makes_the_check_incomplete(command):
+    nested = f"{TOOL} run -q --mode standalone --replicas 1 -- {TOOL} cli MGET a b"
+    code, lines = check(command, f"{TOOL} cli GET a && {nested}", "-q")
+    assert code == 5
+    assert "a nested `run` was not checked" in lines[-2]

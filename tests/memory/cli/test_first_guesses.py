@@ -52,6 +52,7 @@ def test_primaries_of_an_existing_cluster(command):
         ("down -v", "delete"),
         ("get a", "cli GET a"),
         ("keyslot user:1", "cli CLUSTER KEYSLOT user:1"),
+        ("--cluster-compat -- pytest", "run --cluster-compat -- COMMAND"),
         ("init shop", "create shop"),
         ("env", "status -o env"),
         ("url", "status -o url"),

@@ -31,6 +31,7 @@ def test_every_kind_fits_one_screen_with_its_most_frequent_finding():
             report.add(Subject(kind, b"CMD%d" % number), [b"a", b"b"])
     lines = lines_of(report)
     assert len(lines) < SCREEN.lines
+    assert max(map(len, lines)) <= SCREEN.columns
     assert sum("(1 of 50; -v shows all)" in line for line in lines) == lines.count("     2x  CMD7  a  b") == 7
     assert sum("CMD" in line for line in lines_of(report, None)) == 7 * 50
 

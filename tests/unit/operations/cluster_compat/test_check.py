@@ -76,6 +76,7 @@ def test_every_argument_is_read_back(args):
     ("commands", "expected"),
     [
         ("JSON.MSET a $ 1 b $ 2", ["cross-slot JSON.MSET a b"]),
+        ("MSET a John Smith b s3cret", ["cross-slot MSET a ... ..."]),
         ("module MGET a b; GET a", []),
         ("MULTI; other SET b 1; SET a 1; EXEC", []),
         ("MULTI; GET a; SET a 1; SET b 1; EXEC", ["transaction MULTI (GET, SET) a b"]),
