@@ -19,6 +19,7 @@ from scripts._bench.cancel import HEADER as CANCEL_HEADER
 from scripts._bench.cancel import CancelPoint, run_cancel
 from scripts._bench.churn import run_churn
 from scripts._bench.cold import KINDS, Kind, run_cold, unavailable_reason
+from scripts._bench.compat import run_compat
 from scripts._bench.data import run_data
 from scripts._bench.encrypted import run_encrypted
 from scripts._bench.failover import run_failover
@@ -273,6 +274,18 @@ def failover(runs: int, server: str | None) -> None:
     """Measure the README's failover test with its client, in both runtimes, with and without `promote=True`."""
     specs = [spec for _, spec in _available_specs(KINDS, server=server, image=None)]
     for line in run_failover(specs, runs):
+        click.echo(line)
+
+
+@bench.command()
+@kind_option
+@runs_option
+@click.option("--scale", type=click.FloatRange(min=0), default=1.0, help="Multiplies the number of commands.")
+@server_option
+def compat(kinds: tuple[Kind, ...], runs: int, scale: float, server: str | None) -> None:
+    """Measure `run --cluster-compat`, compared with the same run without the flag."""
+    specs = [spec for _, spec in _available_specs(kinds, server=server, image=None)]
+    for line in run_compat(specs, runs, scale):
         click.echo(line)
 
 

@@ -110,6 +110,15 @@ def test_measures_failovers_and_cold_starts_in_both_runtimes() -> None:
 
 
 @pytest.mark.thorough
+@pytest.mark.servers
+@pytest.mark.slow
+def test_measures_the_cluster_check() -> None:
+    find_server("valkey-9.1")
+    _, *rows = bench("compat", "--runs", "1", "--scale", "0.01", "--runtime", "process").splitlines()
+    assert [re.split(" {2,}", row)[2] for row in rows] == ["10000", "1000", "1"]
+
+
+@pytest.mark.thorough
 def test_measures_imports() -> None:
     lines = bench("import", "--rounds", "1").splitlines()
     assert [line.rsplit(maxsplit=1)[1] for line in lines] == ["than", lines[1].split()[-1], "pass", "pass", "pass",
