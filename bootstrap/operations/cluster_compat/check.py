@@ -13,7 +13,7 @@ from valkey_bootstrap.operations.cluster_compat.command_rules import COMMAND_RUL
 from valkey_bootstrap.operations.cluster_compat.missing_escapes import add_escapes
 from valkey_bootstrap.operations.cluster_compat.monitor_lines import MODULE_CLIENT, SCRIPT_CLIENT, parse_line, unescape
 from valkey_bootstrap.operations.cluster_compat.report import MAX_KEYS_PER_EXAMPLE, Kind, Report, Subject
-from valkey_bootstrap.operations.cluster_compat.scripts import KnownScripts, Script
+from valkey_bootstrap.operations.cluster_compat.scripts import KnownScripts, LuaScript
 from valkey_bootstrap.planning.slots import key_slot
 from valkey_bootstrap.reconcile.connections import own_traffic
 from valkey_bootstrap.reconcile.rules.command_info import CommandInfo
@@ -32,7 +32,7 @@ _SETUP_COMMANDS = frozenset({b"FUNCTION", b"HELLO", b"QUIT", b"SCRIPT"})
 class _ScriptCall:
     """The script that is running. `stray_key` is its first key outside the slot of those that it has declared."""
 
-    script: Script
+    script: LuaScript
     declared: _KeysBySlot
     transaction: _Transaction | None
     stray_key: bytes | None = None

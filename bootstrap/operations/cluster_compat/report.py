@@ -23,7 +23,7 @@ _WORD_WITH_DIGITS = re.compile(rb"(?<![A-Za-z-])[A-Za-z-]*+\d[A-Za-z\d-]*+")
 
 
 class Subject(NamedTuple):
-    """Identifies a finding. `command` begins with a command's name, and `script` is a `Script.label` or empty."""
+    """Identifies a finding. `command` begins with a command's name, and `script` is a `LuaScript.label` or empty."""
 
     kind: Kind
     command: bytes

@@ -35,7 +35,7 @@ _FUNCTION_NAME = re.compile(rb"""\bfunction_name\s*=\s*["'](\w+)["']""")
 
 
 @dataclass(slots=True)
-class Script:
+class LuaScript:
     """A script or a function.
 
     Args:
@@ -53,14 +53,14 @@ class Script:
 class KnownScripts:
     """The scripts by their SHA-1, and the functions by their lowercase names: servers ignore the case of both."""
 
-    _scripts: dict[bytes, Script] = field(default_factory=dict)
-    _functions: dict[bytes, Script] = field(default_factory=dict)
+    _scripts: dict[bytes, LuaScript] = field(default_factory=dict)
+    _functions: dict[bytes, LuaScript] = field(default_factory=dict)
 
-    def by_digest(self, digest: bytes) -> Script:
+    def by_digest(self, digest: bytes) -> LuaScript:
         # Anything else could be a value that was passed in the wrong place.
-        return _look_up(self._scripts, digest.lower()) if _DIGEST.fullmatch(digest) else Script(b"")
+        return _look_up(self._scripts, digest.lower()) if _DIGEST.fullmatch(digest) else LuaScript(b"")
 
-    def by_source(self, source: bytes) -> Script:
+    def by_source(self, source: bytes) -> LuaScript:
         digest = sha1(source, usedforsecurity=False).hexdigest().encode()
         script = _look_up(self._scripts, digest)
         if script.label == digest:
@@ -68,7 +68,7 @@ class KnownScripts:
             script.is_no_cluster = _NO_CLUSTER_SHEBANG.match(source) is not None
         return script
 
-    def function(self, name: bytes) -> Script:
+    def function(self, name: bytes) -> LuaScript:
         return _look_up(self._functions, name[:_MAX_NAME_BYTES])
 
     def add_library(self, source: bytes) -> None:
@@ -83,8 +83,8 @@ class KnownScripts:
         return self._scripts[label].label if label in self._scripts else label
 
 
-def _look_up(known: dict[bytes, Script], name: bytes) -> Script:
-    script = known.get(name.lower()) or Script(name)
+def _look_up(known: dict[bytes, LuaScript], name: bytes) -> LuaScript:
+    script = known.get(name.lower()) or LuaScript(name)
     if len(known) < MAX_SCRIPTS:
         known[name.lower()] = script
     return script
