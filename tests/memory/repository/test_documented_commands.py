@@ -56,3 +56,9 @@ def test_documented_commands(shell: InMemoryCli, before: str, examples: str) -> 
         # Times may differ, and `...` stands for any text.
         pattern = re.escape(TIME.sub("TIME", shown)).replace(re.escape("..."), ".*")
         assert re.fullmatch(pattern, TIME.sub("TIME", printed), re.DOTALL), f"$ {line}\n{printed}"
+
+
+def test_the_report_in_the_readme_is_that_of_the_guide():
+    """It needs a real server, on which `test_documented_sessions.py` runs the guide."""
+    report = re.search(r"--cluster-compat -- pytest\n\.\.\.\n(.+?```)", (PROJECT / "README.md").read_text(), re.DOTALL)
+    assert report[1] in (PROJECT / "docs" / "guides" / "move-to-a-cluster.md").read_text()

@@ -14,7 +14,7 @@ def test_the_variables_of_all_commands_are_known() -> None:
     commands = [cli.get_command(click.Context(cli), subcommand) for subcommand in COMMANDS]
     envvars = [each.envvar or () for command in commands if command for each in command.params]
     names = {name for each in envvars for name in ([each] if isinstance(each, str) else each)}
-    without_flag = {f"{PREFIX}{each}" for each in ("PASSWORD", "PASSWORD_OPTIONAL", "PROGRAM", "RUN")}
+    without_flag = {f"{PREFIX}{each}" for each in ("PASSWORD", "PASSWORD_OPTIONAL", "PROGRAM", "REPORTS", "RUN")}
     assert names | without_flag == {f"{PREFIX}{each}" for each in VARIABLES}
 
 
