@@ -78,7 +78,7 @@ class Style:
         size = _DEFAULT_SCREEN
         with suppress(OSError):
             size = os.get_terminal_size(self.stream.fileno())
-        return shutil.get_terminal_size(size if size.columns and size.lines else _DEFAULT_SCREEN)
+        return shutil.get_terminal_size((size.columns or _DEFAULT_SCREEN.columns, size.lines or _DEFAULT_SCREEN.lines))
 
 
 def _wrap_line(line: str, width: int) -> Iterator[str]:

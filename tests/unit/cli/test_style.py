@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import os
+import termios
 
 import pytest
 
@@ -48,3 +50,14 @@ def test_a_secret_is_redacted_before_its_line_is_wrapped(monkeypatch) -> None:
     terminal = Terminal()
     Style(terminal).write_wrapped("redis://app:a very long needle@host")
     assert terminal.getvalue() == "redis://***@host\n"
+
+
+@pytest.mark.parametrize(("rows", "columns", "expected"), [(50, 120, (120, 50)), (0, 120, (120, 24)), (0, 0, (80, 24))])
+def test_only_the_size_that_a_terminal_lacks_is_assumed(monkeypatch, rows, columns, expected):
+    monkeypatch.delenv("COLUMNS", raising=False)
+    monkeypatch.delenv("LINES", raising=False)
+    monkeypatch.setattr("sys.__stdout__", None)  # it is asked first
+    controller, terminal = os.openpty()
+    termios.tcsetwinsize(terminal, (rows, columns))
+    with os.fdopen(controller), os.fdopen(terminal, "w") as stream:
+        assert Style(stream).screen_size() == expected
