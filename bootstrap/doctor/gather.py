@@ -13,9 +13,10 @@ from valkey_bootstrap.doctor.query_nodes import find_auth_failures, find_denied_
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence, monitored_instances
 from valkey_bootstrap.doctor.rules.cluster.replica_sync import find_key_count_diffs
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.planning.slots import gaps
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.probe import check_health, find_key_holders
-from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind, HealthReport
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthIssueKind, HealthReport
 from valkey_bootstrap.reconcile.rules.views import responding_servers
 from valkey_bootstrap.runtimes.base import ProbeOrigin
 from valkey_bootstrap.text import listing, plural
@@ -37,13 +38,16 @@ async def gather_evidence(
 ) -> EvidenceT:
     """Query every node and probe its addresses from every origin, without changing anything.
 
-    This takes about a second, or longer if a node or port is unresponsive.
+    An unresponsive node or port adds its timeout, unless the node is known to be down.
     """
     evidence = await gather_reports(clients, initial, reporter, quick=False)
     running = {name for name, server in evidence.servers.items() if server.state in ("running", "paused")}
     usable_origins = [origin for origin in origins if not origin.node or origin.node in running]
     with reporter.phase("dial", "Testing connections", "Tested connections") as phase:
-        probes = await run_probes(_plan_probes(evidence, usable_origins), evidence.credentials.tls_context())
+        down = evidence.known_down
+        planned = _plan_probes(evidence, usable_origins)
+        pairs = [(origin, target) for origin, target in planned if target.node not in down]
+        probes = await run_probes(pairs, evidence.credentials.tls_context())
         if probes:
             phase.done_title = f"Tested {plural(len(probes), 'connection')}"
     skipped = (
@@ -73,16 +77,17 @@ async def gather_reports(clients: Clients, initial: EvidenceT, reporter: Reporte
 
 
 async def _poll_until_settled(clients: Clients, initial: EvidenceT) -> EvidenceT:
-    """Add a health check. Unhealthy nodes are polled again after a pause, unless `previous_views` is already set."""
+    """Add a health check. If an issue may be transient, poll again after a pause, unless `previous_views` is set."""
     started_at = anyio.current_time()
     previous_views = initial.previous_views
     while True:
         health = await check_health(clients, initial.monitor_user)
         evidence = replace(initial, views=health.views, previous_views=previous_views, refusals=health.refusals)
         report = evidence.check_health()
-        is_healthy = report.healthy and not (evidence.cluster_mode and find_key_count_diffs(health.views))
+        is_explained = all(_follows_from_outage(issue, evidence) for issue in report.issues)
+        is_settled = is_explained and not (evidence.cluster_mode and find_key_count_diffs(health.views))
         timeout = _settle_timeout(report) if evidence.cluster_mode else 0
-        if is_healthy or initial.previous_views or (previous_views and anyio.current_time() - started_at > timeout):
+        if is_settled or initial.previous_views or (previous_views and anyio.current_time() - started_at > timeout):
             break
         previous_views = health.views
         await anyio.sleep(SETTLE_SECONDS)
@@ -95,6 +100,29 @@ async def _poll_until_settled(clients: Clients, initial: EvidenceT) -> EvidenceT
             ),
         )
     return evidence
+
+
+def _follows_from_outage(issue: HealthIssue, evidence: Evidence) -> bool:
+    """Return whether the nodes that are known to be down explain an issue, so that a later poll need not confirm it."""
+    down = evidence.known_down
+    if not down:
+        return False
+    match issue.kind:
+        case "silent":
+            return issue.node in down
+        case "flag" | "sentinel":
+            return not issue.about or issue.about in down
+        case "replication":
+            return issue.node not in evidence.unlinked_replicas
+        case "state" | "coverage" | "refusal":
+            # After a completed failover, the other nodes accept writes as soon as gossip has spread.
+            return not _has_owner_for_each_slot(evidence)
+        case _:
+            return False
+
+
+def _has_owner_for_each_slot(evidence: Evidence) -> bool:
+    return not gaps(pair for view in responding_servers(evidence.views).values() for pair in view.slots)
 
 
 def _settle_timeout(report: HealthReport) -> float:

@@ -35,6 +35,12 @@ class ProbeResult:
 
 ServerState = Literal["running", "paused", "stopped", "missing"]
 
+NodeState = Literal["running", "paused", "detached", "stopped", "unknown"]
+"""What holds a node's port; see `Runtime.node_states`. A ``detached`` container runs without a network."""
+
+WITHOUT_PORT: frozenset[NodeState] = frozenset({"detached", "stopped"})
+"""The states in which a node is known not to hold its port."""
+
 
 @dataclass(frozen=True, slots=True)
 class Server:

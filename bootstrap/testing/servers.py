@@ -158,6 +158,8 @@ class FakeClient(NodeClient):
         """Send commands and return the server's replies unmodified. All of this client's commands go through here."""
         await anyio.lowlevel.checkpoint()
         peer = self._servers.listening_at(self.address)
+        if self.verify_route is not None and (peer is None or peer is not self._peer):
+            await self.verify_route()
         if peer is not None and peer is not self._peer:
             await self._verify_connection()
         self._peer = peer

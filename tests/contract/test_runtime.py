@@ -223,8 +223,8 @@ async def test_an_exited_node_keeps_its_data_and_can_be_started_again(world: Con
         await world.runtime.control(world.name, world.node(0), action)
         assert not await world.runs(0)
         assert await world.runs(1)
-        running = await world.runtime.are_running(world.name, [world.node(0), world.node(1)])
-        assert running == {world.node(0): False, world.node(1): True}
+        states = await world.runtime.node_states(world.name, [world.node(0), world.node(1)])
+        assert states == {world.node(0): "stopped", world.node(1): "running"}
         assert set(await world.runtime.port_holders([node.port for node in plan.nodes])) == {plan.nodes[1].port}
         with pytest.raises(Unreachable):
             await world.ask(plan, 0, "PING")
@@ -237,6 +237,7 @@ async def test_a_paused_node_runs_and_does_not_respond(world: ContractWorld) -> 
     plan = await world.started()
     await world.runtime.control(world.name, world.node(0), "pause")
     assert await world.runs(0)
+    assert await world.runtime.node_states(world.name, [world.node(0)]) == {world.node(0): "paused"}
     with pytest.raises(Unreachable, match="does not respond in time") as caught:
         await world.ask(plan, 0, "PING")
     assert caught.value.code == "no-answer"

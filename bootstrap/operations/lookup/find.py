@@ -21,6 +21,7 @@ from valkey_bootstrap.reconcile.deployment import Access, Deployment, resolve_no
 from valkey_bootstrap.runtimes import Inventory, ListedCluster, list_clusters
 from valkey_bootstrap.runtimes.base import Record
 from valkey_bootstrap.runtimes.owners import is_kept, may_have_started_this_process
+from valkey_bootstrap.runtimes.server_state import WITHOUT_PORT
 from valkey_bootstrap.text import listing
 
 PROBE_SECONDS = 1.0
@@ -173,8 +174,8 @@ async def _is_address_reused(addresses: Sequence[str], cluster: ListedCluster) -
     nodes = [node.name for node in record.nodes if not node.addresses.spellings.isdisjoint(addresses)]
     if not record.running.isdisjoint(nodes):
         return False
-    running = await cluster.runtime.are_running(record.name, nodes)
-    return set(running.values()) == {False} and await _is_any_port_open(addresses, record)
+    states = await cluster.runtime.node_states(record.name, nodes)
+    return bool(states) and WITHOUT_PORT.issuperset(states.values()) and await _is_any_port_open(addresses, record)
 
 
 async def _is_any_port_open(addresses: Sequence[str], record: Record) -> bool:

@@ -20,6 +20,7 @@ from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.runtimes import list_clusters
 from valkey_bootstrap.runtimes.base import Record, Runtime
 from valkey_bootstrap.runtimes.owners import is_kept
+from valkey_bootstrap.runtimes.server_state import WITHOUT_PORT
 
 
 async def find_taken_ports(plan: Plan, runtime: Runtime, stopped: Collection[str]) -> dict[int, str]:
@@ -83,8 +84,10 @@ async def _find_other_holders(
     if not holders:
         return {}
     # A node may run in another PID namespace, or a killed command may have started it a moment ago.
-    running = await runtime.are_running(name, [nodes[port] for port in holders])
-    stopped = {node for node, alive in running.items() if alive is False or (alive is None and include_unknown)}
+    states = await runtime.node_states(name, [nodes[port] for port in holders])
+    stopped = {
+        node for node, state in states.items() if state in WITHOUT_PORT or (state == "unknown" and include_unknown)
+    }
     return {port: holder for port, holder in holders.items() if nodes[port] in stopped}
 
 

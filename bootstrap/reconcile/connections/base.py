@@ -13,6 +13,7 @@ from valkey_bootstrap.reconcile.rules.commands import Command
 from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause
 from valkey_bootstrap.reconcile.rules.views import (
     HIDDEN,
+    STOPPED,
     NodeView,
     PollFailure,
     PollFailureCode,
@@ -174,6 +175,8 @@ def failure_from_error(error: Unreachable) -> PollFailure:
     _address, _, reason = error.message.partition(" ")
     if isinstance(error, ForeignServer):
         return PollFailure(f"stopped, and {error.message}", stopped=True, port_taken=True)
+    if error.cause == "stopped":
+        return STOPPED
     if error.code == "login-failed":
         return PollFailure(reason, "login")
     code: PollFailureCode = next((known for known in get_args(PollFailureCode) if known == error.code), "unreachable")

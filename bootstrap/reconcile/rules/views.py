@@ -17,7 +17,7 @@ from valkey_bootstrap.planning.plan import Role
 from valkey_bootstrap.planning.server_versions import Version
 from valkey_bootstrap.planning.site import parse_version
 from valkey_bootstrap.planning.slots import SLOTS, SlotRange
-from valkey_bootstrap.reconcile.rules.failure_causes import FailureCause
+from valkey_bootstrap.reconcile.rules.failure_causes import KNOWN_DOWN, FailureCause
 
 UNKNOWN_HOST = "?"
 """The host to which a node sends clients if it prefers host names, and knows none. Clients cannot connect to it."""
@@ -208,6 +208,11 @@ class PollFailure:
     def loading(self) -> bool:
         """Whether the server is still loading its data."""
         return self.reply.startswith("LOADING")
+
+    @property
+    def is_known_down(self) -> bool:
+        """Whether the runtime reports that the server cannot respond."""
+        return self.stopped or self.cause in KNOWN_DOWN
 
 
 STOPPED = PollFailure("stopped", stopped=True)
