@@ -66,7 +66,7 @@ def live_change_settings(timing: GossipTiming) -> Mapping[str, str]:
 
 
 def rejoin_settings(timing: GossipTiming) -> Mapping[str, str]:
-    """Return the settings for a former primary that needs a full sync. It keeps its keys until that has succeeded."""
+    """Return the settings for a restarted server that needs a full sync. It keeps its keys until that has succeeded."""
     return {PING_INTERVAL: str(timing.ping), "repl-diskless-load": "swapdb"}
 
 

@@ -81,7 +81,7 @@ class ModeDriver(Protocol):
     # Settings.
 
     def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
-        """Speed up gossip during a block, on servers that clients may be using."""
+        """Speed up gossip and syncs during a block, on those of these servers that respond. They may have clients."""
 
     async def update_credentials(self, ctx: ManagedContext) -> None:
         """Apply the stored credentials to the nodes that cannot change them at run time."""

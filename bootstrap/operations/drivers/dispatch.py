@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import AbstractAsyncContextManager
 
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.base import ModeDriver
@@ -41,6 +42,16 @@ async def start_if_stopped(
 ) -> int:
     """Reload the record, and call `start_nodes`."""
     return await start_nodes(await ctx.refreshed(), names, disposable=disposable)
+
+
+def fast_resync(ctx: ManagedContext, starting: Collection[str] = ()) -> AbstractAsyncContextManager[object]:
+    """Make the working nodes answer the servers that start in a block at once.
+
+    With its normal settings, a primary delays a requested sync by a second or more. The request arrives milliseconds
+    after the start, so the override has to precede it.
+    """
+    working = ctx.running.difference(ctx.state.lost_nodes, starting)
+    return driver_for(ctx.deployment).fast_gossip(ctx, ctx.clients.only(working))
 
 
 async def stop_nodes(ctx: ManagedContext, names: Sequence[str]) -> None:

@@ -12,7 +12,13 @@ import anyio
 from valkey_bootstrap.errors import BootstrapError, Conflict
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import ManagedContext, begin_operation
-from valkey_bootstrap.operations.drivers.dispatch import converge, driver_for, start_if_stopped, stop_if_running
+from valkey_bootstrap.operations.drivers.dispatch import (
+    converge,
+    driver_for,
+    fast_resync,
+    start_if_stopped,
+    stop_if_running,
+)
 from valkey_bootstrap.operations.drivers.undo_faults import undo_node_faults
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.maintain.upgrade_rollback import drop_newer_files, kill_without_saving
@@ -330,12 +336,14 @@ class RollingRestart:
 
     async def _restart(self, names: Sequence[str], on_progress: ProgressCallback) -> Views:
         """Restart servers concurrently, and wait for the cluster to converge."""
-        if names:
-            on_progress(listing(names, 3))
-            await self.ctx.check_data_loss()
+        if not names:
+            return await converge(self.ctx, on_progress=on_progress)
+        on_progress(listing(names, 3))
+        await self.ctx.check_data_loss()
+        async with fast_resync(self.ctx, names):
             # An interruption must not leave a server stopped.
             await run_uninterrupted(partial(self._stop_and_start, names), self.ctx.reporter, _until_running(names))
-        return await converge(self.ctx, on_progress=on_progress)
+            return await converge(self.ctx, on_progress=on_progress)
 
     async def _stop_and_start(self, names: Sequence[str]) -> None:
         await undo_node_faults(self.ctx, names)

@@ -68,6 +68,19 @@ async def enable_aof(cluster: ManagedDeployment, clients: Clients, reporter: Rep
     await _on_each_server(partial(_await_written, AOF, cluster=cluster, clients=clients), clients, reporter)
 
 
+async def await_aof_rewrites(clients: Clients, reporter: Reporter) -> None:
+    """Wait until the AOFs of replicas that are about to be promoted are complete.
+
+    A replica rewrites its AOF after a full sync, and until then its files hold the keys from before. If it were killed
+    as the primary, it would start with those keys and copy them to its replicas.
+    """
+
+    async def await_rewrite(name: str) -> None:
+        await _await_idle(name, clients, is_busy=_is_rewriting_aof)
+
+    await _on_each_server(await_rewrite, clients, reporter)
+
+
 async def _on_each_server(write: Callable[[str], Awaitable[None]], clients: Clients, reporter: Reporter) -> None:
     pending = list(clients.names)
 
@@ -93,21 +106,28 @@ async def _await_written(method: PersistenceMethod, name: str, cluster: ManagedD
         raise await cannot_save_error(cluster, name)
 
 
-async def _await_idle(name: str, clients: Clients) -> Mapping[str, str]:
+def is_saving(persistence: Mapping[str, str]) -> bool:
+    """Return whether a server is writing data files, or is about to."""
+    return _is_rewriting_aof(persistence) or persistence.get("rdb_bgsave_in_progress") == "1"
+
+
+def _is_rewriting_aof(persistence: Mapping[str, str]) -> bool:
+    """Return whether a server is rewriting its AOF, or is about to. A scheduled retry after a failure is ignored."""
+    scheduled = persistence.get("aof_rewrite_scheduled") == "1" and persistence.get(AOF.status_field) == "ok"
+    return scheduled or persistence.get("aof_rewrite_in_progress") == "1"
+
+
+async def _await_idle(
+    name: str, clients: Clients, *, is_busy: Callable[[Mapping[str, str]], bool] = is_saving
+) -> Mapping[str, str]:
     """Wait until a server is not writing data files. Return the fields of `INFO persistence`."""
     while True:
         replies = await clients.run_checked({name: [("INFO", "persistence")]}, ignore_timeouts=True)
         if name in replies:
             persistence = parse_info(str(replies[name][0]))
-            if not is_saving(persistence):
+            if not is_busy(persistence):
                 return persistence
         await anyio.sleep(_POLL_SECONDS)
-
-
-def is_saving(persistence: Mapping[str, str]) -> bool:
-    """Return whether a server is writing data files, or is about to. A scheduled retry after a failure is ignored."""
-    scheduled = persistence.get("aof_rewrite_scheduled") == "1" and persistence.get(AOF.status_field) == "ok"
-    return scheduled or "1" in (persistence.get("rdb_bgsave_in_progress"), persistence.get("aof_rewrite_in_progress"))
 
 
 def is_disk_full_error(message: str) -> bool:

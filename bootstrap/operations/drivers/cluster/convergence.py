@@ -10,6 +10,7 @@ import anyio
 
 from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.operations.context import D, ManagedContext, OperationContext
+from valkey_bootstrap.operations.nodes.persistence import await_aof_rewrites
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import goal_timeout_error
 from valkey_bootstrap.planning.layout import Layout
@@ -62,12 +63,22 @@ def fast_gossip(ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextMa
     return apply_override(managed_override(ctx.plan, live_change_settings), clients, ctx.reporter)
 
 
+async def await_promotable(ctx: ManagedContext, layout: Layout) -> None:
+    """Wait until the replicas that a layout promotes have their keys on disk."""
+    primaries = ctx.clients.only([shard.primary for shard in layout.shards])
+    views = responding_servers(await primaries.poll())
+    promoted = [name for name, view in views.items() if view.role == "replica"]
+    await await_aof_rewrites(primaries.only(promoted), ctx.reporter)
+
+
 async def converge_cluster(
     ctx: ManagedContext, layout: Layout | None, on_progress: ProgressCallback, tolerated: Collection[HealthIssueKind]
 ) -> Views:
     """Apply the roles of a layout, and wait for convergence. A `layout` of None keeps the current roles."""
     plan = ctx.plan
     goal = Goal(plan.nodes, layout)
+    if layout is not None:
+        await await_promotable(ctx, layout)
 
     def report_progress(health: HealthReport, *_: object) -> None:
         on_progress(summarize(health, len(plan.nodes)))
@@ -114,18 +125,20 @@ async def join_cluster(ctx: ManagedContext, names: Collection[str]) -> None:
 def _is_still_joining(health: HealthReport, names: Collection[str], views: Views) -> bool:
     """Return whether the started nodes are not part of the cluster yet.
 
-    They and the other nodes must know each other and their roles. If every slot has a running owner, the cluster must
-    also be serving: a primary refuses commands for two seconds after it starts (`CLUSTER_WRITABLE_DELAY`), and the
-    other nodes may report it as failing for longer.
+    They and the other nodes must know each other and their roles, and their replicas must have synced again. If every
+    slot has a running owner, the cluster must also be serving: a primary refuses commands for two seconds after it
+    starts (`CLUSTER_WRITABLE_DELAY`), and the other nodes may report it as failing for longer.
     """
     nodes = responding_servers(views)
     ids = {view.id for view in nodes.values()}
     without_primary = {name for name, view in nodes.items() if view.primary and view.primary not in ids}
+    started_ids = {view.id for name, view in nodes.items() if name in names}
+    joining = {*names, *(name for name, view in nodes.items() if view.primary in started_ids)}
     kinds: tuple[HealthIssueKind, ...] = ("silent", "unknown", "belief", "replication", "hidden", "address")
     if not health.issues_of("silent", "coverage"):
         kinds += ("state", "flag", "link")
     return any(
-        issue.kind == "state" or issue.node in names or issue.about in names
+        issue.kind == "state" or issue.node in joining or issue.about in joining
         for issue in health.issues_of(*kinds)
         # A replica cannot be in sync while its primary is stopped.
         if not (issue.kind == "replication" and issue.node in without_primary)

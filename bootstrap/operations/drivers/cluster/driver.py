@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
 
 from valkey_bootstrap.operations.context import ManagedContext, OperationContext
 from valkey_bootstrap.operations.drivers.base import FormResult, ModeDriver
@@ -20,7 +20,7 @@ from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
-from valkey_bootstrap.reconcile.rules.views import Views
+from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
 
 
 class ClusterDriver(ModeDriver):
@@ -66,8 +66,10 @@ class ClusterDriver(ModeDriver):
         claims = await read_claims(ctx.deployment.runtime, ctx.deployment.name, ctx.deployment.addresses)
         return [name for name, claim in claims.items() if claim.epoch]
 
-    def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextManager[object]:
-        return fast_gossip(ctx, clients)
+    @asynccontextmanager
+    async def fast_gossip(self, ctx: ManagedContext, clients: Clients) -> AsyncIterator[None]:
+        async with fast_gossip(ctx, clients.only(responding_servers(await clients.poll()))):
+            yield
 
     async def update_credentials(self, ctx: ManagedContext) -> None:
         """Do nothing, since every cluster node supports `CONFIG SET`."""

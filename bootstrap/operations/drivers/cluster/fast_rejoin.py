@@ -1,4 +1,4 @@
-"""Saves a former primary a second when it rejoins as a replica; see `delays_disk_load`.
+"""Saves a restarted server a second when it rejoins as a replica; see `delays_disk_load`.
 
 It requests its full sync milliseconds after it starts, which is too early for `CONFIG SET`. So it starts with the
 config override in its file.
@@ -6,8 +6,12 @@ config override in its file.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 
+from valkey_bootstrap.concurrency import run_shielded
+from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.security.protection import server_files
@@ -16,7 +20,7 @@ from valkey_bootstrap.planning.server_config import CONFIG_FILE, ConfigLine
 from valkey_bootstrap.planning.server_versions import delays_disk_load
 from valkey_bootstrap.reconcile.config_overrides import managed_override, rejoin_settings, restore_settings
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, is_owned_elsewhere
-from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, responding_servers
 from valkey_bootstrap.text import listing
 
 _MAX_KEYS = 10_000
@@ -27,13 +31,12 @@ _SYNC_SECONDS = 0.5
 
 
 async def select_fast_rejoin(ctx: ManagedContext, claims: Mapping[str, SlotClaim]) -> list[str]:
-    """Return the stopped primaries among `claims` that have a running successor with few keys."""
-    primaries = {name: claim for name, claim in claims.items() if claim.epoch}
-    if not (primaries and delays_disk_load(ctx.plan.server)) or "repl-diskless-load" in ctx.plan.spec.settings:
+    """Return the stopped nodes among `claims` whose shard has a running primary with few keys."""
+    if not (claims and delays_disk_load(ctx.plan.server)) or "repl-diskless-load" in ctx.plan.spec.settings:
         return []
     nodes = responding_servers(await ctx.clients.only(ctx.running - ctx.state.lost_nodes).poll())
     small = {name: view for name, view in nodes.items() if view.key_count <= _MAX_KEYS}
-    return [name for name, claim in primaries.items() if claim.slots and is_owned_elsewhere(claim, small)]
+    return [name for name, claim in claims.items() if claim.slots and is_owned_elsewhere(claim, small)]
 
 
 def fast_rejoin_lines(plan: Plan) -> list[ConfigLine]:
@@ -41,8 +44,21 @@ def fast_rejoin_lines(plan: Plan) -> list[ConfigLine]:
     return list(managed_override(plan, rejoin_settings).temporary.items())
 
 
-async def end_fast_rejoin(ctx: ManagedContext, names: Collection[str]) -> None:
-    """Restore the configuration files and the settings of these started servers."""
+@asynccontextmanager
+async def undoing_fast_rejoin(ctx: ManagedContext, names: Collection[str]) -> AsyncIterator[None]:
+    """Undo the override after a block that starts these servers with it, even after an error or an interruption."""
+    undo = partial(run_shielded, partial(_undo_override, ctx, names))
+    try:
+        yield
+    except BaseException:
+        with suppress(BootstrapError):  # the block's own error says more
+            await undo()
+        raise
+    await undo()
+
+
+async def _undo_override(ctx: ManagedContext, names: Collection[str]) -> None:
+    """Restore the configuration files of these servers, and the settings of those that have started."""
     if not names:
         return
     secrets = await ctx.load_secrets()
@@ -50,9 +66,13 @@ async def end_fast_rejoin(ctx: ManagedContext, names: Collection[str]) -> None:
         if node.name in names:
             config = server_files(node, ctx.plan.spec.user, secrets)[CONFIG_FILE]
             await ctx.deployment.runtime.put(ctx.plan.name, node.name, {CONFIG_FILE: config})
-    clients = ctx.clients.only(names)
-    await poll_until(clients, _describe_unsynced, _SYNC_SECONDS)
-    await restore_settings(managed_override(ctx.plan, rejoin_settings), clients, ctx.reporter)
+    last = await poll_until(ctx.clients.only(names), _describe_unsynced, _SYNC_SECONDS)
+    started = [name for name in names if not _is_not_running(last.views.get(name))]
+    await restore_settings(managed_override(ctx.plan, rejoin_settings), ctx.clients.only(started), ctx.reporter)
+
+
+def _is_not_running(view: View | None) -> bool:
+    return isinstance(view, PollFailure) and view.code == "unreachable" and not view.loading
 
 
 def _describe_unsynced(views: Views) -> str:

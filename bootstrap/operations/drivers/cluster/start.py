@@ -17,9 +17,9 @@ from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.drivers.cluster.bootstrap import missing_epochs_and_slots
 from valkey_bootstrap.operations.drivers.cluster.config_epochs import bump_config_epochs
 from valkey_bootstrap.operations.drivers.cluster.fast_rejoin import (
-    end_fast_rejoin,
     fast_rejoin_lines,
     select_fast_rejoin,
+    undoing_fast_rejoin,
 )
 from valkey_bootstrap.operations.drivers.cluster.former_primaries import (
     await_demotions,
@@ -92,8 +92,8 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
         else:
             order = await _prepare_rejoin(ctx, stopped)
         start = partial(_launch_servers, ctx, phase, disposable=disposable)
-        failed = await start_skipping_corrupt(ctx, order.first, partial(start, fast_rejoin=order.fast_rejoin))
-        await end_fast_rejoin(ctx, set(order.fast_rejoin) - failed.keys())
+        async with undoing_fast_rejoin(ctx, order.fast_rejoin):
+            failed = await start_skipping_corrupt(ctx, order.first, partial(start, fast_rejoin=order.fast_rejoin))
         corrupt = order.corrupt | {name: error.nodes[name] for name, error in failed.items()}
         if corrupt:
             await require_readable_format(plan, corrupt, record, runtime)
