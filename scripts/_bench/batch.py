@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
@@ -22,8 +23,11 @@ from scripts._bench.failures import BenchmarkError
 from scripts._bench.page import PROJECT
 from scripts._bench.results import spread
 from valkey_bootstrap import ClusterSpec, blocking
+from valkey_bootstrap.text import plural
 
 _CLI = (sys.executable, "-m", "valkey_bootstrap")
+
+_SEED_LINES = (1, 10_000)
 
 _BLOCKS_PER_RUN = 10
 """The three ways alternate in blocks, so that a change in the machine's speed affects all of them."""
@@ -42,26 +46,27 @@ class Run(NamedTuple):
 
 
 def run_batch(specs: Sequence[ClusterSpec], runs: int, log: Callable[[str], None]) -> list[str]:
-    """Return the table rows. All runs of a runtime use one `batch` process."""
-    lines = ["runtime  reset by  ms      /command             /handle              MB      descriptors"]
-    for spec in specs:
-        log(f"{spec.runtime:8} reset and batch")
-        results = _measure_under_run(spec, runs)
+    """Return the table rows. All runs of a row use one `batch` process."""
+    lines = ["runtime  lines  reset by  ms      /command             /handle              MB      descriptors"]
+    for spec, seed_lines in product(specs, _SEED_LINES):
+        log(f"{spec.runtime:8} reset and batch, {plural(seed_lines, 'seed command')}")
+        results = _measure_under_run(spec, seed_lines, runs)
         first, last = results[0], results[-1]
         for way in ("handle", "command", "batch"):
-            times = [getattr(result, way) for result in results]
+            milliseconds = median(getattr(result, way) for result in results)
             to_command = spread(getattr(result, way) / result.command for result in results)
             to_handle = spread(getattr(result, way) / result.handle for result in results)
-            lines.append(f"{spec.runtime:8} {way:8} {median(times):6.1f}   {to_command!s:20} {to_handle!s:20}".rstrip())
+            row = f"{spec.runtime:8} {seed_lines:5}  {way:8} {milliseconds:6.1f}   {to_command!s:20} {to_handle}"
+            lines.append(row)
         held = f"{first.megabytes}, {last.megabytes}"
-        lines[-1] = f"{lines[-1]:68} {held:7} {first.descriptors}, {last.descriptors}"
+        lines[-1] = f"{lines[-1]:75} {held:7} {first.descriptors}, {last.descriptors}"
     return lines
 
 
-def _measure_under_run(spec: ClusterSpec, runs: int) -> list[Run]:
+def _measure_under_run(spec: ClusterSpec, seed_lines: int, runs: int) -> list[Run]:
     with tempfile.TemporaryDirectory(prefix="valkey-bench-") as directory:
         seed = Path(directory, "seed.txt")
-        seed.write_text("SET stock:tea 10\n")
+        seed.write_text("".join(f"SET stock:{number} 10\n" for number in range(seed_lines)))
         fields = {"nodes": 6, "replicas": 1, "from_": str(seed), "state_root": f"{directory}/state"}
         fields |= {name: getattr(spec, name) for name in ("runtime", "server", "image") if getattr(spec, name)}
         flags = [f"--{name.strip('_').replace('_', '-')}={value}" for name, value in fields.items()]

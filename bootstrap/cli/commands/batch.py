@@ -18,6 +18,7 @@ from valkey_bootstrap.cli import signals, streams
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.output import OutputOptions
 from valkey_bootstrap.cli.printing import print_verbatim
+from valkey_bootstrap.cli.reset_cache import ResetCache
 from valkey_bootstrap.errors import UsageError
 
 _MIB = 2**20
@@ -26,7 +27,8 @@ MAX_LINE_BYTES = _MIB
 
 _EXAMPLE = '["status", "--json"]'
 
-_in_batch = ContextVar("in_batch", default=False)
+_reset_cache: ContextVar[ResetCache | None] = ContextVar("reset_cache", default=None)
+"""Set while `batch` runs a command."""
 
 
 @click.command(cls=GroupedCommand, short_help="Run the commands on stdin, without starting Python for each.")
@@ -43,10 +45,11 @@ def batch() -> None:
         return
     if sys.stdin.isatty():
         OutputOptions().print_message(f"Type one JSON array of arguments per line, such as `{_EXAMPLE}`. Ctrl-D exits.")
+    reset_cache = ResetCache()
     with signals.interrupt_on_signals() as raise_if_signalled:
         for line in _read_lines(sys.stdin.buffer):
             with streams.capture_output() as output:
-                exit_code = _run_line(line)
+                exit_code = _run_line(line, reset_cache)
             # `main` has made collections rare. Without the oldest generation, one takes under a millisecond.
             gc.collect(generation=1)
             _write_reply(exit_code, output)
@@ -55,8 +58,13 @@ def batch() -> None:
 
 def refuse_in_batch(command: str, *, hint: str) -> None:
     """Raise `UsageError` under `batch`, where a command that does not end would keep all later ones waiting."""
-    if _in_batch.get():
+    if _reset_cache.get() is not None:
         raise UsageError(f"{command} cannot run inside `batch`", hint=hint)
+
+
+def current_reset_cache() -> ResetCache:
+    """Return the cache of the running `batch`, or else an empty one."""
+    return _reset_cache.get() or ResetCache()
 
 
 def _read_lines(file: BinaryIO) -> Iterator[bytes]:
@@ -69,18 +77,18 @@ def _read_lines(file: BinaryIO) -> Iterator[bytes]:
             chunk = read_chunk()
 
 
-def _run_line(line: bytes) -> int:
+def _run_line(line: bytes, reset_cache: ResetCache) -> int:
     from valkey_bootstrap.cli.app import run_cli
 
     try:
         args = _parse_arguments(line)
     except UsageError as error:
         return signals.print_error(error, OutputOptions())
-    token = _in_batch.set(True)
+    token = _reset_cache.set(reset_cache)
     try:
         return run_cli(args)
     finally:
-        _in_batch.reset(token)
+        _reset_cache.reset(token)
 
 
 def _write_reply(exit_code: int, output: streams.CapturedOutput) -> None:

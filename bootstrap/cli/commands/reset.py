@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from valkey_bootstrap.cli import options
+from valkey_bootstrap.cli.commands.batch import current_reset_cache
 from valkey_bootstrap.cli.context import ClusterCliContext
 from valkey_bootstrap.cli.flag_values import is_from_command_line, pop_source_credentials, raw_args
 from valkey_bootstrap.cli.help_format import GroupedCommand
 from valkey_bootstrap.cli.progress import show_note
 from valkey_bootstrap.cli.project_notes import find_table_with_other_seed_data
+from valkey_bootstrap.cli.reset_cache import FinishedReset
 from valkey_bootstrap.config.config_file import ConfigFile
 from valkey_bootstrap.errors import BootstrapError, UsageError
 from valkey_bootstrap.operations.lookup.cluster_query import with_option
@@ -24,9 +26,9 @@ from valkey_bootstrap.text import listing
 
 if TYPE_CHECKING:
     from valkey_bootstrap.operations.state.preview import Preview
-    from valkey_bootstrap.operations.transfer.sources import Sources
+    from valkey_bootstrap.operations.transfer.sources import ParsedSources, Sources
     from valkey_bootstrap.reconcile.connections.credentials import Credentials
-    from valkey_bootstrap.reconcile.deployment import Deployment
+    from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 
 _USES_RECORDED_SOURCES = "`reset` loads the sources that were recorded at creation"
 
@@ -54,6 +56,8 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     `from`, that data is loaded instead.
     """
     from valkey_bootstrap.operations.lifecycle import reset as operation
+    from valkey_bootstrap.reconcile.connections.server_identity import KnownServers
+    from valkey_bootstrap.reconcile.deployment import require_managed
 
     if given and empty:
         raise UsageError("--from and --empty cannot be combined", hint="pass only one of them")
@@ -71,15 +75,24 @@ def reset(given: tuple[str, ...], empty: bool, dry_run: bool, timeout: float, **
     name = ctx.query.run.name if config and ctx.query.run else ctx.query.name
     if not (name and (ctx.query.clusters or config)):
         raise _name_required_error()
+    cache = current_reset_cache()
 
     async def work(deployment: Deployment, preview: Preview | None = None) -> tuple[str, Sequence[str]]:
         if implied and not implied.is_same(deployment):
             raise _name_required_error()
-        sources = await _read_sources(deployment, request, ctx, timeout)
+        cluster = require_managed(deployment)
+        last = cache.take(cluster) or FinishedReset(cluster, KnownServers(), None)
+        cluster = cluster.of(cluster.record, last.cluster.runtime, cluster.access)
+        sources = await _read_sources(cluster, request, ctx, timeout, last.seed_data)
         reset_options = operation.ResetOptions(
-            timeout, sources, allow_eviction=allow_eviction, is_temporary=implied is not None
+            timeout,
+            sources,
+            allow_eviction=allow_eviction,
+            known_servers=last.known_servers if implied else None,
+            is_temporary=implied is not None,
         )
-        await operation.reset(deployment, None, ctx.reporter(deployment), reset_options, preview=preview)
+        await operation.reset(cluster, None, ctx.reporter(cluster), reset_options, preview=preview)
+        cache.put(FinishedReset(cluster, last.known_servers, sources.parsed if sources else None))
         return deployment.discovery.title, sources.places if sources else ()
 
     if dry_run:
@@ -127,14 +140,17 @@ class _SeedRequest(NamedTuple):
 
 
 async def _read_sources(
-    deployment: Deployment, request: _SeedRequest, ctx: ClusterCliContext, timeout: float
+    cluster: ManagedDeployment,
+    request: _SeedRequest,
+    ctx: ClusterCliContext,
+    timeout: float,
+    previous: ParsedSources | None,
 ) -> Sources | None:
     """Read the sources of the flags, or else those of the --config file, or else the recorded ones."""
     from valkey_bootstrap.api import make_sources
     from valkey_bootstrap.operations.lifecycle.seed_data import recorded_sources
-    from valkey_bootstrap.reconcile.deployment import require_managed
 
-    record = require_managed(deployment).record
+    record = cluster.record
     requested = request.sources
     table = None
     if requested is None and request.config is not None:
@@ -144,7 +160,7 @@ async def _read_sources(
     try:
         sources = make_sources(recorded_sources(record) if requested is None else requested, request.credentials)
         if sources is not None:
-            await sources.read(ctx.reporter(deployment), timeout)
+            await sources.read(ctx.reporter(cluster), timeout, previous=previous)
     except BootstrapError as error:
         error.message += "; no key was deleted"
         if request.sources is None:

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from valkey_bootstrap.concurrency import in_thread
-from valkey_bootstrap.data.file_types import open_file, open_standard_input
+from valkey_bootstrap.data.file_types import MAX_COPY_BYTES, open_file, open_standard_input
 from valkey_bootstrap.data.script import Script
 from valkey_bootstrap.data.snapshot import Snapshot
 from valkey_bootstrap.errors import UsageError
@@ -17,6 +17,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.transfer.directories import read_directory
 from valkey_bootstrap.operations.transfer.source_summary import SourceData, summarize_sources
 from valkey_bootstrap.operations.transfer.source_urls import canonical_source, is_standard_input, parse_remote_source
+from valkey_bootstrap.reconcile.connections.urls import ServerUrl
 from valkey_bootstrap.reconcile.deployment import Access
 from valkey_bootstrap.text import plural
 
@@ -25,13 +26,24 @@ from valkey_bootstrap.text import plural
 class Sources:
     """Paths of files and directories, or HOST:PORT addresses and URLs of servers, which `access` connects to.
 
-    `was_loaded` is whether the cluster has accepted this data before. A reset then need not validate or record it.
+    Args:
+        was_loaded: the caller has loaded this data before. A reset then need not record it, or repeat its warnings.
+        parsed: the result of `read`.
     """
 
     places: Sequence[str] = field(repr=False)
     access: Access
     was_loaded: bool = False
-    _data: SourceData | None = None
+    parsed: ParsedSources | None = None
+
+    @property
+    def is_validated(self) -> bool:
+        return self.parsed is not None and self.parsed.is_validated
+
+    def mark_loaded(self) -> None:
+        assert self.parsed is not None, "`read` comes first"
+        self.was_loaded = True
+        self.parsed.is_validated = True
 
     async def full_names(self) -> tuple[str, ...]:
         """Return the sources in a form that works from any directory."""
@@ -51,27 +63,30 @@ class Sources:
                 unreadable.append(_describe_unreadable(source, error))
         _refuse_unreadable(unreadable)
 
-    async def read(self, reporter: Reporter, timeout: float, *, keep_going: bool = False) -> SourceData:
-        """Return the data. The sources are read once, and later calls return the cached result."""
-        if self._data is None:
+    async def read(
+        self, reporter: Reporter, timeout: float, *, keep_going: bool = False, previous: ParsedSources | None = None
+    ) -> SourceData:
+        """Return the data. The sources are read once, and later calls return the cached result.
+
+        If they have the same bytes as the `previous` ones, they are not parsed again.
+        """
+        if self.parsed is None:
             opened = await self._open(reporter, timeout)
             files = plural(len(opened.files), "file")
             with reporter.phase("check", f"Checking {files}", f"Checked {files}"):
-                summarize = partial(summarize_sources, keep_going=keep_going)
-                self._data = await in_thread(summarize, opened.files, opened.complete)
-            for warning in self._data.warnings:
+                if previous is not None and previous.matches(self.places, opened):
+                    self.parsed = previous
+                else:
+                    summarize = partial(summarize_sources, keep_going=keep_going)
+                    data = await in_thread(summarize, opened.files, opened.complete)
+                    self.parsed = ParsedSources(tuple(self.places), opened, data)
+            for warning in self.parsed.data.warnings:
                 reporter.warn(warning)
-        return self._data
+        return self.parsed.data
 
     async def _open(self, reporter: Reporter, timeout: float) -> _OpenedSources:
         # Files come first: a wrong path is reported before a server has sent gigabytes.
-        servers = [await in_thread(parse_remote_source, source) for source in self.places]
-        parts = [_OpenedSources() for _ in self.places]
-        for source, server, part in zip(self.places, servers, parts, strict=True):
-            if server is None:
-                await in_thread(part.add_source, source)
-        _refuse_unreadable([reason for part in parts for reason in part.unreadable])
-
+        servers, parts = await in_thread(_open_files, self.places)
         opened = _OpenedSources()
         for server, part in zip(servers, parts, strict=True):
             if server is not None:
@@ -82,6 +97,27 @@ class Sources:
             opened.files += part.files
             opened.complete += part.complete
         return opened
+
+
+@dataclass(slots=True)
+class ParsedSources:
+    """The data of some sources. `is_validated` is whether the cluster has accepted it, so that it needs no checks."""
+
+    places: tuple[str, ...] = field(repr=False)
+    opened: _OpenedSources
+    data: SourceData
+    is_validated: bool = False
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether the files are small enough to have been copied. Otherwise an edit also changes them here."""
+        return self.opened.size <= MAX_COPY_BYTES
+
+    def matches(self, places: Sequence[str], opened: _OpenedSources) -> bool:
+        """Return whether newly opened sources have the same names and bytes."""
+        if not self.is_copy or tuple(places) != self.places or opened.size != self.opened.size:
+            return False
+        return opened.contents() == self.opened.contents()
 
 
 @dataclass(slots=True)
@@ -96,6 +132,14 @@ class _OpenedSources:
     files: list[Snapshot | Script] = field(default_factory=list)
     complete: list[Snapshot] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
+
+    @property
+    def size(self) -> int:
+        return sum(len(file.content) for file in self.files)
+
+    def contents(self) -> list[object]:
+        """Return all that the summary of these files depends on."""
+        return [(file.name, file.content[:], file in self.complete) for file in self.files]
 
     def add_source(self, source: str) -> None:
         if is_standard_input(source):
@@ -122,6 +166,17 @@ class _OpenedSources:
             self.files.append(open_file(path))
         except (OSError, ValueError) as error:  # ValueError: the name contains a null byte
             self.unreadable.append(_describe_unreadable(str(path), error))
+
+
+def _open_files(places: Sequence[str]) -> tuple[list[ServerUrl | None], list[_OpenedSources]]:
+    """Return for each source its server, if it is one, and its opened files."""
+    servers = [parse_remote_source(source) for source in places]
+    parts = [_OpenedSources() for _ in places]
+    for source, server, part in zip(places, servers, parts, strict=True):
+        if server is None:
+            part.add_source(source)
+    _refuse_unreadable([reason for part in parts for reason in part.unreadable])
+    return servers, parts
 
 
 def _describe_unreadable(source: str, error: Exception) -> str:
