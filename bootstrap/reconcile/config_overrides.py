@@ -18,7 +18,7 @@ from valkey_bootstrap.concurrency import in_thread, run_per_node, run_shielded
 from valkey_bootstrap.errors import BootstrapError, Conflict, NodeFailed, RuntimeUnavailable
 from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.planning.plan import Plan
-from valkey_bootstrap.planning.server_versions import supports_atomic_migration
+from valkey_bootstrap.planning.server_versions import delays_disk_load, supports_atomic_migration
 from valkey_bootstrap.planning.settings import normalize_settings
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients, node_error_message, nodes_failed_error
 from valkey_bootstrap.reconcile.connections.base import Reply, ServerError
@@ -65,9 +65,19 @@ def live_change_settings(timing: GossipTiming) -> Mapping[str, str]:
     return {PING_INTERVAL: str(timing.ping), "repl-diskless-sync-delay": "0"}
 
 
+def growth_settings(timing: GossipTiming) -> Mapping[str, str]:
+    """Return `live_change_settings` for a cluster that gains empty replicas. Those with keys sync as before."""
+    return {**live_change_settings(timing), "repl-diskless-load": "on-empty-db"}
+
+
 def rejoin_settings(timing: GossipTiming) -> Mapping[str, str]:
     """Return the settings for a restarted server that needs a full sync. It keeps its keys until that has succeeded."""
     return {PING_INTERVAL: str(timing.ping), "repl-diskless-load": "swapdb"}
+
+
+def can_speed_up_load(plan: Plan) -> bool:
+    """Return whether a diskless load saves a replica time, and the user has not configured that setting."""
+    return delays_disk_load(plan.server) and "repl-diskless-load" not in plan.spec.settings
 
 
 OverrideFactory = Callable[[GossipTiming], Mapping[str, str]]

@@ -34,7 +34,13 @@ from valkey_bootstrap.planning.placement import choose_zone
 from valkey_bootstrap.planning.plan import Plan, PlannedNode, UnfinishedChange
 from valkey_bootstrap.planning.ports import next_ports
 from valkey_bootstrap.planning.site import Site
-from valkey_bootstrap.reconcile.config_overrides import ConfigOverride, live_change_settings, managed_override
+from valkey_bootstrap.reconcile.config_overrides import (
+    ConfigOverride,
+    can_speed_up_load,
+    growth_settings,
+    live_change_settings,
+    managed_override,
+)
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment
 from valkey_bootstrap.reconcile.rules.next_steps import Goal
@@ -175,7 +181,8 @@ class ManagedServers:
         return monitor_liveness(self._plan_of(names), self._runtime)
 
     async def config_override(self, clients: Clients) -> ConfigOverride:
-        return managed_override(self._plan_of(clients.names), live_change_settings)
+        is_growing = self.inputs.newcomers and can_speed_up_load(self._plan)
+        return managed_override(self._plan_of(clients.names), growth_settings if is_growing else live_change_settings)
 
     def _plan_of(self, names: Collection[str]) -> Plan:
         return replace(self._plan, nodes=tuple(node for node in self._plan.nodes if node.name in names))

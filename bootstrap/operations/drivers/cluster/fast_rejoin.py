@@ -17,8 +17,12 @@ from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.security.protection import server_files
 from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import CONFIG_FILE, ConfigLine
-from valkey_bootstrap.planning.server_versions import delays_disk_load
-from valkey_bootstrap.reconcile.config_overrides import managed_override, rejoin_settings, restore_settings
+from valkey_bootstrap.reconcile.config_overrides import (
+    can_speed_up_load,
+    managed_override,
+    rejoin_settings,
+    restore_settings,
+)
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, is_owned_elsewhere
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, responding_servers
 from valkey_bootstrap.text import listing
@@ -32,7 +36,7 @@ _SYNC_SECONDS = 0.5
 
 async def select_fast_rejoin(ctx: ManagedContext, claims: Mapping[str, SlotClaim]) -> list[str]:
     """Return the stopped nodes among `claims` whose shard has a running primary with few keys."""
-    if not (claims and delays_disk_load(ctx.plan.server)) or "repl-diskless-load" in ctx.plan.spec.settings:
+    if not (claims and can_speed_up_load(ctx.plan)):
         return []
     nodes = responding_servers(await ctx.clients.only(ctx.running - ctx.state.lost_nodes).poll())
     small = {name: view for name, view in nodes.items() if view.key_count <= _MAX_KEYS}
