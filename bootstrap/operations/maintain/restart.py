@@ -59,6 +59,9 @@ _TRANSIENT_ISSUES: tuple[HealthIssueKind, ...] = (
 )
 """The health issues that a restart or switchover causes briefly. A killed command may have left them behind."""
 
+_TOLERATED_BETWEEN_NODES: tuple[HealthIssueKind, ...] = ("hidden",)
+"""A replica may take seconds to appear in `CLUSTER SLOTS`. The restart of the next node does not depend on that."""
+
 
 async def restart(
     deployment: Deployment,
@@ -244,7 +247,8 @@ class RollingRestart:
             before = await self._restart(concurrent, partial(phase.progress, 0))
             views = before
             for done, name in enumerate(rolling, len(concurrent)):
-                views = await self._restart_gracefully(name, partial(phase.progress, done))
+                tolerated = () if name == rolling[-1] else _TOLERATED_BETWEEN_NODES
+                views = await self._restart_gracefully(name, partial(phase.progress, done), tolerated)
             views = await self._keep_survival(before, views, partial(phase.progress, len(names)))
         # An interrupted run may have gathered the primaries before this one began.
         plan = self.ctx.plan
@@ -295,13 +299,15 @@ class RollingRestart:
         await self._restart(names, on_progress)
         await self.ctx.deployment.runtime.amend(self.ctx.plan)
 
-    async def _restart_gracefully(self, name: str, on_progress: ProgressCallback) -> Views:
+    async def _restart_gracefully(
+        self, name: str, on_progress: ProgressCallback, tolerated: Collection[HealthIssueKind] = ()
+    ) -> Views:
         before = await self.ctx.all_clients.poll_with_retries()
         views = await self._switch_over(name, before, on_progress)
         # Clients may have written the first keys in the meantime.
         lone = lone_primaries(self.ctx.plan, [name], views)
         started_at = anyio.current_time()
-        views = await self._restart([name], on_progress)
+        views = await self._restart([name], on_progress, tolerated)
         if lone:
             self.ctx.reporter.warn(
                 f"the {self._data_noun} of {name} were unavailable for {anyio.current_time() - started_at:.1f} s"
@@ -332,9 +338,18 @@ class RollingRestart:
             return views
         # Do not wait for the old primary to resync: it is about to stop, and may be too old to load a full sync.
         new_layout = layout_after_failover(current_layout(nodes), replica)
-        return await converge(self.ctx, new_layout, on_progress, tolerated=("replication", "hidden"))
+        await converge(self.ctx, new_layout, on_progress, tolerated=("replication", "hidden", "belief"))
 
-    async def _restart(self, names: Sequence[str], on_progress: ProgressCallback) -> Views:
+        def describe_disagreement(latest: Views) -> str:
+            # Redis takes seconds to spread the old primary's new role. When it starts, it tells all nodes at once.
+            issues = self.ctx.deployment.topology.check_converged(latest).issues_of("belief")
+            return next((str(issue) for issue in issues if issue.about != name), "")
+
+        return await self.ctx.for_step().wait_until(self.ctx.all_clients.names, describe_disagreement, on_progress)
+
+    async def _restart(
+        self, names: Sequence[str], on_progress: ProgressCallback, tolerated: Collection[HealthIssueKind] = ()
+    ) -> Views:
         """Restart servers concurrently, and wait for the cluster to converge."""
         if not names:
             return await converge(self.ctx, on_progress=on_progress)
@@ -343,7 +358,7 @@ class RollingRestart:
         async with fast_resync(self.ctx, names):
             # An interruption must not leave a server stopped.
             await run_uninterrupted(partial(self._stop_and_start, names), self.ctx.reporter, _until_running(names))
-            return await converge(self.ctx, on_progress=on_progress)
+            return await converge(self.ctx, on_progress=on_progress, tolerated=tolerated)
 
     async def _stop_and_start(self, names: Sequence[str]) -> None:
         await undo_node_faults(self.ctx, names)
