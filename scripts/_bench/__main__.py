@@ -24,6 +24,7 @@ from scripts._bench.data import run_data
 from scripts._bench.encrypted import run_encrypted
 from scripts._bench.failover import run_failover
 from scripts._bench.failures import BenchmarkError
+from scripts._bench.faults import run_faulted_commands, run_restarts
 from scripts._bench.fixture import run_fixture
 from scripts._bench.formation import CASES, TOOLS, Case, RunConfig, Tool
 from scripts._bench.image import run_image
@@ -274,6 +275,22 @@ def failover(runs: int, server: str | None) -> None:
     """Measure the README's failover test with its client, in both runtimes, with and without `promote=True`."""
     specs = [spec for _, spec in _available_specs(KINDS, server=server, image=None)]
     for line in run_failover(specs, runs):
+        click.echo(line)
+
+
+@bench.command()
+@kind_option
+@runs_option
+@server_option
+@click.option("--redis", metavar="PATH", help="Also restart local processes of this redis-server.")
+@click.option("--against", "commit", metavar="COMMIT", help="Compare the restarts with those of this commit.")
+def faults(kinds: tuple[Kind, ...], runs: int, server: str | None, redis: str | None, commit: str | None) -> None:
+    """Measure commands while a primary is killed or frozen, compared with a healthy cluster; and `restart`."""
+    specs: dict[str, ClusterSpec] = dict(_available_specs(kinds, server=server, image=None))
+    restarted = dict(specs)
+    if redis:
+        restarted["process, Redis"] = ClusterSpec(runtime="process", base_port="auto", server=find_server(redis).path)
+    for line in chain(run_faulted_commands(list(specs.values()), runs), [""], run_restarts(restarted, runs, commit)):
         click.echo(line)
 
 

@@ -51,10 +51,13 @@ def run_data(server: str, cli: str, keys: int) -> Iterator[str]:
             with _populated_server(server, directory, keys) as source:
                 theirs = f"{cli} --cluster import {first} --cluster-from {source} --cluster-copy"
                 yield row(f"a server with {keys} keys", f"load {source}", theirs, keys)
+            Path(directory, "theirs.d").mkdir()
+            theirs = f"{cli} --cluster backup {first} {directory}/theirs.d 2>&1"
+            yield row(f"a backup of {keys} keys", f"save {directory}/backup.d", theirs, keys, empty=False)
             # Otherwise valkey-cli has to wait five seconds for its RDB snapshot.
             cluster.call("CONFIG", "SET", "repl-diskless-sync-delay", "0")
             theirs = _parallel_shell_command(f"{cli} -p {port} --rdb {directory}/{port}.rdb" for port in ports)
-            yield row(f"saving {keys} keys", f"save {directory}/saved.d", theirs, keys, empty=False)
+            yield row("the same, with a tuned script", f"save {directory}/saved.d", theirs, keys, empty=False)
             cluster.reset()
             empty = _reset_milliseconds(cluster)
             file.write_text("".join(f"SET key:{number} value\n" for number in range(SEEDED)))

@@ -23,14 +23,14 @@ class Timing(NamedTuple):
     cpu: float
 
 
-def run_timed(argv: Sequence[str], state_root: str) -> Timing:
+def run_timed(argv: Sequence[str], state_root: str, *, exit_code: int = 0) -> Timing:
     """Run a command to completion. Bytecode caching is enabled, to match an installed package."""
     env = {**clean_environment(), "VALKEY_BOOTSTRAP_STATE_ROOT": state_root}
     env.pop("PYTHONDONTWRITEBYTECODE", None)
     started, cpu_before = time.monotonic(), _cpu_of_children()
     result = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False)
     timing = Timing(time.monotonic() - started, _cpu_of_children() - cpu_before)
-    if result.returncode:
+    if result.returncode != exit_code:
         output = (result.stderr or result.stdout).strip()[-200:]
         raise BenchmarkError(f"{Path(argv[0]).name} ended with {result.returncode}: {output}", "run it again")
     return timing

@@ -70,9 +70,9 @@ def test_measures_the_fixture_and_resets() -> None:
     assert header.split()[-1] == "written"
     assert float(row.split()[-2]) > 0
     tables = bench("per-test", "--runs", "1", "--runtime", "process").split("\n\n")
-    fixtures, resets = ([row.split()[1] for row in table.splitlines()[1:]] for table in tables)
-    assert fixtures == ["cluster", "attached", "standalone", "sentinel", "seeded"]
-    assert resets == ["handle", "command", "batch"]
+    fixtures, resets = ([row.split() for row in table.splitlines()[1:]] for table in tables)
+    assert [row[1] for row in fixtures] == ["cluster", "attached", "standalone", "sentinel", "seeded"]
+    assert [tuple(row[1:3]) for row in resets] == list(product(("1", "10000"), ("handle", "command", "batch")))
     header, row = bench("reset", "--runs", "1", "--runtime", "process").splitlines()
     assert header.split()[0] == "runtime"
     assert row.split()[0] == "process"
@@ -107,6 +107,17 @@ def test_measures_failovers_and_cold_starts_in_both_runtimes() -> None:
     )
     rows = bench("cold", "--runs", "1").splitlines()
     assert {"process", "docker", "containers and valkey-cli"} < {row.split("  ")[0] for row in rows}
+
+
+@pytest.mark.thorough
+@pytest.mark.servers
+@pytest.mark.slow
+def test_measures_commands_during_faults_and_a_restart() -> None:
+    find_server("valkey-9.1")
+    tables = bench("faults", "--runs", "1", "--runtime", "process").split("\n\n")
+    commands, restarts = ([row.split() for row in table.splitlines()[1:]] for table in tables)
+    assert [row[1] for row in commands] == ["status", "call", "wait", "load", "save", "doctor"]
+    assert [row[0] for row in restarts] == ["process"]
 
 
 @pytest.mark.thorough
