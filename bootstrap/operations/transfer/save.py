@@ -30,7 +30,7 @@ from valkey_bootstrap.reconcile.config_overrides import apply_override, external
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment
 from valkey_bootstrap.reconcile.rules.commands import UNPAUSE, write_pause_command
-from valkey_bootstrap.reconcile.rules.views import NodeView, parse_info, responding_servers
+from valkey_bootstrap.reconcile.rules.views import NodeView, Views, parse_info, responding_servers
 from valkey_bootstrap.text import listing, plural
 
 MANIFEST_FILE = "saved.json"
@@ -65,8 +65,12 @@ class Saved:
 
 
 async def slot_owners(cluster: Deployment, clients: Clients) -> dict[str, NodeView]:
+    """Poll the nodes, and call `require_slot_owners`."""
+    return require_slot_owners(cluster, await clients.poll_with_retries())
+
+
+def require_slot_owners(cluster: Deployment, views: Views) -> dict[str, NodeView]:
     """Return the primaries with slots. Raises `Conflict` unless each slot has exactly one. Replicas may be down."""
-    views = await clients.poll_with_retries()
     owners = {name: view for name, view in responding_servers(views).items() if view.slots}
     fully_covered = is_partition(sorted(pair for view in owners.values() for pair in view.slots))
     moving = any(view.open_slots for view in owners.values())

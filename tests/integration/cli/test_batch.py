@@ -69,6 +69,32 @@ def test_a_suite_resets_the_cluster_of_run(rig, tmp_path):
     rig.assert_nothing_left()
 
 
+def test_repeated_resets_notice_every_change(processes, tmp_path):
+    seed = tmp_path / "seed.d"
+    seed.mkdir()
+    file = seed / "stock.txt"
+    file.write_text("SET stock 10\n")
+    command = processes.in_mode("standalone").command
+    with started(command, "run", "-q", "--from", seed, "--", *command.argv("batch")) as run:
+        replies = [re.sub(r"\d+\.\ds", "", repr(call(run, "reset"))) for _ in range(3)]
+        assert len(set(replies)) == 1
+
+        # The edit keeps the size and the modification time.
+        times = file.stat()
+        file.write_text("SET stock 20\n")
+        os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))
+        ok(run, "reset")
+        assert ok(run, "cli", "GET", "stock") == "20\n"
+
+        (seed / "values.txt").write_text("".join(f"SET key{number} {'x' * 10_000}\n" for number in range(500)))
+        for _ in range(2):
+            ok(run, "reset")
+        assert ok(run, "cli", "DBSIZE") == "501\n"
+
+        ok(run, "cli", "CONFIG", "SET", "maxmemory-policy", "allkeys-random", "maxmemory", "4mb")
+        assert "(keys-missing)" in call(run, "reset")["stderr"]
+
+
 def test_replies_equal_those_of_new_processes_and_no_descriptor_stays_open(command, tmp_path):
     seed = tmp_path / "seed.txt"
     seed.write_text("SET greeting café\n")

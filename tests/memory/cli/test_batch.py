@@ -1,4 +1,4 @@
-"""What `batch` replies, what it refuses, and that nothing passes from one command to the next."""
+"""What `batch` replies, what it refuses, and that no selection or flag passes from one command to the next."""
 
 import io
 import json
@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from valkey_bootstrap.cli.commands.batch import MAX_LINE_BYTES
+from valkey_bootstrap.data.script import Script
 
 VERSION = b'["--version"]\n'
 
@@ -38,6 +39,24 @@ def test_each_reply_equals_the_result_of_the_command(command, batch):
     for args, reply in zip(requests, batch(*requests), strict=True):
         done = command(*args)
         assert reply == {"exit_code": done.returncode, "stdout": done.stdout, "stderr": done.stderr}
+
+
+def test_unchanged_seed_data_is_parsed_once(command, batch, monkeypatch):
+    Path("seed.txt").write_text("SET stock 10\n")
+    Path("other.txt").write_text("SET stock 10\n")
+    command.ok("create", "shop", "--nodes", 1, "--from", "seed.txt")
+    scanned = []
+    scan = Script.scan
+
+    def record_scan(script, **options):
+        scanned.append(Path(script.name).name)
+        return scan(script, **options)
+
+    monkeypatch.setattr(Script, "scan", record_scan)
+    reset = ["reset", "shop"]
+    replies = batch(reset, ["status"], reset, [*reset, "--from", "other.txt"])
+    assert scanned == ["seed.txt", "other.txt"]
+    assert [reply["exit_code"] for reply in replies] == [0] * 4
 
 
 def test_no_cluster_or_flag_passes_to_the_next_command(command, batch):

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
-from valkey_bootstrap.concurrency import run_shielded
+from valkey_bootstrap.concurrency import run_per_node, run_shielded
 from valkey_bootstrap.errors import BootstrapError
 from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.observe.polling import poll_until
@@ -23,6 +23,8 @@ from valkey_bootstrap.reconcile.config_overrides import (
     rejoin_settings,
     restore_settings,
 )
+from valkey_bootstrap.reconcile.connections.all_nodes import Clients
+from valkey_bootstrap.reconcile.node_settings import read_settings
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, is_owned_elsewhere
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, responding_servers
 from valkey_bootstrap.text import listing
@@ -59,6 +61,15 @@ async def undoing_fast_rejoin(ctx: ManagedContext, names: Collection[str]) -> As
             await undo()
         raise
     await undo()
+
+
+async def undo_killed_rejoin(ctx: ManagedContext, running: Clients) -> None:
+    """Undo the override on those of these servers that a killed command has started with it."""
+    if not can_speed_up_load(ctx.plan):
+        return
+    temporary = managed_override(ctx.plan, rejoin_settings).temporary
+    current, _ = await run_per_node(running.names, lambda name: read_settings(name, running, temporary))
+    await _undo_override(ctx, [name for name, settings in current.items() if settings == temporary])
 
 
 async def _undo_override(ctx: ManagedContext, names: Collection[str]) -> None:

@@ -19,6 +19,7 @@ from valkey_bootstrap.operations.drivers.cluster.config_epochs import bump_confi
 from valkey_bootstrap.operations.drivers.cluster.fast_rejoin import (
     fast_rejoin_lines,
     select_fast_rejoin,
+    undo_killed_rejoin,
     undoing_fast_rejoin,
 )
 from valkey_bootstrap.operations.drivers.cluster.former_primaries import (
@@ -79,6 +80,7 @@ async def start_cluster(ctx: ManagedContext, names: Collection[str], *, disposab
         await await_listening(ctx, [name for name in record.running if name in names])
         running = ctx.clients.only(record.running.intersection(names))
         await open_data_ports(ctx, await find_unopened_servers(ctx.deployment, running))
+        await undo_killed_rejoin(ctx, running)
     if not stopped:
         return 0
     if not ctx.is_first_start:
