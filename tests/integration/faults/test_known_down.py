@@ -6,6 +6,7 @@ from tests.support.commands.rigs import every_mode
 from tests.support.raw_client import is_listening
 from tests.support.waiting import until
 from valkey_bootstrap import blocking
+from valkey_bootstrap.reconcile.connections.base import Unreachable
 from valkey_bootstrap.reconcile.connections.resp import NodeConnection
 
 
@@ -23,7 +24,7 @@ def timeouts(monkeypatch):
     async def record_timeout(self, *commands, **options):
         try:
             return await run_raw(self, *commands, **options)
-        except Exception as error:
+        except Unreachable as error:
             if error.code in ("no-answer", "no-connection") and error.cause == "other":
                 errors.append(error)
             raise
