@@ -20,7 +20,7 @@ from valkey_bootstrap.reconcile.connections.base import (
 )
 from valkey_bootstrap.reconcile.connections.urls import CERTIFICATE_NAME_HINT
 from valkey_bootstrap.reconcile.deployment import Deployment
-from valkey_bootstrap.reconcile.rules.failure_causes import client_certificate_hint
+from valkey_bootstrap.reconcile.rules.failure_causes import KNOWN_DOWN, client_certificate_hint
 
 
 class ConnectionId(NamedTuple):
@@ -122,6 +122,8 @@ class Connections:
         except NotAMember:
             raise  # it already has the address and a hint
         except Unreachable as error:
+            if error.cause in KNOWN_DOWN:
+                raise error.with_node(self.name_of(address)) from error  # its hint brings the node back
             error.cli_hint = f"see which nodes respond: {self.deployment.command('status')}"
             if error.code == "no-answer":
                 error.cli_hint = f"allow more time with --timeout; or {error.cli_hint}"

@@ -51,6 +51,14 @@ def test_no_request_times_out(cluster, fault, timeouts, tmp_path):
     assert not [event for event in events if "still syncing" in event.fields.get("message", "")]
 
 
+def test_cli_suggests_healing_a_frozen_server_and_not_a_longer_timeout(processes):
+    processes.ok("--mode", "standalone")
+    processes.ok("freeze", "--no-wait")
+    hint = processes.fails(5, "cli", "PING").partition("hint: ")[2]
+    assert "heal" in hint
+    assert "--timeout" not in hint
+
+
 @pytest.mark.docker
 def test_a_stopped_container_is_named_and_seen_again_after_docker_start(containers, engine):
     cluster = blocking.create(**containers.spec(nodes=2, replicas=1))

@@ -451,7 +451,12 @@ def test_a_container_is_started_again_with_its_certificate(contained: ContainerR
     assert ssl.get_server_certificate(address) == before
 
 
-def test_a_frozen_server_is_not_mistaken_for_a_wrong_address(processes) -> None:
+def test_a_frozen_server_is_not_mistaken_for_a_wrong_address(processes, tmp_path) -> None:
     processes.ok("--nodes", 2, "--replicas", 1, "--tls")
+    seed = processes.nodes()[0]["addresses"]["host"]
     processes.ok("freeze", 1, "--no-wait")
-    assert "does not respond in time" in processes.json("status")["nodes"][1]["health"]
+    assert "it is frozen" in processes.json("status")["nodes"][1]["health"]
+    # Without its record, only the timeout of the handshake shows that.
+    external = ("--state-root", tmp_path / "other", "--tls-ca", processes.directory / "secrets" / "ca.crt")
+    healths = [node["health"] for node in processes.json("status", seed, "--tls", *external)["nodes"]]
+    assert any("does not respond in time" in health for health in healths), healths
