@@ -77,3 +77,16 @@ def test_a_replica_is_promoted_only_with_a_complete_aof(processes):
     cluster.call("BGREWRITEAOF", which=1)
     cluster.failover(1)
     assert ask(port, "INFO", "persistence")["aof_rewrite_in_progress"] == 0
+
+
+@pytest.mark.thorough
+@pytest.mark.slow
+def test_a_long_aof_rewrite_does_not_use_up_the_timeout_of_a_restart(processes):
+    cluster = blocking.create(**processes.spec(nodes=2, replicas=1))
+    processes.fill()
+    processes.await_replicas()
+    # Only the forked child keeps the delay, which adds up to 12 s.
+    cluster.call("CONFIG", "SET", "rdb-key-save-delay", 40_000, which=1)
+    cluster.call("BGREWRITEAOF", which=1)
+    cluster.call("CONFIG", "SET", "rdb-key-save-delay", 0, which=1)
+    assert cluster.restart(0, timeout=10).healthy

@@ -69,6 +69,7 @@ async def await_promotable(ctx: ManagedContext, layout: Layout) -> None:
     views = responding_servers(await primaries.poll())
     promoted = [name for name, view in views.items() if view.role == "replica"]
     await await_aof_rewrites(primaries.only(promoted), ctx.reporter)
+    ctx.deadline.restart()  # writing to disk has its own timeout
 
 
 async def converge_cluster(
