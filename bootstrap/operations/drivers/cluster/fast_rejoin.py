@@ -87,7 +87,7 @@ async def _undo_override(ctx: ManagedContext, names: Collection[str]) -> None:
 
 
 def _is_not_running(view: View | None) -> bool:
-    return isinstance(view, PollFailure) and view.code == "unreachable" and not view.loading
+    return isinstance(view, PollFailure) and view.code == "unreachable"
 
 
 def _describe_unsynced(views: Views) -> str:
