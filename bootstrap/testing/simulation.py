@@ -69,6 +69,7 @@ class SimulatedNode:
     up: bool = True
     bus: bool = True  # whether its bus port is open
     linked: bool = False  # whether the replication link of a replica is up
+    rewrites_aof: bool = False
     allows_gaps: bool = False  # whether it reports state ok while some slots are unassigned
     open_slots: dict[int, str] = field(default_factory=dict)  # in CLUSTER NODES format
     id: str = ""
@@ -447,6 +448,7 @@ class Simulation:
             peers={node.id: myself, **node.peers},
             link=_link_status(node),
             offset=node.offset,
+            rewrites_aof=node.rewrites_aof,
             listed=dict(_listed_nodes(node, myself)),
             keys=node.keys,
         )

@@ -26,10 +26,10 @@ async def with_lost_files(cluster: ManagedDeployment, evidence: Evidence) -> Evi
         # The files in a volume cannot be read without its container. `start` recreates that, and then checks them.
         stopped = [name for name in stopped if states[name] == "stopped" or name in record.empty]
     lost = await _find_lost_files(cluster, stopped, evidence) if stopped else {}
-    # Only servers without cluster mode report, while running, whether they are rewriting files after a full sync.
+    # A replica replaces its files after a full sync.
     non_cluster = server_views(evidence.views)
     settled = record.with_files & {
-        name for name, view in non_cluster.items() if not view.writes_files and view.link != "down"
+        name for name, view in non_cluster.items() if not view.rewrites_aof and view.link != "down"
     }
     lost |= dict.fromkeys(await find_nodes_without_aof(runtime, record, settled), "data")
     corrupt = [name for name, kind in lost.items() if kind == "damaged"]

@@ -8,6 +8,7 @@ from valkey_bootstrap.events import Reporter
 from valkey_bootstrap.operations.context import begin_operation
 from valkey_bootstrap.operations.drivers.dispatch import stop_nodes
 from valkey_bootstrap.operations.lookup.find import find_node
+from valkey_bootstrap.operations.nodes.persistence import await_aof_rewrites
 from valkey_bootstrap.operations.nodes.safeguards import rewrite_deleted_aof
 from valkey_bootstrap.operations.nodes.unsaved_settings import warn_of_unsaved_changes
 from valkey_bootstrap.operations.state.policy_table import Intent
@@ -26,5 +27,7 @@ async def stop(cluster: Deployment, refs: Sequence[str | int], reporter: Reporte
         await warn_of_unsaved_changes(ctx, ctx.clients.only(running), restarts=False)
         if running and deployment.saves_nothing:
             reporter.warn("persistence is disabled: keys are lost unless a running replica has them")
+        # The nodes that keep running may elect a replica.
+        await await_aof_rewrites(ctx, await ctx.clients.only(ctx.running - chosen - ctx.state.lost_nodes).poll())
         await stop_nodes(ctx, running)
         return tuple(running)

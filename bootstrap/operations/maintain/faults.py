@@ -23,6 +23,7 @@ from valkey_bootstrap.operations.nodes.availability_warnings import (
     warn_of_disabled_failover,
     warn_of_refused_writes,
 )
+from valkey_bootstrap.operations.nodes.persistence import await_aof_rewrites
 from valkey_bootstrap.operations.observe.polling import poll_until
 from valkey_bootstrap.operations.state.fault_kinds import FAULT_KINDS, FaultKind, FaultTargets
 from valkey_bootstrap.operations.state.policy_table import Intent
@@ -115,9 +116,7 @@ async def inject_fault(deployment: Deployment, request: FaultRequest, reporter: 
         names = listing(targets.names)
         successors: Mapping[str, str] = {}
         with reporter.phase("fault", f"Injecting a fault into {names}", f"{names}: {kind.effect}") as phase:
-            await run_concurrently(
-                partial(_wait_for_catch_up, name, targets, clients, phase) for name in lost_primaries
-            )
+            await run_concurrently(partial(_wait_for_catch_up, ctx, name, targets, phase) for name in lost_primaries)
             await _record_and_inject(ctx, request, kind, targets)
             on_progress = partial(phase.progress, 0)
             if request.promote and lost_primaries:
@@ -198,7 +197,7 @@ async def _warn_of_settings(
     await warn_of_disabled_failover(clients.only(successors.difference(targets.names)), reporter)
 
 
-async def _wait_for_catch_up(name: str, targets: FaultTargets, clients: Clients, phase: PhaseReporter) -> None:
+async def _wait_for_catch_up(ctx: ManagedContext, name: str, targets: FaultTargets, phase: PhaseReporter) -> None:
     """Wait up to `CATCH_UP_SECONDS` for a primary's replicas to get its last writes. Warn if none confirms them.
 
     Only replicas that just responded are polled, because an unresponsive node would use up the time.
@@ -214,7 +213,10 @@ async def _wait_for_catch_up(name: str, targets: FaultTargets, clients: Clients,
         lagging = find_lagging(views)
         return f"{listing(lagging)} has not received all writes" if lagging else ""
 
-    last_poll = await poll_until(clients.only(replicas), missing_writes, CATCH_UP_SECONDS, partial(phase.progress, 0))
+    on_progress = partial(phase.progress, 0)
+    last_poll = await poll_until(ctx.clients.only(replicas), missing_writes, CATCH_UP_SECONDS, on_progress)
+    # An election cannot be held back afterwards.
+    await await_aof_rewrites(ctx, replicas | responding_servers(last_poll.views), on_progress)
     confirmed = replicas.keys() - find_lagging(last_poll.views)
     # This also counts unresponsive replicas.
     has_replica = bool(replicas) or any(peer.primary == primary.id for peer in primary.peers.values())

@@ -41,22 +41,15 @@ from valkey_bootstrap.planning.plan import Plan
 from valkey_bootstrap.planning.server_config import NODES_FILE, persistence_disabled
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import Deployment, ManagedDeployment, require_managed
-from valkey_bootstrap.reconcile.rules.convergence import ROUTINE_ISSUES, HealthIssueKind
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssueKind
 from valkey_bootstrap.reconcile.rules.manual_failover import best_replica, layout_after_failover
 from valkey_bootstrap.reconcile.rules.topology import current_layout, lost_nodes, node_domains
 from valkey_bootstrap.reconcile.rules.views import PollFailure, View, Views, responding_nodes, responding_servers
 from valkey_bootstrap.text import listing, plural
 
 _TRANSIENT_ISSUES: tuple[HealthIssueKind, ...] = (
-    "belief",
-    "replication",
-    "hidden",
-    "link",
-    "flag",
-    "state",
-    "files",
-    "sentinel",
-)
+    "belief", "replication", "hidden", "link", "flag", "state", "sentinel",
+)  # fmt: skip
 """The health issues that a restart or switchover causes briefly. A killed command may have left them behind."""
 
 _TOLERATED_BETWEEN_NODES: tuple[HealthIssueKind, ...] = ("hidden",)
@@ -106,7 +99,7 @@ def refuse_unhealthy(
     """
     report = cluster.topology.check_converged(views)
     if not cluster.discovery.cluster_mode:
-        allow_transient = allow_transient or report.has_only(*ROUTINE_ISSUES)
+        allow_transient = allow_transient or report.has_only("hidden")
     unresponsive = views.keys() - responding_nodes(views).keys()
     # A server that is running a script does not stop until the script finishes.
     busy = any(_is_busy(views[name]) for name in names)

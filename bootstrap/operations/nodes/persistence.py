@@ -9,13 +9,15 @@ from typing import NamedTuple
 import anyio
 
 from valkey_bootstrap.concurrency import run_concurrently
-from valkey_bootstrap.errors import Conflict, NodeFailed
+from valkey_bootstrap.errors import Conflict, NodeFailed, NotConverged
 from valkey_bootstrap.events import Reporter
+from valkey_bootstrap.operations.context import ManagedContext
 from valkey_bootstrap.operations.nodes.wait_progress import notify_if_slow
+from valkey_bootstrap.operations.observe.polling import ProgressCallback, ignore_progress, poll_until
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.connections.base import ServerError
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
-from valkey_bootstrap.reconcile.rules.views import parse_info
+from valkey_bootstrap.reconcile.rules.views import Views, describe_aof_rewrite, parse_info
 from valkey_bootstrap.text import listing
 
 WRITE_SECONDS = 300.0
@@ -68,17 +70,16 @@ async def enable_aof(cluster: ManagedDeployment, clients: Clients, reporter: Rep
     await _on_each_server(partial(_await_written, AOF, cluster=cluster, clients=clients), clients, reporter)
 
 
-async def await_aof_rewrites(clients: Clients, reporter: Reporter) -> None:
-    """Wait until the AOFs of replicas that are about to be promoted are complete.
-
-    A replica rewrites its AOF after a full sync, and until then its files hold the keys from before. If it were killed
-    as the primary, it would start with those keys and copy them to its replicas.
-    """
-
-    async def await_rewrite(name: str) -> None:
-        await _await_idle(name, clients, is_busy=_is_rewriting_aof)
-
-    await _on_each_server(await_rewrite, clients, reporter)
+async def await_aof_rewrites(
+    ctx: ManagedContext, replicas: Views, on_progress: ProgressCallback = ignore_progress
+) -> None:
+    """Wait until the replicas in these views have their keys on disk, before they lose their primary."""
+    if not describe_aof_rewrite(replicas):
+        return
+    last_poll = await poll_until(ctx.clients.only(replicas), describe_aof_rewrite, ctx.timeout, on_progress)
+    if last_poll.missing:
+        hint = f"run the same command again; or see what is wrong: {ctx.deployment.command('doctor')}"
+        raise NotConverged(f"after {ctx.timeout:g} s, {last_poll.missing}, and would lose keys in a crash", hint=hint)
 
 
 async def _on_each_server(write: Callable[[str], Awaitable[None]], clients: Clients, reporter: Reporter) -> None:
@@ -107,25 +108,19 @@ async def _await_written(method: PersistenceMethod, name: str, cluster: ManagedD
 
 
 def is_saving(persistence: Mapping[str, str]) -> bool:
-    """Return whether a server is writing data files, or is about to."""
-    return _is_rewriting_aof(persistence) or persistence.get("rdb_bgsave_in_progress") == "1"
+    """Return whether a server is writing data files, or is about to. A scheduled retry after a failure is ignored."""
+    if "1" in (persistence.get("rdb_bgsave_in_progress"), persistence.get("aof_rewrite_in_progress")):
+        return True
+    return persistence.get("aof_rewrite_scheduled") == "1" and persistence.get(AOF.status_field) == "ok"
 
 
-def _is_rewriting_aof(persistence: Mapping[str, str]) -> bool:
-    """Return whether a server is rewriting its AOF, or is about to. A scheduled retry after a failure is ignored."""
-    scheduled = persistence.get("aof_rewrite_scheduled") == "1" and persistence.get(AOF.status_field) == "ok"
-    return scheduled or persistence.get("aof_rewrite_in_progress") == "1"
-
-
-async def _await_idle(
-    name: str, clients: Clients, *, is_busy: Callable[[Mapping[str, str]], bool] = is_saving
-) -> Mapping[str, str]:
+async def _await_idle(name: str, clients: Clients) -> Mapping[str, str]:
     """Wait until a server is not writing data files. Return the fields of `INFO persistence`."""
     while True:
         replies = await clients.run_checked({name: [("INFO", "persistence")]}, ignore_timeouts=True)
         if name in replies:
             persistence = parse_info(str(replies[name][0]))
-            if not is_busy(persistence):
+            if not is_saving(persistence):
                 return persistence
         await anyio.sleep(_POLL_SECONDS)
 

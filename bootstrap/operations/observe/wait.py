@@ -25,7 +25,7 @@ from valkey_bootstrap.reconcile.rules.failure_causes import (
     FailureCause,
     client_certificate_hint,
 )
-from valkey_bootstrap.reconcile.rules.views import Views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import Views, describe_aof_rewrite, responding_servers
 from valkey_bootstrap.reconcile.stalls import StallDetector
 from valkey_bootstrap.text import listing
 
@@ -199,7 +199,7 @@ async def _poll_health(
     if serving:
         reasons.append(status.unserved)
     else:
-        reasons.append(deployment.topology.summarize(report, node_count))
+        reasons.append(checker.summarize(report, node_count) or describe_aof_rewrite(views))
     missing = "; ".join(filter(None, reasons))
     if not missing and state.stored.loading is not None:
         missing = "its data is not fully loaded"

@@ -194,6 +194,7 @@ POLL_COMMANDS: tuple[Command, ...] = (
     ("INFO", "server"),
     ("INFO", "replication"),
     ("INFO", "keyspace"),
+    ("INFO", "persistence"),
     ("INFO", "cluster"),
     ("CLUSTER", "INFO"),
     ("CLUSTER", "NODES"),

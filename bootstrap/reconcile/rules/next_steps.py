@@ -10,6 +10,7 @@ goal, these invariants hold after every step (tests/property/test_goals.py):
 - No node forgets a node that owns slots, or that a member replicates.
 - The slots of an unresponsive node go to its replica only if the goal lists the node as absent, and to any other node
   only if the user accepted the loss of their data.
+- A replica is promoted only when its keys are on its disk.
 - A replica of an unresponsive primary is never emptied: it may have the last copy of the keys.
 """
 
@@ -58,7 +59,13 @@ from valkey_bootstrap.reconcile.rules.topology import (
     unclaimed_slots,
     unowned_slots,
 )
-from valkey_bootstrap.reconcile.rules.views import NodeView, Views, cluster_views, responding_servers
+from valkey_bootstrap.reconcile.rules.views import (
+    NodeView,
+    Views,
+    cluster_views,
+    describe_aof_rewrite,
+    responding_servers,
+)
 
 MAX_MESH_NODES = 48
 """Up to this many nodes, every node meets every other one, so that none has to learn of another node from gossip.
@@ -142,7 +149,8 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
         return NextSteps((*meets, *additions), waiting_for=waiting_for)
 
     # Case 4: a replica should be a primary. Fail over to it, by force if its primary is dead. No slot has to move.
-    promotions = _promotion_steps(layout, nodes, absent_ids)
+    rewrite = describe_aof_rewrite({shard.primary: nodes[shard.primary] for shard in layout.shards})
+    promotions = NextSteps(waiting_for=rewrite) if rewrite else _promotion_steps(layout, nodes, absent_ids)
     if additions or promotions.steps:
         return NextSteps((*additions, *promotions.steps))
 
@@ -173,7 +181,11 @@ def next_steps(goal: Goal, views: Views) -> NextSteps:  # noqa: PLR0911 - one fo
     if primaries:
         return NextSteps(tuple(map(BumpEpoch, primaries)))
 
-    # Case 10: the members forget the leaving nodes, if any. These own no slots, and have no replicas among the members.
+    # Case 10: a replica's keys are not on its disk yet. An election could promote it at any moment.
+    if rewrite := describe_aof_rewrite(members):
+        return NextSteps(waiting_for=rewrite)
+
+    # Case 11: the members forget the leaving nodes, if any. These own no slots, and have no replicas among the members.
     forgets = (
         Forget(name, node_id)
         for name, view in members.items()

@@ -1,7 +1,7 @@
 """Checks whether a primary, its replicas and its Sentinels are ready: a failover would succeed without data loss.
 
 1. Exactly one server is a primary.
-2. Every other server replicates it, has its link up, and has finished writing its data files.
+2. Every other server replicates it, and has its link up.
 3. Every Sentinel reports that primary, has authenticated to it and to every replica, reaches its peers, and is not in
    TILT.
 
@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping
 from valkey_bootstrap.planning.layout import Layout, Shard, make_layout
 from valkey_bootstrap.planning.slots import ALL_SLOTS
 from valkey_bootstrap.reconcile.rules.cluster_health import RedundancyGap
-from valkey_bootstrap.reconcile.rules.convergence import ROUTINE_ISSUES, HealthIssue, HealthReport
+from valkey_bootstrap.reconcile.rules.convergence import HealthIssue, HealthReport
 from valkey_bootstrap.reconcile.rules.replication_views import (
     MonitoredInstance,
     SentinelView,
@@ -84,9 +84,6 @@ def _check_replica(server: ServerView, primary: str | None) -> Iterator[HealthIs
         yield HealthIssue(server.id, "belief", f"replicates {server.follows} instead of {primary}", server.id)
     elif server.link != "up":
         yield HealthIssue(server.id, "replication", "replication link is down")
-    elif server.writes_files:
-        # Until the rewrite finishes, its files hold the keys from before the full sync. It also refuses to stop.
-        yield HealthIssue(server.id, "files", "is still rewriting its AOF")
 
 
 def _check_sentinel(
@@ -151,13 +148,13 @@ def syncing_replicas(views: Views) -> dict[str, str]:
 
 
 def evaluate_replication_health(views: Views, refusals: Mapping[str, str]) -> HealthReport:
-    """Evaluate the health shown to users. Full syncs, AOF rewrites and pending pings are transient, and ignored."""
+    """Evaluate the health shown to users. Full syncs and pending pings are transient, and ignored."""
     report = check_replication_converged(views)
     syncing = syncing_replicas(views)
     issues = [
         issue
         for issue in report.issues
-        if issue.kind not in ROUTINE_ISSUES and not (issue.kind == "replication" and issue.node in syncing)
+        if issue.kind != "hidden" and not (issue.kind == "replication" and issue.node in syncing)
     ]
     issues += (HealthIssue(name, "refusal", f"rejects writes: {reason}") for name, reason in refusals.items())
     return HealthReport(report.layout, tuple(issues))

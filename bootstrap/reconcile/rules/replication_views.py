@@ -16,10 +16,8 @@ from valkey_bootstrap.reconcile.rules.views import (
     NodeView,
     Views,
     as_map,
-    attached_ports,
+    common_fields,
     flavor_of,
-    keys_by_database,
-    parse_functions,
     version_of,
 )
 
@@ -34,7 +32,6 @@ class ServerView(NodeView):
     port: int
     follows: str | None = None  # the name of its primary
     copying: bool = False  # whether it is receiving a full sync
-    writes_files: bool = False  # whether an AOF rewrite is in progress or scheduled
     was_replica: bool = False  # whether it continues the replication history of another primary
     priority: int = 100  # `replica-priority`: Sentinels never promote a replica with 0
 
@@ -118,31 +115,17 @@ def sentinel_views(views: Views) -> dict[str, SentinelView]:
 
 def make_server_view(name: str, info: Mapping[str, str], libraries: object, identify: NodeNameResolver) -> ServerView:
     """Build a view from the fields of INFO, and the reply to FUNCTION LIST."""
-    view = ServerView(
+    follows = None
+    if info.get("role") == "slave":
+        follows = identify(Address(info.get("master_host", ""), int(info.get("master_port", 0))))
+    return ServerView(
+        **common_fields(info, libraries),
         id=name,
-        flavor=flavor_of(info),
-        version=version_of(info),
         state="ok",
-        offset=int(info.get("master_repl_offset", 0)),
-        repl_id=info.get("master_replid", ""),
-        attached=tuple(sorted(attached_ports(info))),
-        keys=dict(keys_by_database(info)),
-        functions=parse_functions(libraries),
-        zone=info.get("availability_zone", ""),
-        run_id=info.get("run_id", ""),
         port=int(info.get("tcp_port", 0)),
-        writes_files="1" in (info.get("aof_rewrite_in_progress"), info.get("aof_rewrite_scheduled")),
-        was_replica=info.get("second_repl_offset", "-1") != "-1",
-    )
-    if info.get("role") != "slave":
-        return view
-    return replace(
-        view,
-        follows=identify(Address(info.get("master_host", ""), int(info.get("master_port", 0)))),
-        link=info.get("master_link_status", "down"),
-        offset=int(info.get("slave_repl_offset", 0)),
-        synced=info.get("master_link_down_since_seconds") != "-1",
+        follows=follows,
         copying=info.get("master_sync_in_progress") == "1",
+        was_replica=info.get("second_repl_offset", "-1") != "-1",
         priority=int(info.get("slave_priority", 100)),
     )
 

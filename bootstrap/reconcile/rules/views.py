@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from valkey_bootstrap.planning.addressing import Address
 from valkey_bootstrap.planning.plan import Role
@@ -73,6 +73,7 @@ class NodeView:
     link: str = ""  # of a replica to its primary: ``up`` or ``down``; "" for a primary
     offset: int = 0  # the replication offset
     synced: bool = True  # false if a replica has not synced since it started: its data and offset are stale
+    rewrites_aof: bool = False  # whether an AOF rewrite is in progress or scheduled
     attached: tuple[int, ...] = ()  # the data port of each connected replica, in sync or not; sorted, and not unique
     listed: Mapping[str, Address] = field(default_factory=dict)
     """Node id -> where CLUSTER SLOTS sends clients. Host "" means the address that a client is connected to. A replica
@@ -122,6 +123,11 @@ class NodeView:
     def key_count(self) -> int:
         """The number of keys in all databases."""
         return sum(self.keys.values())
+
+    @property
+    def has_unwritten_keys(self) -> bool:
+        """Whether it is a replica whose AOF may still have the data from before its full sync."""
+        return self.rewrites_aof and self.role == "replica" and bool(self.keys or self.functions)
 
     @property
     def links(self) -> int:
@@ -254,6 +260,15 @@ def is_only_loading(views: Views) -> bool:
     return bool(failures) and all(view.loading for view in failures)
 
 
+def describe_aof_rewrite(views: Views) -> str:
+    """Name a replica whose keys are not on its disk yet, or return "". Such a replica is not ready.
+
+    If it were promoted and then crashed, it would start with its old keys, and copy them to the other nodes.
+    """
+    names = [name for name, view in responding_servers(views).items() if view.has_unwritten_keys]
+    return f"{names[0]} is still rewriting its AOF" if names else ""
+
+
 def parse_info(text: str) -> dict[str, str]:
     """Return the fields of INFO or CLUSTER INFO, ignoring section headers."""
     pairs = (line.partition(":") for line in text.splitlines() if ":" in line and not line.startswith("#"))
@@ -365,30 +380,33 @@ def make_view(info: Mapping[str, str], state: str, nodes: str, slots: object, li
     own_id = own[0]
     if _is_isolated_since_restart(info, nodes):
         peers = {peer.id: replace(peer, connected="myself" in peer.flags) for peer in peers.values()}
-    if info.get("role") == "slave":
-        offset = info.get("slave_repl_offset")
-        link = info.get("master_link_status", "")
-    else:
-        offset = info.get("master_repl_offset")
-        link = ""
     return ClusterView(
+        **common_fields(info, libraries),
         id=own_id,
-        flavor=flavor_of(info),
-        version=version_of(info),
         state=state,
         epoch=peers[own_id].epoch,
         peers=peers,
-        link=link,
-        offset=int(offset or 0),
-        repl_id=info.get("master_replid", ""),
-        synced=info.get("master_link_down_since_seconds") != "-1",
-        attached=tuple(sorted(attached_ports(info))),
         listed=parse_cluster_slots(slots),
-        keys=dict(keys_by_database(info)),
-        functions=parse_functions(libraries),
-        zone=info.get("availability_zone", ""),
-        run_id=info.get("run_id", ""),
     )
+
+
+def common_fields(info: Mapping[str, str], libraries: object) -> dict[str, Any]:
+    """Return the fields of a `NodeView` that servers report in every mode, from INFO and FUNCTION LIST."""
+    is_replica = info.get("role") == "slave"
+    return {
+        "flavor": flavor_of(info),
+        "version": version_of(info),
+        "link": info.get("master_link_status", "down") if is_replica else "",
+        "offset": int(info.get("slave_repl_offset" if is_replica else "master_repl_offset") or 0),
+        "repl_id": info.get("master_replid", ""),
+        "synced": info.get("master_link_down_since_seconds") != "-1",
+        "rewrites_aof": "1" in (info.get("aof_rewrite_in_progress"), info.get("aof_rewrite_scheduled")),
+        "attached": tuple(sorted(attached_ports(info))),
+        "keys": dict(keys_by_database(info)),
+        "functions": parse_functions(libraries),
+        "zone": info.get("availability_zone", ""),
+        "run_id": info.get("run_id", ""),
+    }
 
 
 def _is_isolated_since_restart(info: Mapping[str, str], nodes: str) -> bool:

@@ -10,7 +10,6 @@ import anyio
 
 from valkey_bootstrap.concurrency import background_task
 from valkey_bootstrap.operations.context import D, ManagedContext, OperationContext
-from valkey_bootstrap.operations.nodes.persistence import await_aof_rewrites
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.operations.observe.status import goal_timeout_error
 from valkey_bootstrap.planning.layout import Layout
@@ -63,26 +62,15 @@ def fast_gossip(ctx: ManagedContext, clients: Clients) -> AbstractAsyncContextMa
     return apply_override(managed_override(ctx.plan, live_change_settings), clients, ctx.reporter)
 
 
-async def await_promotable(ctx: ManagedContext, layout: Layout) -> None:
-    """Wait until the replicas that a layout promotes have their keys on disk."""
-    primaries = ctx.clients.only([shard.primary for shard in layout.shards])
-    views = responding_servers(await primaries.poll())
-    promoted = [name for name, view in views.items() if view.role == "replica"]
-    await await_aof_rewrites(primaries.only(promoted), ctx.reporter)
-    ctx.deadline.restart()  # writing to disk has its own timeout
-
-
 async def converge_cluster(
     ctx: ManagedContext, layout: Layout | None, on_progress: ProgressCallback, tolerated: Collection[HealthIssueKind]
 ) -> Views:
     """Apply the roles of a layout, and wait for convergence. A `layout` of None keeps the current roles."""
     plan = ctx.plan
     goal = Goal(plan.nodes, layout)
-    if layout is not None:
-        await await_promotable(ctx, layout)
 
-    def report_progress(health: HealthReport, *_: object) -> None:
-        on_progress(summarize(health, len(plan.nodes)))
+    def report_progress(health: HealthReport, pending: NextSteps, _steps: Sequence[Step]) -> None:
+        on_progress(summarize(health, len(plan.nodes)) or pending.waiting_for)
 
     loop = ReconcileLoop(ctx.clients, ctx.reporter, report_progress, plan.announced, tolerated_issues=tolerated)
     with anyio.move_on_after(ctx.deadline.remaining):
@@ -135,6 +123,8 @@ def _is_still_joining(health: HealthReport, names: Collection[str], views: Views
     without_primary = {name for name, view in nodes.items() if view.primary and view.primary not in ids}
     started_ids = {view.id for name, view in nodes.items() if name in names}
     joining = {*names, *(name for name, view in nodes.items() if view.primary in started_ids)}
+    if any(view.has_unwritten_keys for name, view in nodes.items() if name in joining):
+        return True
     kinds: tuple[HealthIssueKind, ...] = ("silent", "unknown", "belief", "replication", "hidden", "address")
     if not health.issues_of("silent", "coverage"):
         kinds += ("state", "flag", "link")

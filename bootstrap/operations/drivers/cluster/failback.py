@@ -10,7 +10,7 @@ from functools import partial
 
 from valkey_bootstrap.concurrency import run_shielded
 from valkey_bootstrap.operations.context import ManagedContext
-from valkey_bootstrap.operations.drivers.cluster.convergence import await_promotable, converge_cluster
+from valkey_bootstrap.operations.drivers.cluster.convergence import converge_cluster
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
 from valkey_bootstrap.planning.layout import Layout
 from valkey_bootstrap.planning.scaling import primary_after_failover
@@ -31,7 +31,7 @@ _STEP_SECONDS = 2.0
 async def fail_back(ctx: ManagedContext, layout: Layout, on_progress: ProgressCallback) -> Views:
     """Apply the roles of a layout to a converged cluster, without losing a write."""
     if limits_manual_failovers(ctx.plan.server):
-        await await_promotable(ctx, layout)
+        # `converge_cluster` has just waited until the replicas have their keys on disk.
         for shard in current_layout(responding_servers(await ctx.clients.poll_with_retries())).shards:
             successor = primary_after_failover(shard, layout)
             if shard.slots and successor in shard.replicas:

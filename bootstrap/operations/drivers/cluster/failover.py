@@ -12,7 +12,6 @@ from valkey_bootstrap.operations.drivers.cluster.config_epochs import bump_confi
 from valkey_bootstrap.operations.drivers.cluster.nodes_conf import read_claims
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.nodes.availability_warnings import warn_of_new_outages
-from valkey_bootstrap.operations.nodes.persistence import await_aof_rewrites
 from valkey_bootstrap.operations.observe.status import Status, goal_timeout_error, make_status, not_healthy_error
 from valkey_bootstrap.planning.slots import is_partition
 from valkey_bootstrap.reconcile.deployment import Deployment, as_member
@@ -89,8 +88,6 @@ async def _promote(
             else:
                 phase.progress(0, pending.waiting_for or f"{replica} is not a primary yet")
 
-        if deployment.runtime and not dead:
-            await await_aof_rewrites(live_clients.only([replica]), reporter)
         loop = ReconcileLoop(live_clients, reporter, report_progress, deployment.announced)
         with anyio.move_on_after(ctx.timeout):
             views = {**views, **await loop.run(goal)}

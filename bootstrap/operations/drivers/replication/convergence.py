@@ -10,7 +10,7 @@ from valkey_bootstrap.operations.drivers.replication.roles import describe_unlin
 from valkey_bootstrap.operations.observe.polling import ProgressCallback
 from valkey_bootstrap.reconcile.rules.replication_health import current_primary
 from valkey_bootstrap.reconcile.rules.replication_views import server_views
-from valkey_bootstrap.reconcile.rules.views import Views, responding_nodes
+from valkey_bootstrap.reconcile.rules.views import Views, describe_aof_rewrite, responding_nodes
 from valkey_bootstrap.text import listing
 
 _CHANNEL = "valkey-bootstrap:ready"
@@ -19,9 +19,11 @@ _CHANNEL = "valkey-bootstrap:ready"
 async def await_ready(ctx: ManagedContext, names: Collection[str], on_progress: ProgressCallback) -> Views:
     """Wait until these nodes have converged, and writes reach every replica among them. Return the converged views."""
     checker = ctx.deployment.topology
-    views = await ctx.wait_until(
-        names, lambda views: checker.summarize(checker.check_converged(views), len(views)), on_progress
-    )
+
+    def describe_unready(views: Views) -> str:
+        return checker.summarize(checker.check_converged(views), len(views)) or describe_aof_rewrite(views)
+
+    views = await ctx.wait_until(names, describe_unready, on_progress)
     primary = current_primary(views)
     replicas = server_views(views).keys() - {primary}
     if primary is not None and replicas:

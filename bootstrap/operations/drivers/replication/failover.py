@@ -32,6 +32,7 @@ from valkey_bootstrap.operations.drivers.replication.sentinels import (
 from valkey_bootstrap.operations.lookup.find import find_node
 from valkey_bootstrap.operations.nodes.data_files import inspect_data
 from valkey_bootstrap.operations.nodes.file_recovery import copy_data_files
+from valkey_bootstrap.operations.nodes.persistence import await_aof_rewrites
 from valkey_bootstrap.operations.nodes.wait_progress import run_uninterrupted
 from valkey_bootstrap.operations.observe.polling import ProgressCallback, poll_until
 from valkey_bootstrap.operations.observe.status import Status, make_status, mark_stopped, not_healthy_error
@@ -77,6 +78,7 @@ async def fail_over(ctx: ManagedContext, ref: str | int) -> Status:
             ctx.reporter.warn(f"no primary responds: {successor} takes over, and {loss}; {restart_hint}")
             if not server_views(views)[successor].synced:
                 await _back_up_lost_primary(ctx, successor)
+            await await_aof_rewrites(ctx, {successor: views[successor]}, on_progress)
             await force_failover(ctx, successor, views, on_progress)
         else:
             await switch_over(ctx, successor, await await_ready(ctx, responding, on_progress), on_progress)
