@@ -136,8 +136,9 @@ async def test_the_beginning_of_a_file_can_be_read(world: ContractWorld) -> None
     node = world.node(0)
     await world.runtime.control(plan.name, node, "stop")
     whole = await world.runtime.read(plan.name, node, "nodes.conf")
-    assert await world.runtime.read_beginning(plan.name, node, "nodes.conf", 40) == whole[:40] != b""
-    assert await world.runtime.read_beginning(plan.name, node, "missing", 40) == b""
+    assert await world.runtime.read(plan.name, node, "nodes.conf", slice(40)) == whole[:40] != b""
+    assert await world.runtime.read(plan.name, node, "nodes.conf", slice(-9, None)) == whole[-9:]
+    assert await world.runtime.read(plan.name, node, "missing", slice(40)) == b""
 
 
 async def test_a_file_has_a_modification_time(world: ContractWorld) -> None:

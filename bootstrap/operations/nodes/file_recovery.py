@@ -17,7 +17,11 @@ from valkey_bootstrap.operations.nodes.data_files import inspect_data
 from valkey_bootstrap.operations.observe.liveness import read_exit_causes
 from valkey_bootstrap.planning.server_config import DATA_DIR, empty_data_files, persistence_disabled
 from valkey_bootstrap.reconcile.deployment import ManagedDeployment
-from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, files_to_keep
+from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, files_to_keep
+from valkey_bootstrap.reconcile.rules.data_files import DataFiles
+
+_SHUTDOWN_LINE = "is now ready to exit"
+"""The last line that a server logs in a shutdown, after it has synced its AOF."""
 
 
 async def recreate_containers(ctx: ManagedContext, names: Iterable[str]) -> None:
@@ -38,24 +42,18 @@ async def with_data_files(
     cluster: ManagedDeployment, shard: ShardState, members: Iterable[str], starting: Collection[str]
 ) -> ShardState:
     """Add the data files that the rules need. Others are not read, since each read from a container takes time."""
-
-    async def with_files_of(known: ShardState, names: Iterable[str]) -> ShardState:
-        inspected = await inspect_data(
-            cluster.runtime, cluster.record, [name for name in names if name not in known.files]
-        )
-        return replace(known, files={**known.files, **inspected})
-
     last = shard.last_primary
-    if not shard.aof_enabled:
-        if shard.is_up_to_date(last):
-            members = [name for name in members if name in starting]
-        return await with_files_of(shard, [name for name in members if not shard.is_up_to_date(name)])
     if shard.is_up_to_date(last):
-        return shard
-    shard = await with_files_of(shard, [last])
-    if shard.files[last].intact:
-        return shard
-    return await with_files_of(shard, members)
+        members = [] if shard.aof_enabled else [name for name in members if name in starting]
+    if not shard.aof_enabled:
+        members = [name for name in members if not shard.is_up_to_date(name)]
+    inspected = await inspect_data(
+        cluster.runtime, cluster.record, [name for name in members if name not in shard.files]
+    )
+    files = {**shard.files, **inspected}
+    has_rivals = shard.aof_enabled and last in starting and len(files) > 1
+    log = await cluster.runtime.logs(cluster.name, last, tail=1) if has_rivals else ""
+    return replace(shard, files=files, has_crashed=bool(log) and _SHUTDOWN_LINE not in log)
 
 
 async def back_up_divergent_files(

@@ -11,47 +11,12 @@ from dataclasses import dataclass, field
 
 from valkey_bootstrap.data.rdb_header import UNKNOWN_HEADER, RdbHeader
 from valkey_bootstrap.planning.server_config import aof_enabled, persistence_disabled
+from valkey_bootstrap.reconcile.rules.data_files import DataFiles
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import NodeView
 
-
-@dataclass(frozen=True, slots=True)
-class DataFiles:
-    """Describes the files that a server loads when it starts: its AOF, or else its RDB snapshot.
-
-    Args:
-        paths: the files, relative to the node's directory. Empty if the AOF manifest or the snapshot is missing.
-        corruption: the detectable AOF corruption, "" for none. Other corruption only shows when a server loads it.
-        has_data: whether the files hold any key, function or command.
-        rdb_version: the format of the snapshot, or of the AOF's base file. 0 if there is none.
-        header: the replication id and offset of the snapshot. An AOF has neither.
-        written_at: when their remaining content was last written, as a Unix timestamp.
-        may_be_truncated: whether the AOF's last file is empty, and may have had writes that a power cut has erased.
-    """
-
-    paths: tuple[str, ...] = ()
-    corruption: str = ""
-    has_data: bool = False
-    rdb_version: int = 0
-    header: RdbHeader | None = None
-    written_at: float = 0.0
-    may_be_truncated: bool = False
-
-    @property
-    def missing(self) -> bool:
-        return not self.paths
-
-    @property
-    def usable(self) -> bool:
-        return not (self.missing or self.corruption)
-
-    @property
-    def intact(self) -> bool:
-        return self.usable and not self.may_be_truncated
-
-    def is_ahead_of(self, other: DataFiles) -> bool:
-        """Return whether this AOF has data that was written after all that the other has."""
-        return self.has_data and self.written_at > other.written_at
+_LAG_SECONDS = 1.0
+"""A replica that keeps up with its primary appends a write to its AOF within this time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +30,7 @@ class ShardState:
         unresponsive: the servers that are running but do not respond. They have their keys in memory.
         files: the data files of the servers that were inspected.
         former_primaries: the cluster nodes that still claim the slots. Their snapshots replace no other's.
+        has_crashed: whether the last primary exited without a shutdown, which would have synced its AOF to disk.
     """
 
     last_primary: str
@@ -73,6 +39,7 @@ class ShardState:
     unresponsive: Sequence[str] = ()
     files: Mapping[str, DataFiles] = field(default_factory=dict)
     former_primaries: Collection[str] = ()
+    has_crashed: bool = False
 
     @property
     def aof_enabled(self) -> bool:
@@ -95,8 +62,8 @@ def choose_primary(shard: ShardState) -> str:
     if shard.is_up_to_date(last) or last in shard.unresponsive:
         return last
 
-    # Case 2: its AOF has every write, even those that no replica has received, unless a power cut truncated it.
-    if shard.aof_enabled and own_files.usable and not _is_aof_truncated(shard):
+    # Case 2: its AOF has every write, even those that no replica has received, unless another AOF is longer.
+    if shard.aof_enabled and own_files.usable and not any(_is_longer(shard, name) for name in shard.files):
         return last
 
     # Case 3: replicas were in sync with it until it exited. After a clean shutdown, its snapshot has all their data.
@@ -114,24 +81,29 @@ def choose_primary(shard: ShardState) -> str:
     return _with_newest_files(shard)
 
 
-def _is_aof_truncated(shard: ShardState) -> bool:
-    """Return whether the last primary's AOF may be truncated, and another server has later writes."""
+def _is_longer(shard: ShardState, name: str) -> bool:
+    """Return whether a server's AOF shows that the last primary's has lost its end."""
+    files = shard.files[name]
     own_files = shard.files_of(shard.last_primary)
-    if not own_files.may_be_truncated:
-        return False
-    later = {name for name, files in shard.files.items() if files.is_ahead_of(own_files)}
-    if not own_files.has_data:
-        # A server whose keys were all deleted has nothing to add.
-        later -= {name for name, view in shard.responding.items() if not (view.keys or view.functions)}
-    return bool(later)
+    if not own_files.was_emptied:
+        # A former primary may have writes that the failover has discarded.
+        return files.continues(own_files) and (shard.has_crashed or name not in shard.former_primaries)
+    # A server whose keys were all deleted has nothing to add to an empty AOF.
+    view = shard.responding.get(name)
+    is_flushed = view is not None and not (view.keys or view.functions or own_files.has_data)
+    return files.has_data and files.is_ahead_of(own_files) and not is_flushed
 
 
 def _with_newest_files(shard: ShardState) -> str:
     candidates = {name: files for name, files in shard.files.items() if files.usable}
     newest = shard.last_primary
     if shard.aof_enabled:
-        rank = {name: (files.has_data, files.written_at) for name, files in candidates.items()}
-        return max(rank, key=rank.__getitem__, default=newest)
+        candidates.pop(newest, None)
+        with_data = [name for name, files in candidates.items() if files.has_data]
+        for name in with_data or candidates:
+            if newest not in candidates or candidates[name].is_ahead_of(candidates[newest]):
+                newest = name
+        return newest
     if persistence_disabled(shard.settings):
         # Users expect these servers to start empty, so an old snapshot is no reason for a failover.
         return newest
@@ -165,10 +137,7 @@ def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) ->
     if persistence_disabled(shard.settings):
         return []
     if shard.aof_enabled:
-        # Only modification times suggest that it is truncated, and a copy of the files may have changed them.
-        last = shard.files_of(shard.last_primary)
-        is_replaced = primary != shard.last_primary and shard.last_primary in starting
-        return [shard.last_primary] if is_replaced and last.may_be_truncated and last.has_data else []
+        return [name for name in shard.files if _may_have_other_writes(shard, name, primary, starting)]
     others = {name: files for name, files in shard.files.items() if name != primary and files.has_data}
     headers = {name: files.header for name, files in others.items() if files.header and not shard.is_up_to_date(name)}
 
@@ -184,3 +153,25 @@ def files_to_keep(shard: ShardState, primary: str, starting: Collection[str]) ->
     # Case 3: it loads its snapshot.
     own_header = shard.files_of(primary).header
     return [name for name, header in headers.items() if not _covers_offset(own_header, header.repl_id, header.offset)]
+
+
+def _may_have_other_writes(shard: ShardState, name: str, primary: str, starting: Collection[str]) -> bool:
+    """Return whether a server's AOF may have writes that `primary` lacks."""
+    files = shard.files[name]
+    own_files = shard.files_of(primary)
+    if name == primary or not files.has_data:
+        return False
+
+    # Case 1: the last primary is replaced, perhaps only because of modification times, which a copy may have changed.
+    if name == shard.last_primary:
+        return name in starting
+
+    # Case 2: the primary stays stopped, has its keys in memory, or loads all of these writes.
+    has_keys_in_memory = primary in shard.unresponsive or shard.is_up_to_date(primary)
+    if primary not in starting or has_keys_in_memory or own_files.covers(files):
+        return False
+
+    # Case 3: it loads an AOF that a power cut may have shortened. There was none if the other server kept running.
+    kept_running = shard.is_up_to_date(name) or name in shard.unresponsive
+    was_appended_later = bool(files.tail) and files.written_at > own_files.written_at + _LAG_SECONDS
+    return was_appended_later or (shard.has_crashed and not kept_running)

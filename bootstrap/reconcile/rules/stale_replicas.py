@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles
+from valkey_bootstrap.reconcile.rules.data_files import DataFiles
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ def _is_behind_running_primary(shard: FailedShard, replica: str, names: Collecti
         return True
 
     # Case 3: the primary stays unavailable, or is about to stop. Only an AOF shows that the replica has missed writes.
-    return bool(shard.aofs) and shard.aofs[shard.primary].written_at > shard.aofs[replica].written_at
+    return bool(shard.aofs) and shard.aofs[shard.primary].is_ahead_of(shard.aofs[replica])
 
 
 def _stopped_node_ahead_of(shard: FailedShard, replica: str) -> str | None:
@@ -59,9 +59,10 @@ def _stopped_node_ahead_of(shard: FailedShard, replica: str) -> str | None:
 
     # Case 1: the primary wrote last. It has not if a power cut has truncated its AOF, or `CONFIG SET` turned it off.
     primary = shard.aofs[shard.primary]
-    if primary.usable and primary.written_at >= own.written_at:
+    if primary.usable and not own.is_ahead_of(primary):
         return shard.primary
 
     # Case 2: the primary has lost its data, and a stopped replica has received more of it.
-    ahead = [name for name, files in shard.aofs.items() if name not in shard.running and files.is_ahead_of(own)]
+    stopped = {name: files for name, files in shard.aofs.items() if name not in shard.running and files.has_data}
+    ahead = [name for name, files in stopped.items() if files.is_ahead_of(own)]
     return ahead[0] if ahead and not primary.intact else None

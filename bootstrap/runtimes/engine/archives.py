@@ -13,6 +13,8 @@ from valkey_bootstrap.planning.server_config import NODES_FILE, SENTINEL_FILE
 SERVER_UID = 999
 """The UID that servers run as. It matches the server's user in the official images."""
 
+_READ_BYTES = 1 << 16
+
 
 def pack_files(directory: str, files: Mapping[str, bytes]) -> bytes:
     """Return an archive of a directory and its files, accessible only to the server's user.
@@ -57,9 +59,12 @@ def unpack_file(chunks: Iterable[bytes]) -> bytes:
     raise ValueError("the archive contains no file")
 
 
-def unpack_file_head(stream: Any, size: int) -> bytes:
-    """Return the first bytes of the first file in an archive, without reading the rest of the stream."""
-    with tarfile.open(fileobj=stream, mode="r|") as archive:
+def unpack_file_part(stream: Any, part: slice) -> bytes:
+    """Return a part of the first file in an archive, without reading the rest of the stream."""
+    with tarfile.open(fileobj=stream, mode="r|", bufsize=_READ_BYTES) as archive:
         entry = archive.next()
-        file = archive.extractfile(entry) if entry else None
-        return file.read(size) if file else b""
+        if entry is None:
+            return b""
+        start, stop, _ = part.indices(entry.size)
+        archive.fileobj.seek(entry.offset_data + start)
+        return archive.fileobj.read(stop - start)

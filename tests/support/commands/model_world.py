@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from tests.support.commands.in_memory import InMemoryCli, KillableClient, KillableRuntime, Killed
+from valkey_bootstrap.runtimes.base import WHOLE_FILE
 from valkey_bootstrap.testing import FAKE_SERVER, FakeServers
 
 OLD = replace(FAKE_SERVER, version=(9, 0, 0), path="/old/valkey-server")
@@ -157,12 +158,12 @@ class VersionedRuntime(KillableRuntime):
             self.servers.simulation.note_change()
             world.elect()  # The node timeout may have passed while it was frozen.
 
-    async def read_beginning(self, name, node, file, size):
+    async def read(self, name, node, file, part=WHOLE_FILE):
         """Give the AOF of a node with keys some content."""
         simulated = self.servers.simulation.nodes.get(node)
-        if simulated and simulated.keys and self.servers[node].settings["appendonly"] == "yes":
+        if part != WHOLE_FILE and simulated and simulated.keys and self.servers[node].settings["appendonly"] == "yes":
             return b"*"
-        return await super().read_beginning(name, node, file, size)
+        return await super().read(name, node, file, part)
 
     async def amend(self, plan):
         self._world.spend_effect()

@@ -16,7 +16,8 @@ from valkey_bootstrap.operations.advice.preflight import PreflightCheck
 from valkey_bootstrap.planning.addressing import local_addresses
 from valkey_bootstrap.reconcile.connections.credentials import Credentials
 from valkey_bootstrap.reconcile.deployment import Access, Deployment
-from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState
+from valkey_bootstrap.reconcile.rules.choose_primary import ShardState
+from valkey_bootstrap.reconcile.rules.data_files import DataFiles
 from valkey_bootstrap.reconcile.rules.replication_health import evaluate_replication_health
 from valkey_bootstrap.reconcile.rules.replication_views import (
     MonitoredInstance,

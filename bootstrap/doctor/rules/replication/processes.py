@@ -10,6 +10,7 @@ from valkey_bootstrap.doctor.repair_actions import CompleteFormation, ManualActi
 from valkey_bootstrap.doctor.replication_evidence import ReplicationEvidence
 from valkey_bootstrap.doctor.rules.not_running import NOT_CONNECTED, report_port_taken
 from valkey_bootstrap.doctor.rules.unresponsive import check_client_certificate, explain_poll_failure
+from valkey_bootstrap.reconcile.rules.choose_primary import choose_primary
 from valkey_bootstrap.reconcile.rules.topology import freshest_replica
 from valkey_bootstrap.reconcile.rules.views import PollFailure
 
@@ -144,4 +145,4 @@ def _has_complete_aof(evidence: ReplicationEvidence) -> bool:
     if shard is None or not shard.aof_enabled or shard.last_primary in {*shard.responding, *evidence.lost_files}:
         return False
     files = shard.files_of(shard.last_primary)
-    return files.has_data and files.intact
+    return files.has_data and files.intact and choose_primary(shard) == shard.last_primary

@@ -49,7 +49,8 @@ from valkey_bootstrap.planning.server_config import NODES_FILE, aof_enabled, kee
 from valkey_bootstrap.reconcile.connections.all_nodes import Clients
 from valkey_bootstrap.reconcile.deployment import find_frozen_nodes
 from valkey_bootstrap.reconcile.loop import poll_seconds, run_steps
-from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
+from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
+from valkey_bootstrap.reconcile.rules.data_files import DataFiles
 from valkey_bootstrap.reconcile.rules.next_steps import required_takeovers, unresponsive_replicas
 from valkey_bootstrap.reconcile.rules.slot_claims import (
     SlotClaim,
@@ -156,9 +157,8 @@ async def _prepare_rejoin(ctx: ManagedContext, stopped: Sequence[str]) -> _Start
     await bump_config_epochs(claims.values(), ctx.clients.only(running.keys() - replaced.keys()), ctx.reporter)
 
     outdated: set[str] = set()
-    # A primary with an intact AOF always remains the primary, so no other node has to be inspected.
-    intact = {name for name, files in data.items() if files.intact}
-    if not uses_aof or any(claim.epoch and name not in intact for name, claim in all_claims.items()):
+    # With an AOF, only a returning primary can overwrite newer data.
+    if not uses_aof or any(claim.epoch for claim in all_claims.values()):
         outdated = await _choose_primaries(ctx, stopped, returning, claims, data)
     corrupt = {name: files.corruption for name, files in data.items() if files.corruption}
     first = [name for name in returning if name not in outdated]

@@ -3,7 +3,8 @@
 import pytest
 
 from valkey_bootstrap.data.rdb_header import UNKNOWN_HEADER, RdbHeader, parse_rdb_header
-from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary, files_to_keep
+from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary, files_to_keep
+from valkey_bootstrap.reconcile.rules.data_files import DataFiles
 from valkey_bootstrap.reconcile.rules.replication_views import ServerView
 from valkey_bootstrap.reconcile.rules.slot_claims import SlotClaim, cluster_shards
 
@@ -100,8 +101,8 @@ def test_a_primary_returns_to_its_running_replica(of_primary, primary, kept):
     assert files_to_keep(shard, primary, ["p"]) == kept
 
 
-def aof(written_at, *, has_data=True, may_be_truncated=False):
-    return DataFiles(("aof",), has_data=has_data, written_at=written_at, may_be_truncated=may_be_truncated)
+def aof(written_at, *, has_data=True, was_emptied=False):
+    return DataFiles(("aof",), has_data=has_data, written_at=written_at, was_emptied=was_emptied)
 
 
 @pytest.mark.parametrize(
@@ -118,13 +119,13 @@ def aof(written_at, *, has_data=True, may_be_truncated=False):
     ],
 )
 def test_a_primary_with_an_empty_aof(files, responding, primary):
-    shard = ShardState("p", {}, responding, files={"p": aof(5, has_data=False, may_be_truncated=True), **files})
+    shard = ShardState("p", {}, responding, files={"p": aof(5, has_data=False, was_emptied=True), **files})
     assert choose_primary(shard) == primary
     assert files_to_keep(shard, primary, shard.files) == []
 
 
 @pytest.mark.parametrize("responding", [{}, {"r": running_replica()}], ids=["stopped", "running after FLUSHALL"])
 def test_a_primary_that_has_only_its_base_file_is_replaced_and_its_aof_kept(responding):
-    shard = ShardState("p", {}, responding, files={"p": aof(5, may_be_truncated=True), "r": aof(9)})
+    shard = ShardState("p", {}, responding, files={"p": aof(5, was_emptied=True), "r": aof(9)})
     assert choose_primary(shard) == "r"
     assert files_to_keep(shard, "r", ["p"]) == ["p"]

@@ -7,7 +7,8 @@ import pytest
 from valkey_bootstrap import Address, Conflict
 from valkey_bootstrap.operations.drivers.replication.faults import require_successor
 from valkey_bootstrap.operations.state.fault_kinds import FaultTargets
-from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles, ShardState, choose_primary
+from valkey_bootstrap.reconcile.rules.choose_primary import ShardState, choose_primary
+from valkey_bootstrap.reconcile.rules.data_files import DataFiles
 from valkey_bootstrap.reconcile.rules.replication_health import (
     check_replication_converged,
     current_primary,

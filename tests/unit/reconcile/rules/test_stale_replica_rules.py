@@ -2,7 +2,7 @@
 
 import pytest
 
-from valkey_bootstrap.reconcile.rules.choose_primary import DataFiles
+from valkey_bootstrap.reconcile.rules.data_files import DataFiles
 from valkey_bootstrap.reconcile.rules.stale_replicas import FailedShard, stale_replicas
 
 

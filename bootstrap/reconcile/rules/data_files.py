@@ -1,0 +1,139 @@
+"""Decides what a server's data files hold, and which of two AOFs has the later writes.
+
+An AOF has no replication offset. But a primary and its replicas append the same commands in the same order, so the end
+of one AOF can be looked up in another.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from valkey_bootstrap.data.rdb_format import parse_rdb_version
+from valkey_bootstrap.data.rdb_header import RdbHeader, parse_rdb_header
+
+TAIL_BYTES = 16 << 20
+"""How much of an AOF's end is searched for the last writes of another one."""
+
+_LAST_WRITES_BYTES = 1024
+
+_FIRST_SELECT = re.compile(rb"\A\*2\r\n\$6\r\nSELECT\r\n\$\d+\r\n\d+\r\n")
+"""A server begins each incremental file with this command, which other servers do not have at that position."""
+
+
+@dataclass(frozen=True, slots=True)
+class DataFiles:
+    """Describes the files that a server loads when it starts: its AOF, or else its RDB snapshot.
+
+    Args:
+        paths: the files, relative to the node's directory. Empty if the AOF manifest or the snapshot is missing.
+        corruption: the detectable AOF corruption, "" for none. Other corruption only shows when a server loads it.
+        has_data: whether the files hold any key, function or command.
+        rdb_version: the format of the snapshot, or of the AOF's base file. 0 if there is none.
+        header: the replication id and offset of the snapshot. An AOF has neither.
+        written_at: when their remaining content was last written, as a Unix timestamp.
+        rewritten_at: when the AOF's base file was written. A server syncs that file to disk.
+        tail: the last commands that were appended to the AOF since then.
+        was_emptied: whether the AOF's last file is empty, and may have had writes that a power cut has erased.
+    """
+
+    paths: tuple[str, ...] = ()
+    corruption: str = ""
+    has_data: bool = False
+    rdb_version: int = 0
+    header: RdbHeader | None = None
+    written_at: float = 0.0
+    rewritten_at: float = 0.0
+    tail: bytes = field(default=b"", repr=False)
+    was_emptied: bool = False
+
+    @property
+    def missing(self) -> bool:
+        return not self.paths
+
+    @property
+    def usable(self) -> bool:
+        return not (self.missing or self.corruption)
+
+    @property
+    def intact(self) -> bool:
+        return self.usable and not self.was_emptied
+
+    @property
+    def last_writes(self) -> bytes:
+        return self.tail[-_LAST_WRITES_BYTES:]
+
+    def continues(self, other: DataFiles) -> bool:
+        """Return whether this AOF has the last writes of the other, followed by writes that the other lacks."""
+        has_more = other.last_writes in self.tail and not self.tail.endswith(other.last_writes)
+        return has_more and self.last_writes not in other.tail and self.written_at > other.rewritten_at
+
+    def covers(self, other: DataFiles) -> bool:
+        """Return whether this AOF provably has all writes of the other. Writes that repeat prove nothing."""
+        position = self.tail.find(other.last_writes)
+        return 0 <= position == self.tail.rfind(other.last_writes) or other.written_at < self.rewritten_at
+
+    def is_ahead_of(self, other: DataFiles) -> bool:
+        """Return whether this AOF has later writes than the other: by their content, or else by their times."""
+        return self.continues(other) or (self.written_at > other.written_at and not other.continues(self))
+
+
+class AofManifest(NamedTuple):
+    """The paths in an AOF manifest."""
+
+    path: str
+    base: str  # "" if there is none
+    incremental: list[str]
+    is_rewritten: bool  # false if the base file is the one from the server's first start
+
+    @property
+    def listed(self) -> list[str]:
+        return [self.base, *self.incremental] if self.base else self.incremental
+
+
+class AofFacts(NamedTuple):
+    """What was read from the files of an AOF."""
+
+    manifest: AofManifest
+    base_prefix: bytes
+    tails: list[bytes]  # up to `TAIL_BYTES` of each incremental file
+    changed_at: Mapping[str, float]  # by path, also for the manifest; 0 for a missing file
+
+
+def describe_aof(facts: AofFacts) -> DataFiles:
+    """Return what an AOF holds. The first case that applies decides."""
+    manifest = facts.manifest
+    files = DataFiles((*manifest.listed, manifest.path))
+
+    # Case 1: files are missing. A server would treat an empty base file as an empty dataset, and start.
+    if not manifest.listed:
+        return replace(files, corruption=f"{manifest.path} lists no files")
+    if manifest.base.endswith(".rdb") and not facts.base_prefix:
+        return replace(files, corruption=f"{manifest.base} is empty or missing")
+    *earlier, last = manifest.listed
+    files = replace(files, rdb_version=parse_rdb_version(facts.base_prefix), written_at=facts.changed_at[last])
+    if manifest.incremental and not files.written_at:
+        return replace(files, corruption=f"{last} is missing")
+
+    # Case 2: the last file has content.
+    header = parse_rdb_header(facts.base_prefix)
+    has_base_data = header.has_data if header else bool(facts.base_prefix)
+    files = replace(
+        files,
+        has_data=has_base_data or any(facts.tails),
+        rewritten_at=facts.changed_at.get(manifest.base, 0.0),
+        tail=b"".join(_FIRST_SELECT.sub(b"", tail) for tail in facts.tails),
+    )
+    if not facts.tails or facts.tails[-1]:
+        return files
+
+    # Case 3: it has always been empty. A server creates it before it writes the manifest, so a later change means that
+    # writes were erased. A power cut can also lose that time: only a rewrite shows that no data at all is intended.
+    was_appended_to = files.written_at > facts.changed_at[manifest.path]
+    if not was_appended_to and (files.has_data or manifest.is_rewritten):
+        return files
+
+    # Case 4: it may have had writes.
+    return replace(files, written_at=facts.changed_at[earlier[-1] if earlier else manifest.path], was_emptied=True)
